@@ -1,6 +1,6 @@
 """Simulate beats, workers and their broker on all cores (`make sim ARGS=--fleet`), or replay one history.
 
-A history depends only on its seed and on the code. If one breaks, the run ends and tells how to replay it.
+A history depends only on its seed and on the code. The run tells how to replay each one that breaks.
 """
 
 import os
@@ -21,6 +21,7 @@ if os.environ.get("PYTHONHASHSEED") != "0":  # Celery iterates over sets of stri
 standard_library.install()  # before Celery is imported
 
 import argparse  # noqa: E402
+import itertools  # noqa: E402
 import json  # noqa: E402
 import math  # noqa: E402
 import secrets  # noqa: E402
@@ -39,30 +40,34 @@ TOLD_EVERY_S = 10.0
 CORES = len(os.sched_getaffinity(0))
 
 
-def simulate(seconds: float, enough: float) -> str:
-    """Live new histories for so long, or until enough were full. Returns the failure, if there is one."""
+def simulate(first: int, seconds: float, enough: float) -> str:
+    """Live the histories from a seed on, for so long or until enough were full. Says which ones broke."""
     began, told_at = time.monotonic(), time.monotonic()
     lived = full = 0
+    broken: list[int] = []
     seen: dict[str, Counter[str]] = {
         kind: Counter() for kind in ("verdicts", "rejections", "recovery", "faults")
     }
 
     def seeds() -> Iterator[int]:
-        while time.monotonic() < began + seconds and full < enough:
-            first = secrets.randbelow(1 << 28) * FAMILY
-            yield from range(first, first + FAMILY)
+        for seed in itertools.count(first):
+            if time.monotonic() > began + seconds or full >= enough:
+                return
+            yield seed
 
     def rate() -> str:
         a_minute = 60 * full / (time.monotonic() - began)
         return (
-            f"{lived:,} histories; {full:,} had at least {FULL} transactions, deliveries and faults: "
+            f"{lived:,} histories from seed {first} on, {len(broken)} broke; "
+            f"{full:,} had at least {FULL} transactions, deliveries and faults: "
             f"{a_minute:,.0f} of these a minute on {CORES} cores"
         )
 
     for told in live_all(seeds(), cores=CORES):
         if told.failure:
-            return explained(told)
-        lived, full = lived + 1, full + told.is_full
+            broken.append(told.seed)
+            print(f"{told.failure}replay: make sim ARGS=--fleet SEED={told.seed}", flush=True)
+        lived, full = lived + 1, full + (told.is_full and not told.failure)
         for kind, counts in seen.items():
             counts.update(getattr(told, kind))
         if time.monotonic() > told_at + TOLD_EVERY_S:
@@ -71,12 +76,7 @@ def simulate(seconds: float, enough: float) -> str:
     print(rate())
     for kind, counts in seen.items():
         print(f"{kind + ':':12}{', '.join(f'{name} {count:,}' for name, count in counts.items())}")
-    return ""
-
-
-def explained(told: Told, bug: Bug | None = None) -> str:
-    planted = f" --bug {bug.name}" if bug else ""
-    return "\n".join((*told.log, told.failure, f'replay: make sim ARGS="--fleet{planted}" SEED={told.seed}'))
+    return f"these seeds broke: {', '.join(map(str, sorted(broken)))}" if broken else ""
 
 
 def replay(seed: int, bug: Bug | None) -> str:
@@ -116,6 +116,12 @@ def main() -> None:
         type=int,
         help=f"until so many had at least {FULL} transactions, deliveries and faults",
     )
+    parser.add_argument(
+        "--first",
+        type=int,
+        default=secrets.randbelow(1 << 28) * FAMILY,
+        help="the seed to begin with; else any",
+    )
     parser.add_argument("--seed", type=int, help="replay this history, and show all of it")
     parser.add_argument(
         "--bug",
@@ -138,9 +144,9 @@ def main() -> None:
     elif chosen:
         failure = find_all(chosen, asked.within)
     elif asked.histories is not None:
-        failure = simulate(math.inf, asked.histories)
+        failure = simulate(asked.first, math.inf, asked.histories)
     else:
-        failure = simulate(asked.seconds, math.inf)
+        failure = simulate(asked.first, asked.seconds, math.inf)
     sys.exit(failure or None)
 
 

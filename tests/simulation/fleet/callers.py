@@ -20,8 +20,9 @@ from kombu.exceptions import OperationalError
 
 from jobguard.runs.stored_records import HEADER, Done, Occurrence, Verdict, decode, read_header
 from tests.simulation.fleet.broker import Held
+from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.ledger import Broken
-from tests.simulation.fleet.processes import Host, SimProcess
+from tests.simulation.fleet.processes import SimProcess
 from tests.simulation.fleet.records import records
 from tests.simulation.fleet.standard_library import EPOCH
 from tests.simulation.fleet.tasks import CUSTOMERS, LINK, NOTE

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.runs.stored_records import Open, decode
 from tests.simulation.fleet.backups import Backups
+from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.operators import Operators
-from tests.simulation.fleet.processes import Host, SimProcess
+from tests.simulation.fleet.processes import SimProcess
 from tests.simulation.fleet.records import records
 from tests.simulation.fleet.steps import Steps
 

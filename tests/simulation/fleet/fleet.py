@@ -31,8 +31,9 @@ from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.worker import remote_control
 from jobguard.etcd import client, endpoints
 from tests.simulation.fleet import broker, shortcuts, steps, store
+from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.pool import Hub, TaskPool
-from tests.simulation.fleet.processes import Host, Program, SimProcess, Slot, System
+from tests.simulation.fleet.processes import Program, SimProcess, Slot, System
 
 SCHEME = "fleet"
 

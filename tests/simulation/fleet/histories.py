@@ -7,6 +7,7 @@ its process. Install the simulated standard library before you import this.
 import faulthandler
 import gc
 import json
+import logging
 import os
 import resource
 import select
@@ -15,6 +16,7 @@ import signal
 import tempfile
 import time
 import traceback
+import warnings
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -73,6 +75,7 @@ def prepare() -> None:
     """Get this process ready for histories."""
     standard_library.install_datetime("celery", "kombu", "jobguard", "billiard", "vine")
     fleet.install()
+    warnings.showwarning = lambda message, *_: logging.getLogger("warnings").warning("%s", message)
     _watch(claims, "_read_claim", _count_rejection)
     _watch(rejected, "Rejected", _count_rejection)  # without a claim, for a message of another namespace
     _watch(recover_runs, "decide", _count_step)
@@ -140,7 +143,7 @@ def live(seeds: Sequence[int], temper: Temper, *, whole_log: bool = False) -> li
         dict(world.faults.seen),
         dict(world.faults.steps.struck),
         lines.hexdigest(),
-        list(world.log.lines) if failure or whole_log else [],
+        list(world.log.lines) if whole_log else [],
     )
     return [replace(told, seed=seed) for seed in world.seeds]
 
@@ -188,7 +191,7 @@ def live_all(
                 del running[pipe]
                 os.waitpid(process.pid, 0)
                 for seed in process.seeds:
-                    yield Told(seed, f"{process.trouble}its process died")
+                    yield Told(seed, f"{process.trouble}its process died\n")
     finally:
         for each in running.values():
             os.kill(-each.pid, signal.SIGKILL)  # with the processes that it has forked

@@ -9,31 +9,44 @@ Invariant: the greenlet of a killed process is never switched to again, so none 
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from heapq import heappop, heappush
 from random import Random
 from typing import Any
 
 from greenlet import getcurrent, greenlet
 
-_READ_S = 1e-6  # reading a clock takes so long, so that a loop that waits for a time ends
+READ_S = 1e-6  # reading a clock takes so long, so that a loop that waits for a time ends
+
+
+@dataclass(eq=False, slots=True)
+class Host:
+    name: str
+    clock_ahead_s: float = 0.0
+    reaches_store: bool = True
+    reaches_broker: bool = True
+    suspended_until: float = 0.0
+    # How long it was suspended, with the present suspension. Monotonic clocks and waits do not count that.
+    slept_s: float = 0.0
+
+    def suspend(self, now: float, until: float) -> None:
+        self.slept_s += max(until - max(now, self.suspended_until), 0.0)
+        self.suspended_until = max(until, self.suspended_until)
 
 
 class Process:
     """What the kernel has to know of a simulated process."""
 
+    host: Host
     alive = True
     stopped_until = 0.0  # it stands still, as after SIGSTOP or on a host that was suspended
-
-    @property
-    def slept_s(self) -> float:
-        """How long its host was suspended so far. Monotonic clocks, and so all waits, do not count that."""
-        return 0.0
+    signals: list[int]  # which have come, and are not handled yet
 
     def activate(self) -> None:
         """Called before one of its strands runs, unless the strand before it was the process's, too."""
 
     def interrupt(self, strand: "Strand") -> None:
-        """Called when a strand goes on after a wait. Runs the handlers of signals that came meanwhile."""
+        """Called when a strand goes on after a wait, if signals came meanwhile. Runs their handlers."""
 
     def crashed(self, strand: "Strand", error: BaseException) -> None:
         """Called when an exception ends a strand."""
@@ -42,6 +55,8 @@ class Process:
 
 class Strand:
     """A thread of a simulated process."""
+
+    __slots__ = ("greenlet", "ident", "name", "process", "thread", "wait", "waits", "woken")
 
     def __init__(self, process: Process, target: Callable[[], Any], name: str, hub: greenlet) -> None:
         self.process = process
@@ -63,31 +78,36 @@ class Kernel:
         self.now = 0.0
         self.random = Random(seed)
         self.steps = 0
-        self._due: list[tuple[float, int, Callable[[], None]]] = []
+        # When, in which order, and what: a call, or a strand with the number of the wait that ends.
+        self._due: list[tuple[float, int, Callable[[], None] | Strand, int]] = []
         self._number = 0
         self._end = 0.0
         self._hub = getcurrent()
         self._active: Process | None = None
         self.running: Strand | None = None
 
-    def clock(self) -> float:
-        self.now += _READ_S
-        return self.now
-
     # --- events ---
 
     def call_at(self, when: float, call: Callable[[], None]) -> None:
         self._number += 1
-        heappush(self._due, (when, self._number, call))
+        heappush(self._due, (when, self._number, call, 0))
+
+    def _resume_at(self, when: float, strand: Strand) -> None:
+        self._number += 1
+        heappush(self._due, (when, self._number, strand, strand.wait))
 
     def run(self, until: float) -> None:
         """Run everything that is due before `until`."""
-        self._end = until
-        while self._due and self._due[0][0] <= until:
-            when, _, call = heappop(self._due)
-            self.now = max(self.now, when)
+        self._end, due = until, self._due
+        while due and due[0][0] <= until:
+            when, _, what, wait = heappop(due)
+            if when > self.now:
+                self.now = when
             self.steps += 1
-            call()
+            if not isinstance(what, Strand):
+                what()
+            elif what.wait == wait and what.waits and what.process.alive:
+                self._resume(what)
         self.now = max(self.now, until)
 
     # --- strands ---
@@ -100,15 +120,13 @@ class Kernel:
                 process.crashed(strand, error)
 
         strand = Strand(process, live, name, self._hub)
-        self.call_at(self.now, lambda: self._resume(strand, 0))
+        self._resume_at(self.now, strand)
         return strand
 
-    def _resume(self, strand: Strand, wait: int) -> None:
+    def _resume(self, strand: Strand) -> None:
         process = strand.process
-        if not process.alive or strand.wait != wait or not strand.waits:
-            return
         if process.stopped_until > self.now:
-            self.call_at(process.stopped_until, lambda: self._resume(strand, wait))
+            self._resume_at(process.stopped_until, strand)
             return
         if process is not self._active:
             self._active = process
@@ -125,57 +143,59 @@ class Kernel:
         """
         strand = self.running
         assert strand is not None, "only a simulated process can wait"
+        process, due = strand.process, self._due
+        strand.woken = False
         if seconds is not None:
-            until, process = self.now + max(seconds, 0.0), strand.process
+            until = self.now + seconds if seconds > 0 else self.now
             if (
-                until <= self._end
-                and (not self._due or until < self._due[0][0])
+                (not due or until < due[0][0])
+                and until <= self._end
                 and process.alive
                 and process.stopped_until <= self.now
             ):  # it would be the next to run, so only time has to pass
                 self.now = until
-                strand.woken = False
-                process.interrupt(strand)
+                if process.signals:
+                    process.interrupt(strand)
                 return strand.woken
-        left = None if seconds is None else self.time_left(seconds)
-        strand.woken = False
+            slept, left = process.host.slept_s, until - self.now
         while True:
             strand.wait += 1
             strand.waits = True
-            if left is not None:
-                wait, when = strand.wait, self.now + max(left(), 0.0)
-                self.call_at(when, lambda wait=wait: self._resume(strand, wait))  # type: ignore[misc]
+            if seconds is not None:
+                self._resume_at(self.now + left, strand)
             self._hub.switch()
-            woken = strand.woken
-            strand.process.interrupt(strand)  # a signal's handler may wait, too
-            strand.woken = strand.woken or woken
-            if strand.woken or (left is not None and left() <= 0):
-                return strand.woken
+            if process.signals:
+                woken = strand.woken
+                process.interrupt(strand)  # a signal's handler may wait, too
+                strand.woken = strand.woken or woken
+            if strand.woken:
+                return True
+            if seconds is not None and (left := until + (process.host.slept_s - slept) - self.now) <= 0:
+                return False
 
     def sleep(self, seconds: float) -> None:
         """Let others run for so long, by the clock of the running process."""
         assert self.running is not None
-        process = self.running.process
-        until, slept = self.now + seconds, process.slept_s
-        while (left := until + (process.slept_s - slept) - self.now) > 0:
+        host = self.running.process.host
+        until, slept = self.now + seconds, host.slept_s
+        while (left := until + (host.slept_s - slept) - self.now) > 0:
             self.pause(left)
 
     def time_left(self, seconds: float) -> Callable[[], float]:
         """Return a function that tells how much of this time the running process has yet to wait."""
         assert self.running is not None
-        process = self.running.process
-        until, slept = self.now + seconds, process.slept_s
-        return lambda: until + (process.slept_s - slept) - self.now
+        host = self.running.process.host
+        until, slept = self.now + seconds, host.slept_s
+        return lambda: until + (host.slept_s - slept) - self.now
 
     def wake(self, strand: Strand) -> None:
         """End the strand's wait."""
         strand.woken = True
-        self.nudge(strand)
+        self._resume_at(self.now, strand)
 
     def nudge(self, strand: Strand) -> None:
         """Let a waiting strand look at its process's signals. It then goes on waiting."""
-        wait = strand.wait
-        self.call_at(self.now, lambda: self._resume(strand, wait))
+        self._resume_at(self.now, strand)
 
 
 class Lock:
@@ -233,8 +253,7 @@ class Lock:
     def _at_fork_reinit(self) -> None:
         self.__init__()  # type: ignore[misc]
 
-    def __enter__(self) -> bool:
-        return self.acquire()
+    __enter__ = acquire
 
     def __exit__(self, *_: object) -> None:
         self.release()

@@ -9,23 +9,9 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, NamedTuple
 
-from tests.simulation.fleet.kernel import Kernel, Process, Strand
+from tests.simulation.fleet.kernel import Host, Kernel, Process, Strand
 
 Handler = Any  # what signal.signal takes
-
-
-@dataclass(eq=False)
-class Host:
-    name: str
-    clock_ahead_s: float = 0.0
-    reaches_store: bool = True
-    reaches_broker: bool = True
-    suspended_until: float = 0.0
-    slept_s: float = 0.0  # since the beginning, with the present suspension
-
-    def suspend(self, now: float, until: float) -> None:
-        self.slept_s += max(until - max(now, self.suspended_until), 0.0)
-        self.suspended_until = max(until, self.suspended_until)
 
 
 class Slot(NamedTuple):
@@ -110,11 +96,7 @@ class SimProcess(Process):
     on_exit: list[Callable[[], None]] = field(default_factory=list)
     main: Strand = field(init=False)
     strands: list[Strand] = field(default_factory=list)
-    _signals: list[int] = field(default_factory=list)
-
-    @property
-    def slept_s(self) -> float:
-        return self.host.slept_s
+    signals: list[int] = field(default_factory=list)
 
     def activate(self) -> None:
         self.program.load()
@@ -156,15 +138,15 @@ class SimProcess(Process):
         if number == signal.SIGKILL:
             self.exit(-number)
             return
-        self._signals.append(number)
+        self.signals.append(number)
         if self.main is not self.system.kernel.running:
             self.system.kernel.nudge(self.main)
 
     def interrupt(self, strand: Strand) -> None:
         if strand is not self.main:
             return
-        while self._signals:
-            self.handle(self._signals.pop(0))
+        while self.signals:
+            self.handle(self.signals.pop(0))
 
     def handle(self, number: int) -> None:
         """Run the handler, as Python does between two instructions of the main thread."""

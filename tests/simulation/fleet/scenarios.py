@@ -30,8 +30,8 @@ from tests.celery.scenarios import app as project  # noqa: E402
 from tests.celery.scenarios.scenarios import SIMULATED  # noqa: E402
 from tests.celery.scenarios.steps import Play, Scenario, play  # noqa: E402
 from tests.simulation.fleet import broker, fleet, store  # noqa: E402
-from tests.simulation.fleet.kernel import Kernel  # noqa: E402
-from tests.simulation.fleet.processes import Host, SimProcess  # noqa: E402
+from tests.simulation.fleet.kernel import Host, Kernel  # noqa: E402
+from tests.simulation.fleet.processes import SimProcess  # noqa: E402
 
 _LONGEST_S = 300.0
 _AFTERWARDS_S = 8.0  # in which nothing more may happen

@@ -1,7 +1,7 @@
 """Put faster functions in place of those that take most time. A fleet sees no difference."""
 
 import logging
-from functools import cache, lru_cache
+from functools import cache
 from typing import Any
 
 from billiard import einfo
@@ -18,8 +18,10 @@ def install() -> None:
     cached_property.__get__ = _cached
     # A traceback has a copy of each function's code.
     einfo._Frame.Code = staticmethod(cache(einfo._Code))
-    # We look at each request before the store does.
-    wire.decode_request = lru_cache(maxsize=1)(wire.decode_request)
+    # We look at each request before the store does. Polls ask the same again, and get the same answer.
+    wire.decode_request = cache(wire.decode_request)
+    wire.decode = cache(wire.decode)
+    wire.int64 = cache(wire.int64)
     # Beats read the keys of all open runs each second.
     for name in ("key", "parts", "occurrence"):
         setattr(Keys, name, cache(getattr(Keys, name)))

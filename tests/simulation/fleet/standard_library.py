@@ -21,7 +21,7 @@ import traceback
 from types import SimpleNamespace
 from typing import Any
 
-from tests.simulation.fleet.kernel import Event, Kernel, Lock, Strand
+from tests.simulation.fleet.kernel import READ_S, Event, Kernel, Lock, Strand
 from tests.simulation.fleet.processes import SimProcess, System
 
 EPOCH = 1_238_263_140.0  # 2009-03-28 17:59 in UTC: see clock_changes.py
@@ -67,7 +67,8 @@ def _strand() -> Strand | None:
 
 
 def _process() -> SimProcess | None:
-    return None if system is None else system.running
+    strand = system and system.kernel.running
+    return strand and strand.process  # type: ignore[return-value]
 
 
 # --- clocks ---
@@ -76,22 +77,25 @@ def _process() -> SimProcess | None:
 def _monotonic() -> float:
     if system is None:
         return float(_real.monotonic())
-    process = system.running
-    return BOOT + system.kernel.clock() - (process.host.slept_s if process else 0.0)
+    kernel = system.kernel
+    kernel.now += READ_S
+    return BOOT + kernel.now - (kernel.running.process.host.slept_s if kernel.running else 0.0)
 
 
 def _time() -> float:
     if system is None:
         return float(_real.time())
-    process = system.running
-    return EPOCH + system.kernel.clock() + (process.host.clock_ahead_s if process else 0.0)
+    kernel = system.kernel
+    kernel.now += READ_S
+    return EPOCH + kernel.now + (kernel.running.process.host.clock_ahead_s if kernel.running else 0.0)
 
 
 def _clock_gettime(clock: int) -> float:
     if system is None:
         return float(_real.clock_gettime(clock))
     if clock == time.CLOCK_BOOTTIME:
-        return BOOT + system.kernel.clock()
+        system.kernel.now += READ_S
+        return BOOT + system.kernel.now
     return _time() if clock == time.CLOCK_REALTIME else _monotonic()
 
 
@@ -177,8 +181,39 @@ def _main_thread() -> Any:
 
 
 def _get_ident() -> int:
-    strand = _strand()
-    return int(_real.get_ident()) if strand is None else strand.ident
+    strand = system and system.kernel.running
+    return strand.ident if strand else int(_real.get_ident())
+
+
+class _Local:
+    """Takes the place of `threading.local`. Each access first puts the attributes of its thread in place."""
+
+    __slots__ = ("__dict__", "_arguments", "_by_strand")
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> "_Local":
+        local = object.__new__(cls)
+        object.__setattr__(local, "_arguments", (args, kwargs))
+        object.__setattr__(local, "_by_strand", {_strand(): object.__getattribute__(local, "__dict__")})
+        return local
+
+    def __getattribute__(self, name: str) -> Any:
+        return object.__getattribute__(_of_this_thread(self), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        object.__setattr__(_of_this_thread(self), name, value)
+
+    def __delattr__(self, name: str) -> None:
+        object.__delattr__(_of_this_thread(self), name)
+
+
+def _of_this_thread(local: _Local) -> _Local:
+    strand, by_strand = _strand(), object.__getattribute__(local, "_by_strand")
+    is_new = strand not in by_strand
+    object.__setattr__(local, "__dict__", by_strand.setdefault(strand, {}))
+    if is_new:
+        args, kwargs = object.__getattribute__(local, "_arguments")
+        type(local).__init__(local, *args, **kwargs)
+    return local
 
 
 # --- processes and signals ---
@@ -293,10 +328,7 @@ def install() -> None:
     threading.get_ident = _get_ident
     threading.current_thread = _current_thread
     threading.main_thread = _main_thread
-    import _threading_local
-
-    _threading_local.current_thread = _current_thread  # type: ignore[attr-defined]
-    threading.local = _threading_local.local  # type: ignore[misc,assignment]
+    threading.local = _Local  # type: ignore[misc,assignment]
     threading._time = _monotonic  # type: ignore[attr-defined]
     threading.Thread = _Thread  # type: ignore[misc]
     _thread.get_ident = _get_ident

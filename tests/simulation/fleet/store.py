@@ -57,6 +57,7 @@ class Store:
         self.on_changes: Callable[[Sequence[ChangeEvent]], None] = lambda events: None
         self._history: list[ChangeEvent] = []
         self._watching: dict[Strand, wire.WatchCreateRequest] = {}
+        self._read: dict[bytes, bytes] = {}  # the answers to requests that only read, since the last change
 
     def handle(self, path: str, body: bytes) -> tuple[int, bytes]:
         """Answer a request at this moment. Returns the HTTP status and the body."""
@@ -65,10 +66,17 @@ class Store:
                 raise NoLeader
             if path == "/v3/lease/keepalive":
                 return 200, self._keepalive(body)
-            answer = _result(UNARY[path](self, body))  # type: ignore[arg-type]
+            return 200, self._read.get(body) or self._carry_out(path, body)
         except StoreError as error:
             return int(http_status(error)), error_body(error)
-        return 200, answer if isinstance(answer, bytes) else b"".join(answer)
+
+    def _carry_out(self, path: str, body: bytes) -> bytes:
+        before = self.transactions
+        parts = _result(UNARY[path](self, body))  # type: ignore[arg-type]
+        answer = parts if isinstance(parts, bytes) else b"".join(parts)
+        if path == "/v3/kv/txn" and self.transactions == before:
+            self._read[body] = answer
+        return answer
 
     def _keepalive(self, body: bytes) -> bytes:
         lease = int(wire.decode_request(body, wire.LeaseKeepAliveRequest).ID)
@@ -82,7 +90,7 @@ class Store:
     def become(self, state: Machine, cluster_id: int) -> None:
         """Go on as another cluster, as after a restore. All connections are lost."""
         self.machine, self.cluster_id, self._history = state, cluster_id, []
-        self._expires = {}
+        self._expires, self._read = {}, {}
         for lease in state.leases.ids():  # each begins again with its full TTL
             self._expires[lease] = self.kernel.now + (state.leases.ttl(lease) or 0)
             self._expire_in_time(lease)
@@ -109,6 +117,7 @@ class Store:
     async def propose(self, command: Command) -> Answer:
         applied = self.machine.apply(command, _TERM)
         self.transactions += 1
+        self._read.clear()
         if isinstance(applied.result, StoreError):
             raise applied.result
         if isinstance(command, GrantLease):
@@ -266,10 +275,11 @@ class Connection:
             self._created = True
             return self._line(created=True)
         while self.still_open():
-            found = store.events_from(self._watch, self._next) if self.network.reaches() else []
-            if found:
-                self._next = found[-1].revision + 1
-                return self._line(found)
+            if self.network.reaches():
+                found = store.events_from(self._watch, self._next)
+                self._next = max(self._next, store.machine.revision + 1)
+                if found:
+                    return self._line(found)
             left = deadline - time.monotonic()
             if left <= 0:
                 raise TimeoutError("timed out")

@@ -15,12 +15,12 @@ from tests.simulation.fleet.clock_changes import check_clock_changes
 from tests.simulation.fleet.deploys import Deploys, check_schedule
 from tests.simulation.fleet.ending import History, check_ending
 from tests.simulation.fleet.faults import Faults
-from tests.simulation.fleet.kernel import Kernel
+from tests.simulation.fleet.kernel import Host, Kernel
 from tests.simulation.fleet.ledger import Broken, Ledger
 from tests.simulation.fleet.leftovers import check_leftovers
 from tests.simulation.fleet.operators import check_acts
 from tests.simulation.fleet.partings import ALIKE, family, part
-from tests.simulation.fleet.processes import Host, SimProcess
+from tests.simulation.fleet.processes import SimProcess
 from tests.simulation.fleet.project import Project
 from tests.simulation.fleet.summaries import check_summaries
 from tests.simulation.fleet.temper import ANY, Temper
