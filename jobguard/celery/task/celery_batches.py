@@ -18,9 +18,10 @@ from celery.utils.log import get_logger
 from jobguard.celery.task import run_without_store
 from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.delivered_message import Delivery
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import ClaimedRun, Guard
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import Recorded
+from jobguard.celery.task.stopping import RunAborted
 from jobguard.errors import LockLost
 from jobguard.runs.stored_records import HEADER
 
@@ -46,20 +47,20 @@ def run_batch(guard: Guard, task: Any, requests: Any, body: Callable[[Any], Any]
     process, nonce = guard.own_process(), secrets.token_hex(16)
     process.mark_guarded(task.name)
     first_of_each = {(each.id, each.request_dict.get("retries")): each for each in reversed(ours)}
-    runs: list[RunBody] = []
-    accepted = []
+    runs: dict[int, ClaimedRun | RunBody | None] = {}  # by the position of their requests
     try:
         for position, request in enumerate(requests):
             if _is_ours(request):
                 setattr(request, _PASSED, True)
                 # A copy in the same batch has the same nonce, so its claim would pass for a repeated one.
                 is_copy = first_of_each[request.id, request.request_dict.get("retries")] is not request
-                run = None if is_copy else _claim_run(guard, process, task, request, nonce, position)
-                if run is None:
-                    continue
-                runs.append(run)
-            accepted.append(request)
-        return _run_once(runs, partial(body, accepted)) if accepted else None
+                runs[position] = (
+                    None if is_copy else _claim_run(guard, process, task, request, nonce, position)
+                )
+        # Only now, because this process may have stood still since the first claim.
+        ready = {position: _if_still_claimed(run) for position, run in runs.items()}
+        accepted = [each for position, each in enumerate(requests) if ready.get(position, True)]
+        return _run_once([*filter(None, ready.values())], partial(body, accepted)) if accepted else None
     finally:
         process.report_end(nonce)
 
@@ -70,7 +71,7 @@ def _is_ours(request: Any) -> bool:
 
 def _claim_run(
     guard: Guard, process: PoolProcess, task: Any, request: Any, nonce: str, position: int
-) -> RunBody | None:
+) -> ClaimedRun | RunBody | None:
     context = Context(request.request_dict, args=request.args, kwargs=request.kwargs)
     try:
         delivery = Delivery.read(task, context, getattr(context, HEADER))
@@ -79,12 +80,23 @@ def _claim_run(
         delivery = dataclasses.replace(delivery, header=header, nonce=nonce)
         claimed = claim(process, delivery)
         if isinstance(claimed, Claim):
-            return guard.claimed_run(process, claimed, delivery, unsent_name=f"{nonce}-{position}").run
+            return guard.claimed_run(process, claimed, delivery, unsent_name=f"{nonce}-{position}")
     except (Ignore, Reject):
         return None
     if isinstance(claimed, Recorded):  # a batch's body has no result for a single message
         return None
     return partial(run_without_store.run, process, delivery, claimed.why)
+
+
+def _if_still_claimed(run: ClaimedRun | RunBody | None) -> RunBody | None:
+    if not isinstance(run, ClaimedRun):
+        return run
+    try:
+        run.ensure_claim()
+    except RunAborted as aborted:
+        run.abandon(str(aborted))
+        return None
+    return run.run
 
 
 def _run_once(runs: Sequence[RunBody], body: Callable[[], Any]) -> Any:

@@ -97,13 +97,13 @@ class Guard:
 
     def claimed_run(
         self, process: PoolProcess, claim: Claim, delivery: Delivery, unsent_name: str = ""
-    ) -> "_ClaimedRun":
+    ) -> "ClaimedRun":
         """Return an object that runs a body under this claim. Raises Ignore if the run must not start.
 
         If the store does not answer when the body has ended, the outcome is left in a file called
         `unsent_name`, and the worker's main process sends it later.
         """
-        run = _ClaimedRun(process, claim, delivery, unsent_name or claim.nonce)
+        run = ClaimedRun(process, claim, delivery, unsent_name or claim.nonce)
         run.end_if_planned_before_restore()
         run.end_if_late()
         return run
@@ -180,7 +180,9 @@ def keep_receivers_in_one_list(signal: Signal = signals.task_postrun) -> None:
 
 
 @dataclass(slots=True)
-class _ClaimedRun:
+class ClaimedRun:
+    """An attempt that this process has claimed. It calls the body, and records how that ended."""
+
     process: PoolProcess
     claim: Claim
     delivery: Delivery
@@ -297,7 +299,7 @@ class _ClaimedRun:
         elif what == GREEN_KILL and self.delivery.request.id in revoked:
             self._finish(Verdict.FAILED, reason="terminated by a revoke", error=error_text(error))
         elif raised_by_celery(error):
-            self._abandon(error_text(error))
+            self.abandon(error_text(error))
         else:
             # The body itself raised it. Celery would take a BaseException for the body's result, so callers
             # would wait for ever, and a solo worker would crash. LockLost is an ordinary error.
@@ -410,10 +412,10 @@ class _ClaimedRun:
                 raise LockLost(f"{self.delivery} cannot be retried: its claim was lost")
 
     def _abandon_and_raise(self, reason: str) -> NoReturn:
-        self._abandon(reason)
+        self.abandon(reason)
         raise LockLost(f"{self.delivery} was stopped: {reason}")
 
-    def _abandon(self, reason: str) -> None:
+    def abandon(self, reason: str) -> None:
         """Free the claim, and record the attempt as lost."""
         attempt = msgspec.structs.replace(
             self.claim.attempt, outcome=Outcome.LOST, ended=datetime.now(UTC), error=reason

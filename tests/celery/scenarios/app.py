@@ -51,7 +51,7 @@ def hold(folder: Path, moment: str, job: str) -> None:
 
 def hold_at_moments(folder: Path) -> None:
     """Put a possible halt beside the steps of beats and pool processes."""
-    publish, claim, finish = Scheduler._publish, guard.claim, guard._ClaimedRun._finish
+    publish, claim, finish = Scheduler._publish, guard.claim, guard.ClaimedRun._finish
 
     def publishing(self: Any, record: Any, job: Any) -> Any:
         hold(folder, PLANNED, record.job)
@@ -71,7 +71,7 @@ def hold_at_moments(folder: Path) -> None:
 
     Scheduler._publish = publishing  # type: ignore[method-assign]
     guard.claim = claiming
-    guard._ClaimedRun._finish = finishing  # type: ignore[method-assign]
+    guard.ClaimedRun._finish = finishing  # type: ignore[method-assign]
     Scheduler.pace = Pace(ask_after=timedelta(seconds=1), again_s=(3, 6, 600))
 
 

@@ -11,6 +11,7 @@ import pytest
 from celery import Celery, Task
 from celery.exceptions import Reject, Retry
 
+from jobguard.celery.task import guard
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
@@ -41,11 +42,11 @@ def task(bench: Bench, main: MainProcess) -> Iterator[Any]:
         return len(requests)
 
     task = app.task(shared=False, name="count", base=Batches)(count)
-    guard = Guard(app)
-    wrap_tasks(app, guard, main)
+    its_guard = Guard(app)
+    wrap_tasks(app, its_guard, main)
     task.got = got
     yield task
-    guard.own_process().client.close()
+    its_guard.own_process().client.close()
 
 
 def message(bench: Bench, occurrence: Occurrence | None, name: str, **kwargs: Any) -> Any:
@@ -97,6 +98,24 @@ def test_a_body_that_asks_to_be_repeated_has_failed(task: Any, bench: Bench, ask
         task([message(bench, each, each.job, **{asked: True}) for each in runs])
     assert [bench.verdict(each).error for each in runs] == [error] * 2
     assert len(task.got) == 1
+
+
+@pytest.mark.parametrize("released", [0, 1])
+def test_a_run_that_was_released_since_its_claim_is_left_out(
+    task: Any, bench: Bench, monkeypatch: pytest.MonkeyPatch, released: int
+) -> None:
+    """The process stood still after the claims. The run may have begun again elsewhere, and have ended."""
+    monkeypatch.setattr(guard, "_SOON_S", 0)
+    runs = [bench.plan("count", "count"), bench.plan("other", "count")]
+
+    def release(claimed: Any) -> None:
+        if claimed.delivery.occurrence == runs[-1]:
+            bench.client.delete(bench.keys.active(runs[released]))
+
+    monkeypatch.setattr(guard.ClaimedRun, "end_if_late", release)
+    assert task([message(bench, each, each.job) for each in runs]) == 1
+    assert task.got == [[runs[1 - released].job]]
+    assert bench.verdict(runs[1 - released]).verdict is Verdict.RAN
 
 
 def test_a_plain_call_passes(task: Any) -> None:

@@ -95,7 +95,7 @@ def test_no_body_begins_after_an_operator_has_released_its_run(
     def release(_: object) -> None:
         bench.client.delete(bench.keys.active(occurrence))
 
-    monkeypatch.setattr(guard._ClaimedRun, "end_if_late", release)
+    monkeypatch.setattr(guard.ClaimedRun, "end_if_late", release)
     with pytest.raises(LockLost, match="was taken from it"):
         Guard(app).run(task, task.request, header(bench.namespace, occurrence, 1), lambda: began.append("it"))
     assert began == []

@@ -91,7 +91,7 @@ _BUGS = [
         "03b1dc5 Hand over to a published retry however the body ends: retry(throw=False), or a Retry it "
         "swallows",
         "jobguard.celery.task.guard",
-        "_ClaimedRun._record",
+        "ClaimedRun._record",
         r"""
 -            if hasattr(self.delivery.request, RETRIED):
 -                self._hand_over(getattr(self.delivery.request, RETRIED))
