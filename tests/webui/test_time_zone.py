@@ -1,5 +1,6 @@
 """Pages show times in the zone that the viewer has chosen. Links mean the same time for everybody."""
 
+import re
 from datetime import UTC, datetime, timedelta
 from html import unescape
 from urllib.parse import urlencode
@@ -18,6 +19,7 @@ from tests.webui.conftest import OURS
 from tests.webui.test_schedule_pages import ANN, path_of, planned_by_code, planned_by_hand
 
 KOLKATA = ZoneInfo("Asia/Kolkata")  # 5 h 30 min ahead of UTC all year round
+DAY = r"(\d{4}-\d\d-\d\d )?"  # stands before a time if midnight has passed since
 
 
 @pytest.fixture(scope="session")
@@ -52,8 +54,9 @@ def test_one_choice_holds_on_all_pages(client: Client, pages: FlaskClient) -> No
             assert "Times in <span>Asia/Kolkata</span>" in page, path
             assert "UTC</time>" not in page, path
         for path in ("/runs/", f"/runs/{run}", "/locks/", path_of("digest")):
-            assert f">{began:%H:%M}" in pages.get(path).text, path
-    assert f"runs attempt 1 since {NOW.astimezone(KOLKATA):%H:%M:%S}." in pages.get(f"/runs/{run}").text
+            assert re.search(f">{DAY}{began:%H:%M}", pages.get(path).text), path
+    since = f"runs attempt 1 since {DAY}{NOW.astimezone(KOLKATA):%H:%M:%S}\\."
+    assert re.search(since, pages.get(f"/runs/{run}").text)
 
 
 def test_two_viewers_see_the_same_first_page_in_their_own_zones(

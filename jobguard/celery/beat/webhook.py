@@ -48,11 +48,9 @@ class _Term:
 
     fence: Fence
     told: dict[str, JobEvent]  # by job, the last event of each that is in trouble
-    waiting: dict[
-        str, JobEvent
-    ]  # by id, the events that the receiver has not taken, in the order to send them
+    waiting: dict[str, JobEvent]  # by id and in the order to send them, those that the receiver has not taken
+    began: float
     tries: dict[str, float] = field(default_factory=dict)  # by id, when to try again
-    began: float = field(default_factory=time.monotonic)
 
     def put_off(self, event: JobEvent, pause: float) -> None:
         """Try other jobs' events before this one, which is not due before `pause` seconds have passed."""
@@ -111,7 +109,8 @@ class Webhook:
             decode_known((kv.value for kv in kvs), JobEvent) for kvs in read(self._client, asked).ranges
         )
         in_order = sorted(waiting, key=lambda event: event.at)
-        return _Term(fence, {each.job: each for each in told}, {each.id: each for each in in_order})
+        by_job, by_id = {each.job: each for each in told}, {each.id: each for each in in_order}
+        return _Term(fence, by_job, by_id, began=time.monotonic())
 
     def _find_events(self, term: _Term) -> None:
         settled = time.monotonic() - term.began > _SETTLED_S
