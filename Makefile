@@ -1,6 +1,8 @@
 # Every target installs what it needs: Python 3.11 or newer and make are enough.
 
-PYTHON ?= python3
+# The system's own Python, if it has the version of python3. One that pyenv has built takes a quarter longer.
+SYSTEM  = /usr/bin/python$(shell python3 -c 'import sysconfig; print(sysconfig.get_python_version())')
+PYTHON ?= $(shell $(SYSTEM) -c 'import ensurepip' 2>/dev/null && echo $(SYSTEM) || echo python3)
 VENV   := .venv
 BIN    := $(VENV)/bin
 READY  := $(VENV)/.ready
@@ -71,11 +73,11 @@ $(NEWER): pyproject.toml constraints.txt
 demo: $(READY)
 	@$(BIN)/jobguard demo $(ARGS)
 
-# The first time, one process compiles the tests while the packages arrive. Otherwise each of the eight does.
+# The first time, one process compiles the tests while the packages arrive. Otherwise each of the six does.
 test: $(READY)
 	@test -d tests/__pycache__ || $(BIN)/python -m pytest --collect-only >/dev/null & $(BIN)/python -m tests.harness.debian && wait
 	@echo "Running the tests (about 15 minutes: real nodes, workers and brokers are started and killed)"
-	@$(BIN)/python -m pytest --numprocesses 8 --dist loadfile --no-loadscope-reorder $(ARGS)
+	@$(BIN)/python -m pytest --numprocesses 6 --dist loadfile --no-loadscope-reorder $(ARGS)
 
 bounds: $(READY)
 	@$(BIN)/python -m tests.harness.debian

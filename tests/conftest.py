@@ -4,6 +4,7 @@ import fcntl
 import gc
 import os
 import signal
+import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache, partialmethod
@@ -20,6 +21,12 @@ from tests.harness.stores import Cluster, Kind, etcd, running
 # In the background of a shell without job control SIGINT is ignored, and stays so in all processes we start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Dozens of processes share the processors, and inherit these. A process that wakes does not interrupt another
+# one, and a real etcd does not keep a second thread spinning. Both would cost more than the work itself.
+if sys.platform == "linux":
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+os.environ.setdefault("GOMAXPROCS", "1")
+os.environ.setdefault("GOGC", "400")
 
 # No example fails for how long it took: the host may have stood still meanwhile.
 settings.register_profile("any host", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -63,6 +70,14 @@ LONGEST = (
     "webui/browser/test_scenes.py",
     "webui/browser/test_runs.py",
     "webui/browser/test_now.py",
+    "released/test_upgrade.py",
+    "simulation/fleet/test_fleet.py",
+    "simulation/test_builds.py",
+    "storage/test_giving_back.py",
+    "storage/test_history.py",
+    "storage/test_restart.py",
+    "webui/test_generated_token.py",
+    "test_testing.py",
 )
 
 
@@ -77,6 +92,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)
         gc.enable()
 
 

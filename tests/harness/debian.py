@@ -81,7 +81,8 @@ def _apt(suite: str) -> tuple[str, ...]:
     lists = Path(workplace, "lists")
     (lists / "partial").mkdir(parents=True)
     apt: tuple[str, ...] = ("apt-get", "--quiet", "-o", f"Dir::State::Lists={lists}")
-    apt += ("-o", f"Dir::Cache={workplace}")
+    # Images of containers switch this cache off, and each call would read all lists again.
+    apt += ("-o", f"Dir::Cache={workplace}", "-o", "Dir::Cache::pkgcache=packages.bin")
     if suite:
         sources = _run(*_apt(""), "indextargets", "--format", "$(REPO_URI) $(LABEL)", cwd=workplace)
         apt += _only(suite, sources, Path(workplace, "source.list"))

@@ -4,6 +4,7 @@ Each host is a process that forks `jobguard run`, so that it need not import eve
 libfaketime moves its clock, and those of all that it starts.
 """
 
+import gc
 import json
 import os
 import select
@@ -108,4 +109,5 @@ if __name__ == "__main__":
     # libfaketime 0.9.10 lets `time.sleep` fail if it does not move the monotonic clock, too. If it moves
     # that, locks with a timeout wait for ever.
     time.sleep = lambda seconds: select.select([], [], [], seconds)  # type: ignore[assignment,return-value]
+    gc.freeze()  # or else each new process would copy all memory to collect its garbage
     main(_serve(), "jobguard")

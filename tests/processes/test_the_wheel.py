@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 import venv
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,12 +24,12 @@ class Environment:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        venv.create(folder / "venv", with_pip=True)
+        venv.create(folder / "venv")
         self.bin = folder / "venv" / "bin"
 
     def run(self, *command: str) -> str:
         done = subprocess.run(
-            [str(self.bin / command[0]), *command[1:]],
+            [self.bin / command[0], *command[1:]],
             cwd=self.folder,
             capture_output=True,
             text=True,
@@ -38,14 +39,15 @@ class Environment:
         assert done.returncode == 0, f"{command}:\n{done.stdout}\n{done.stderr}"
         return done.stdout
 
+    def pip(self, *arguments: str) -> str:
+        """Run our own pip on this environment, which has none."""
+        return self.run(sys.executable, "-m", "pip", "--python", str(self.bin / "python"), *arguments)
+
     def install(self, what: str) -> None:
-        constraints = str(ROOT / "constraints.txt")
-        self.run(
-            "python", "-m", "pip", "install", "--quiet", "--no-compile", "--constraint", constraints, what
-        )
+        self.pip("install", "--quiet", "--no-compile", "--constraint", str(ROOT / "constraints.txt"), what)
 
     def packages(self) -> set[str]:
-        listed = json.loads(self.run("python", "-m", "pip", "list", "--format", "json"))
+        listed = json.loads(self.pip("list", "--format", "json"))
         return {entry["name"].lower() for entry in listed}
 
 
@@ -58,7 +60,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     build = "import os, sys, hatchling.build as it; os.chdir(sys.argv[1]); it.build_sdist(sys.argv[2])"
     builder.run("python", "-c", build, str(ROOT), str(folder))
     (sdist,) = folder.glob("jobguard-*.tar.gz")
-    builder.run("python", "-m", "pip", "wheel", "--quiet", "--no-deps", str(sdist))
+    builder.pip("wheel", "--quiet", "--no-deps", "--no-build-isolation", str(sdist))
     (built,) = folder.glob("jobguard-*.whl")
     return built
 

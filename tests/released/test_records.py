@@ -22,7 +22,8 @@ KEYS, READINGS = ((HERE / name).read_text().splitlines() for name in ("keys.txt"
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("released")
     with tarfile.open(HERE / "records.tar.xz") as packed:
-        packed.extractall(folder, filter="data")
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # which Python 3.11.2 lacks
+        packed.extractall(folder)
     return folder
 
 

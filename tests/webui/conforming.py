@@ -87,8 +87,8 @@ class Conforming(FlaskClient):
         answer = super().open(*args, **how)
         asked = answer.request
         if asked.path.startswith(("/api/", *PROBES)):
-            if self.document is None:
-                self.document = Document(describe(self.application))
+            if self.document is None:  # all apps have the same
+                Conforming.document = Document(describe(self.application))
             self.document.check(self._route(asked), asked, answer, how.get("json"))
         return answer
 

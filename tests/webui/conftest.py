@@ -4,13 +4,16 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 from uuid import uuid4
 
 import pytest
 from flask import Flask
 from flask.testing import FlaskClient
+from jinja2 import FileSystemBytecodeCache
 from werkzeug.datastructures import Headers
+from werkzeug.routing import Rule
 from werkzeug.serving import make_server
 
 from jobguard import Client
@@ -31,6 +34,25 @@ def kind(request: pytest.FixtureRequest) -> Kind:
 @pytest.fixture(scope="session")
 def store(kind: Kind, stores: Callable[[Kind], Cluster]) -> Cluster:
     return stores(kind)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def apps_are_made_fast(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Compile each template once, and the code that builds a URL only when a test needs that URL.
+
+    Each test has an app of its own, and would spend most of its time on these two.
+    """
+    templates = FileSystemBytecodeCache(str(tmp_path_factory.mktemp("templates")))
+    compile_builder = Rule._compile_builder
+
+    def when_needed(rule: Rule, append_unknown: bool) -> Callable[..., Any]:
+        builder = cache(lambda: compile_builder(rule, append_unknown))
+        return lambda *args, **values: builder()(*args, **values)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Flask, "jinja_options", {"bytecode_cache": templates})
+        patch.setattr(Rule, "_compile_builder", when_needed)
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -9,15 +9,7 @@ import sys
 from tests.simulation.fleet import standard_library
 
 if os.environ.get("PYTHONHASHSEED") != "0":  # Celery iterates over sets of strings
-    version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    environment = {**os.environ, "PYTHONHASHSEED": "0"}
-    program = sys.executable
-    # A Python that was built by pyenv takes a quarter longer than Debian's.
-    if sys.base_prefix != "/usr" and os.path.exists(f"/usr/lib/{version}/asyncio"):
-        program = f"/usr/bin/{version}"
-        ours = [path for path in sys.path if not path.startswith(sys.base_prefix)]
-        environment["PYTHONPATH"] = os.pathsep.join(ours)
-    os.execve(program, [program, *sys.orig_argv[1:]], environment)
+    os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, "PYTHONHASHSEED": "0"})
 standard_library.install()  # before Celery is imported
 
 import argparse  # noqa: E402

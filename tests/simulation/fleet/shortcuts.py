@@ -2,12 +2,14 @@
 
 import logging
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 from billiard import einfo
 from celery.utils.collections import ConfigurationView
 from kombu.utils.objects import cached_property
 
+from jobguard.celery.task import worker_directory
 from jobguard.etcd import wire
 from jobguard.observe import schedules
 from jobguard.runs.stored_records import Keys
@@ -25,6 +27,9 @@ def install() -> None:
     # Beats read the keys of all open runs each second.
     for name in ("key", "parts", "occurrence"):
         setattr(Keys, name, cache(getattr(Keys, name)))
+    # Workers look at the same few files several times a second. No process id comes twice here.
+    Path.__truediv__ = cache(Path.__truediv__)
+    worker_directory.ReportFile = cache(worker_directory.ReportFile)
     # Operators list the jobs to choose one, and look neither at its next time nor at its words.
     schedules._due_next, schedules._words = (lambda *_: None), (lambda *_: "")
     # Otherwise, each line looks for its place in the code, its thread and its process. We log none of them.
