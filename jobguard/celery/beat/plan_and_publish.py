@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from enum import Enum, auto
 from typing import TypeVar
 
@@ -243,9 +243,8 @@ class Leader:
         if found.upto is None and not older:
             return None
         reached = found.upto or cursor.record.nominal
-        # What was due before this beat came to a restored store may have run already.
-        arrived = datetime.fromtimestamp(self.client.store_replaced_at, UTC)
-        found = found.not_started(RESTORED, until=now if older else arrived)
+        moved = definitions.moved_at()
+        found = found.not_started(RESTORED, until=max(now, moved) if older else moved)
         control = definitions.controls[name]
         opens, dones = self._open_or_end(job, found, control.record if control else Control(), now, planner)
         opens = [msgspec.structs.replace(each, cluster=cluster) for each in opens]

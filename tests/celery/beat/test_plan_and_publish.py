@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from jobguard import observe, schedules
+from jobguard.celery.beat import install_definitions
 from jobguard.celery.beat.entries import Job, PlainMessage
 from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.recover_runs import Upkeep
@@ -23,7 +24,7 @@ from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.job_summary import JobSummary
-from jobguard.runs.recovery import LEASE_EXPIRED, Workers
+from jobguard.runs.recovery import LEASE_EXPIRED, RESTORED, Workers
 from jobguard.runs.stored_records import (
     Attempt,
     Audit,
@@ -219,6 +220,31 @@ def test_a_restored_store_starts_runs_due_after_a_beat_leads_there(stage: Stage)
     stage.at(3600)
     stage.term(hourly).plan_due()
     assert (stage.sent, stage.done()) == ([("03:00:00", 1, 0)], [])
+
+
+def test_a_beat_whose_clock_is_behind_repeats_no_run_after_a_restore(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """By its clock, the run is due after it has begun to lead. The old store saw it start seconds before."""
+    stage.term()
+    monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
+    monkeypatch.setattr(install_definitions, "store_time", lambda _: stage.now + timedelta(seconds=9))
+    stage.at(59)
+    stage.term().plan_due()
+    for minute in (1, 2):
+        stage.at(60 * minute)
+        stage.term().plan_due()
+    assert ([each.reason for each in stage.done()], stage.sent) == ([RESTORED], [("02:02:00", 1, 0)])
+
+
+def test_nor_does_it_repeat_one_in_an_empty_store(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    stage.at(59)
+    monkeypatch.setattr(type(stage.client), "store_replaced_at", stage.now.timestamp())
+    monkeypatch.setattr(type(stage.client), "clock_offset", lambda _: 9.0)
+    leader = stage.term()
+    stage.at(60)
+    leader.plan_due()
+    assert ([each.reason for each in stage.done()], stage.sent) == ([RESTORED], [])
 
 
 def test_runs_due_while_beats_used_another_store_do_not_start(
