@@ -100,6 +100,7 @@ class History:
             self._uses[key] = Use(turn.name, turn.task_id, now, token=event.record.create_revision)
         else:
             done = decode(event.record.value, Completed)
+            self.world.project.tasks.limits.recorded.add((done.pid, done.task_id))
             window_s = (done.until - done.finished).total_seconds()
             self._uses[key] = Use(done.name, done.task_id, now, now + window_s)
         self.all_uses.append(self._uses[key])

@@ -43,6 +43,7 @@ class Holder(Work):
 class Limits:
     released: set[int]  # tokens of runs; a release does not stop the body
     holders: list[Holder] = field(default_factory=list)
+    recorded: set[tuple[int, str]] = field(default_factory=set)  # completed calls: process ids and task ids
 
     def begin(self, holder: Holder, limit: Limit) -> None:
         # A store that is restored is another cluster, which knows only the keys in its backup.
@@ -59,6 +60,8 @@ class Limits:
         for other in before:
             if limit.at_most == 1 and other.key.fencing_token >= holder.key.fencing_token:
                 raise Broken(f"the token of {holder} is not larger than that of {other}")
-            if other.is_within(limit.window_s, holder.began) and other.completed:
+            # If its process died before the store heard of it, another delivery has given the result.
+            is_known = other.process.alive or (other.process.pid, other.task_id) in self.recorded
+            if other.is_within(limit.window_s, holder.began) and other.completed and is_known:
                 raise Broken(f"{holder} began within the window of {other}")
         self.holders.append(holder)
