@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 
 from jobguard_store.backup.restore import REVISIONS_SKIPPED
 from jobguard_store.machine.apply import Machine
+from tests.simulation.fleet.standard_library import EPOCH
 
 if TYPE_CHECKING:
     from tests.simulation.fleet.world import World
@@ -30,6 +31,7 @@ class Backups:
             self.restored += 1
             backup.revision += REVISIONS_SKIPPED * (self.restored - before)
             backup.compact_revision = backup.revision
+            self.world.ledger.replaced_at[store.cluster_id] = EPOCH + kernel.now
             store.become(backup, store.cluster_id + 1)
             store.quorum = True
             self.world.history.restore(backup)

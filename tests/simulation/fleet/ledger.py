@@ -79,6 +79,7 @@ class Ledger:
     unguarded: dict[Start, tuple[SimProcess, float]] = field(default_factory=dict)
     ran_unguarded: set[Start] = field(default_factory=set)  # with those that a beat has overlooked
     rerun: set[Occurrence] = field(default_factory=set)  # by an operator, perhaps after a restore
+    replaced_at: dict[int, float] = field(default_factory=dict)  # when each store was, by the calendar
     _beats: dict[Occurrence, set[int]] = field(default_factory=dict)  # which have planned or sent it
     _offline: set[Occurrence] = field(default_factory=set)  # sent without the store by one of them
 
@@ -122,7 +123,11 @@ class Ledger:
             by_hand = other.run.cluster_id != run.cluster_id and (
                 run.nominal_time.microsecond > 0 or Occurrence(run.job, run.nominal_time) in self.rerun
             )
-            if same and again and other.how != "handed back" and not by_hand:
+            # A beat whose clock was ahead has started it early, and the next store came within seconds.
+            early = other.run.cluster_id != run.cluster_id and (
+                run.nominal_time.timestamp() > self.replaced_at.get(other.run.cluster_id, float("inf"))
+            )
+            if same and again and other.how != "handed back" and not (by_hand or early):
                 raise Broken(f"{body} started a second time, after {other}")
             if same and other.run.fencing_token >= run.fencing_token:
                 raise Broken(f"the token of {body} is not larger than that of {other}")
