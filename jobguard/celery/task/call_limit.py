@@ -75,7 +75,8 @@ def _run(call: Call, body: Callable[[], Any]) -> Any:
         raise Reject(f"it could not ask for {call.name}: {error}", requeue=True) from error
     if isinstance(held, Completed):
         return saved_results.decode_result(held.result)
-    return _HeldRun(call, held, StoppableBody(call.nonce)).run(body)
+    stoppable = StoppableBody(call.nonce) if call.unscheduled else getattr(call.request, CLAIM).stoppable
+    return _HeldRun(call, held, stoppable).run(body)
 
 
 @dataclass(frozen=True, slots=True)

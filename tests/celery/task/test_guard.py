@@ -11,6 +11,7 @@ from celery import Celery
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
 from jobguard.celery.task import guard
+from jobguard.celery.task.call_limit import CLAIM
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.call_limit_queue import Call, HeldKey
 from jobguard.celery.task.guard import Guard
@@ -161,6 +162,19 @@ def test_no_body_begins_that_lost_its_claim_while_it_waited_for_its_key(
     with pytest.raises(LockLost, match="before the body began"):
         run_in_turn(bench, app, locked, bench.plan("waited", "locked"), lambda: began.append("it"))
     assert began == []
+
+
+def test_a_body_that_was_told_to_stop_and_returned_has_not_completed(
+    bench: Bench, app: Celery, locked: Any
+) -> None:
+    """It has caught RunAborted. With the option `once`, the next attempt would be skipped."""
+
+    def swallow() -> None:
+        getattr(locked.request, CLAIM).stoppable.flag("the worker's lease was lost", 0.0)
+
+    with pytest.raises(LockLost, match="was stopped"):
+        run_in_turn(bench, app, locked, bench.plan("stopped", "locked"), swallow, window=60)
+    assert bench.client.get(bench.keys.completed("locked()")) is None
 
 
 def test_a_run_that_cannot_ask_for_its_key_starts_when_the_store_is_back(
