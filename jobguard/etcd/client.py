@@ -417,10 +417,11 @@ class EtcdClient:
         if not date:
             return None
         read = _seconds(date)
-        before, ours, after = time.monotonic(), time.time(), time.monotonic()
+        before, ours, after = boottime(), time.time(), boottime()
         # `read` has whole seconds, and the node took it at an unknown moment between question and answer. So
         # only a range of offsets is known. A pause of this process widens the range, and does not look like
-        # an offset. The time since the answer is monotonic, so a change of this host's clock shows at once.
+        # an offset. `boottime` counts the time since the answer, also while the host sleeps. So a change of
+        # this host's clock shows at once.
         least = read - (ours - (before - answered))
         most = read + _DATE_LAG_S - (ours - (after - asked))
         if least > 0:
@@ -452,15 +453,15 @@ class EtcdClient:
         self, path: str, request: wire.Message, kind: type[wire.M], repeatable: bool, timeout: float | None
     ) -> wire.M:
         timeout = self.timeout if timeout is None else timeout
-        asked = time.monotonic()
+        asked = boottime()
         answer = self.endpoints.ask(
             path,
             wire.encode(request),
             repeatable=repeatable,
-            deadline=asked + timeout,
+            deadline=time.monotonic() + timeout,
             patience=timeout / 3,
         )
-        self._last_date = (answer.date, asked, time.monotonic())
+        self._last_date = (answer.date, asked, boottime())
         try:
             return wire.decode(answer.body, kind)
         except msgspec.DecodeError as error:

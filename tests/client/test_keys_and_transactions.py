@@ -201,9 +201,13 @@ class Clocks:
 
     def __init__(self, ahead: float, second: float) -> None:
         self.now, self.ahead, self.in_between = second, ahead, 0.0
+        self.slept = 0.0  # the host
         self._start = time.monotonic()  # deadlines are looked at beside it
 
     def monotonic(self) -> float:
+        return self._start + self.now - self.slept
+
+    def boottime(self) -> float:
         return self._start + self.now
 
     def time(self) -> float:
@@ -218,10 +222,11 @@ EPOCH = 1_800_000_000.0
 
 
 def offset_read(
-    monkeypatch: pytest.MonkeyPatch, clocks: Clocks, late_there: float, late_here: float
+    monkeypatch: pytest.MonkeyPatch, clocks: Clocks, late_there: float, late_here: float, sleeps: float = 0.0
 ) -> float:
     """Return the offset that a client computes if the store takes `late_there` seconds to answer."""
     monkeypatch.setattr("jobguard.etcd.client.time", clocks)
+    monkeypatch.setattr("jobguard.etcd.client.boottime", clocks.boottime)
     client = Client("http://127.0.0.1:1", timeout=600)
     (node,) = client.endpoints.nodes
 
@@ -233,6 +238,7 @@ def offset_read(
 
     monkeypatch.setattr(node, "exchange", exchange)
     client.status()
+    clocks.now, clocks.slept = clocks.now + sleeps, sleeps
     offset = client.clock_offset()
     assert offset is not None
     return offset
@@ -248,6 +254,10 @@ def test_a_pause_of_this_process_is_no_clock_offset(
     clocks = Clocks(0, second)
     clocks.in_between = late_here  # between two looks at the clocks
     assert offset_read(monkeypatch, clocks, 0, 0) == 0
+
+
+def test_the_sleep_of_this_host_is_no_clock_offset(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert offset_read(monkeypatch, Clocks(0, 0.5), 0, 0, sleeps=60) == 0
 
 
 @pytest.mark.parametrize("second", [0.0, 0.5, 0.99])
