@@ -26,13 +26,13 @@ from tests.simulation.fleet import histories  # noqa: E402
 from tests.simulation.fleet.bugs import BUGS, Bug  # noqa: E402
 from tests.simulation.fleet.histories import FULL, Told, live_all  # noqa: E402
 from tests.simulation.fleet.partings import FAMILY  # noqa: E402
-from tests.simulation.fleet.temper import ANY  # noqa: E402
+from tests.simulation.fleet.temper import ANY, STORM, Temper  # noqa: E402
 
 TOLD_EVERY_S = 10.0
 CORES = len(os.sched_getaffinity(0))
 
 
-def simulate(first: int, seconds: float, enough: float) -> str:
+def simulate(first: int, seconds: float, enough: float, temper: Temper) -> str:
     """Live the histories from a seed on, for so long or until enough were full. Says which ones broke."""
     began, told_at = time.monotonic(), time.monotonic()
     lived = full = 0
@@ -55,10 +55,11 @@ def simulate(first: int, seconds: float, enough: float) -> str:
             f"{a_minute:,.0f} of these a minute on {CORES} cores"
         )
 
-    for told in live_all(seeds(), cores=CORES):
+    for told in live_all(seeds(), cores=CORES, temper=temper):
         if told.failure:
             broken.append(told.seed)
-            print(f"{told.failure}replay: make sim ARGS=--fleet SEED={told.seed}", flush=True)
+            flags = '"--fleet --storm"' if temper is STORM else "--fleet"
+            print(f"{told.failure}replay: make sim ARGS={flags} SEED={told.seed}", flush=True)
         lived, full = lived + 1, full + (told.is_full and not told.failure)
         for kind, counts in seen.items():
             counts.update(getattr(told, kind))
@@ -71,9 +72,8 @@ def simulate(first: int, seconds: float, enough: float) -> str:
     return f"these seeds broke: {', '.join(map(str, sorted(broken)))}" if broken else ""
 
 
-def replay(seed: int, bug: Bug | None) -> str:
+def replay(seed: int, bug: Bug | None, temper: Temper) -> str:
     """Live one history again, and print its whole log."""
-    temper = bug.temper if bug else ANY
     (told,) = live_all([seed], cores=1, bug=bug, temper=temper, whole_log=True)
     print("\n".join(told.log))
     print({name: value for name, value in asdict(told).items() if name not in ("log", "failure")})
@@ -114,6 +114,9 @@ def main() -> None:
         default=secrets.randbelow(1 << 28) * FAMILY,
         help="the seed to begin with; else any",
     )
+    parser.add_argument(
+        "--storm", action="store_true", help="a fault each second, which finds more in an hour"
+    )
     parser.add_argument("--seed", type=int, help="replay this history, and show all of it")
     parser.add_argument(
         "--bug",
@@ -127,18 +130,19 @@ def main() -> None:
     histories.prepare()
     chosen = list(BUGS.values()) if "all" in (asked.bug or ()) else [BUGS[name] for name in asked.bug or ()]
     bug = chosen[0] if chosen else None
+    temper = bug.temper if bug else STORM if asked.storm else ANY
     if asked.seeds:
-        for told in live_all(range(asked.seeds[0], asked.seeds[-1] + 1), cores=1, bug=bug):
+        for told in live_all(range(asked.seeds[0], asked.seeds[-1] + 1), cores=1, bug=bug, temper=temper):
             print(json.dumps(asdict(told)), flush=True)
         failure = ""
     elif asked.seed is not None:
-        failure = replay(asked.seed, bug)
+        failure = replay(asked.seed, bug, temper)
     elif chosen:
         failure = find_all(chosen, asked.within)
     elif asked.histories is not None:
-        failure = simulate(asked.first, math.inf, asked.histories)
+        failure = simulate(asked.first, math.inf, asked.histories, temper)
     else:
-        failure = simulate(asked.first, asked.seconds, math.inf)
+        failure = simulate(asked.first, asked.seconds, math.inf, temper)
     sys.exit(failure or None)
 
 

@@ -37,3 +37,4 @@ class Temper:
 
 
 ANY = Temper()
+STORM = Temper(pause_s=1.0)  # most defects need several faults at once
