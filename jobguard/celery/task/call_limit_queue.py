@@ -227,7 +227,9 @@ class Call:
         """
         own = self._own_ids() if line.before else set()
         same = [each for each in line.before if each.turn and each.turn.task_id in own]
-        for each in same if self.unscheduled else ():
+        # A restored store may have an entry of this very delivery, on the worker's former lease.
+        others = [each for each in same if each.turn and each.turn.nonce != self.nonce]
+        for each in others if self.unscheduled else ():
             theirs = int(self.process.keys.parts(each.key)[2], 16)
             if each.turn and each.turn.r >= self.r and (theirs == lease.id or self._is_renewed(theirs)):
                 text = f"second delivery, already running or in line on {each.holder}"
@@ -245,15 +247,15 @@ class Call:
 
     def _is_renewed(self, lease: int) -> bool:
         """Wait until another worker's lease is renewed or expires. Returns True if it was renewed."""
-        expires, term = math.inf, -1  # it expires within a second after this, as TTLs are whole seconds
+        expires, term = math.inf, (0, 0)  # it expires within a second after this, as TTLs are whole seconds
         while True:
             asked = time.monotonic()
             answer = self.process.client.time_to_live(lease)
             left = int(answer.TTL)
             if left < 0:
                 return False
-            if answer.term != term:  # a new leader of the store begins every TTL anew
-                expires, term = math.inf, answer.term
+            if (answer.cluster_id, answer.term) != term:  # a new leader of the store begins every TTL anew
+                expires, term = math.inf, (answer.cluster_id, answer.term)
             # The TTL was read at some moment between `asked` and now. The lease was renewed if the earliest
             # expiry that this allows is later than the latest one that was told before. Any less, and a pause
             # of ours would pass for a renewal.

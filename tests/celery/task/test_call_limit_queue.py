@@ -1,5 +1,6 @@
 """How a call waits for its task's key: which other calls it waits for, and what it leaves behind."""
 
+import dataclasses
 import threading
 import time
 from collections.abc import Callable
@@ -104,6 +105,16 @@ def test_a_second_delivery_is_dropped_while_the_first_ones_worker_lives(
     finally:
         dropped.set()
         renewing.join()
+
+
+def test_a_call_takes_its_own_entry_in_a_restored_store_for_no_other_delivery(
+    stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The backup has the entry, on the worker's former lease. That begins its TTL anew, as if renewed."""
+    stands(stage, "ours", ttl=2)
+    monkeypatch.setattr(Call, "_is_renewed", lambda *_: True)
+    waiting = dataclasses.replace(call(process, {"lock": ["customer"], "wait": 60}), nonce="other")
+    assert isinstance(waiting.take(), HeldKey)
 
 
 def test_a_call_that_waits_while_the_worker_takes_another_lease_has_the_key_on_that(
