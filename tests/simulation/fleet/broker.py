@@ -172,6 +172,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             message["headers"]["published_at"] = broker.kernel.now
             late = "task" in message["headers"] and chance.random() < broker.delays_message
             (broker.put_late if late else broker.put)(queue, message)
+        elif "task" not in message["headers"]:  # a worker's answer to a beat
+            worker = self.connection.owner
+            worker.hidden_until = max(worker.hidden_until, broker.kernel.now)
         if chance.random() < broker.loses_answer:
             broker.answers_lost += 1
             raise ConnectionResetError("the broker's answer was lost")
