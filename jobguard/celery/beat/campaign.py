@@ -34,6 +34,7 @@ _FIRST_OWNER_CHECK_S = 3.0
 """Two beats that start at once in two new stores can find each other only after both lead. So the first check
 comes early."""
 _OWNER_CHECK_S = 60.0
+_OFFSET_BLUR_S = 2.0  # by which two looks at the same clocks may differ; that is no news for the log
 _RESIGN_S = 0.8
 _RESIGN_AGAIN_S = 0.02
 
@@ -54,6 +55,7 @@ class Campaign:
         self.met_another_cluster = False  # some endpoints lead to it, others still to the first one
         self.stands_back = False
         self._turn_finished_at = 0.0
+        self._told_offset = 0.0
         self.campaigning_since = 0.0
         self._thread.start()
 
@@ -204,6 +206,9 @@ class Campaign:
         if not self._clock_is_off():
             return True
         offset = self._client.clock_offset() or 0.0
+        if abs(offset - self._told_offset) < _OFFSET_BLUR_S:
+            offset = self._told_offset
+        self._told_offset = offset
         self._report(
             f"jobguard: this beat's clock is {abs(offset):.0f} s {'behind' if offset > 0 else 'ahead of'} "
             f"the store's (limit {CLOCK_LIMIT_S:.0f} s): it does not lead until they agree"

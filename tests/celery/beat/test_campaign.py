@@ -144,6 +144,18 @@ def test_a_beat_whose_clock_is_off_says_so_and_does_not_lead(
         until(lambda: bench.client.get(fence.key) is None or None, "and resigns")
 
 
+def test_a_beat_says_once_that_its_clock_is_off(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The offset is known to a second, so it differs from one look to the next."""
+    looks = []
+    monkeypatch.setattr(Client, "ping", lambda _: looks.append("it"))
+    monkeypatch.setattr(Client, "clock_offset", lambda _: 60.0 + len(looks) % 2)
+    with candidate(bench):
+        until(lambda: len(looks) > 3 or None, "it has looked several times")
+    assert caplog.text.count("it does not lead until they agree") == 1
+
+
 @pytest.mark.covers("B6", "P14")
 def test_a_clock_that_jumps_ends_leadership_at_once(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """By the next renewal of the lease, an hour of runs could have been planned ahead."""
