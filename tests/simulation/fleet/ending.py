@@ -195,9 +195,9 @@ class History:
                 # The first beat that leads in the new store cannot know when the old one ended, nor can one
                 # that comes later, perhaps because its host was cut off.
                 came = writer.met_clusters.get(self.world.store.cluster_id, 0.0) if writer else 0.0
-                excused = run in self._first_since or run.nominal < max(
-                    came + _NOTICES_S, self._led_since or 0
-                )
+                ahead_s = max(writer.host.clock_ahead_s, 0.0) if writer else 0.0
+                knew = max(came + _NOTICES_S, self._led_since or 0) + ahead_s
+                excused = run in self._first_since or run.nominal < knew
                 if run.done.reason == RESTORED and excused:
                     run.restored = self.restored
             case "running" if event.previous is None:
