@@ -274,6 +274,9 @@ class Request:
 
     def reject(self, requeue: bool) -> None: ...
 
+    def acknowledge(self) -> None:
+        self.acknowledged = True
+
 
 def died(task: Any, ours: dict[str, Any], how: Exception) -> Any:
     """A request whose process died, with what MainProcess would call: `then` in time, or `late`."""
@@ -413,9 +416,14 @@ def test_the_retry_of_an_unguarded_copy_gives_the_outcome_that_the_copy_has_over
         found()
 
 
+@pytest.mark.parametrize("acks_late", [False, True])
 def test_an_outcome_whose_process_died_is_given_by_a_message_that_says_so(
-    task: Any, sent: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+    task: Any, sent: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, acks_late: bool
 ) -> None:
+    """No beat sends a run that has ended. So a worker that cannot ask the store must send it once more."""
     monkeypatch.setattr("jobguard.celery.worker.request.is_settled", lambda *_: False)
-    died(task, PLANNED, WorkerLostError()).then(RAN)
-    assert [message[HEADER]["replaces"] for message in sent] == [1]
+    task.acks_late = acks_late
+    told = died(task, PLANNED, WorkerLostError())
+    told.then(RAN)
+    assert [(each[HEADER]["replaces"], each[HEADER].get("own_call")) for each in sent] == [(1, True)]
+    assert told.request.acknowledged is acks_late
