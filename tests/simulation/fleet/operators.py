@@ -36,6 +36,7 @@ _REFUSALS = (
     schedules.ScheduleExists,
 )
 
+_JOBS_MAX = 25  # with many more, the four pool processes fall behind although nothing is in trouble
 _STOPS_WITHIN_S = 20.0  # a body that an operator has released
 
 
@@ -145,6 +146,8 @@ class Operators:
         self._begin(release_run)
 
     def add_schedule(self) -> None:
+        if len(records(self.world.store.machine, "schedules")) >= _JOBS_MAX:
+            return
         job = self.world.project.another_job(100 + len(self.acts))
 
         def add(client: Client, act: Act) -> object:
