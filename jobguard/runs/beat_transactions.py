@@ -193,8 +193,7 @@ def plan(
 
 
 def _opened(keys: Keys, record: Open) -> RequestOp:
-    put = put_op(keys.open(record.occurrence), encode(record))
-    return _unless_ended(keys, record.occurrence, put) if record.published else put
+    return _unless_ended(keys, record.occurrence, put_op(keys.open(record.occurrence), encode(record)))
 
 
 def _ended(keys: Keys, record: Done) -> RequestOp:
@@ -202,8 +201,8 @@ def _ended(keys: Keys, record: Done) -> RequestOp:
 
 
 def _unless_ended(keys: Keys, occurrence: Occurrence, put: RequestOp) -> RequestOp:
-    # While the store is away, a beat may publish a run whose record it can write only later. By then, the run
-    # may have ended.
+    # While the store is away, a beat may publish a run whose record it or another beat can write only later.
+    # By then, the run may have ended.
     return RequestOp(request_txn=TxnRequest(compare=(compare_absent(keys.done(occurrence)),), success=(put,)))
 
 

@@ -282,3 +282,15 @@ def test_another_beat_that_thinks_it_was_missed_does_not_take_its_verdict_away(s
         ("02:01", Verdict.RAN),
         ("02:02", Verdict.MISSED),
     ]
+
+
+def test_another_beat_opens_no_run_that_has_its_verdict(stage: Stage) -> None:
+    """It does not know that the beat before it has sent the run without the store."""
+    stage.term(job(**DARING))
+    ran = Occurrence("work", START + timedelta(minutes=1))
+    told = Done(job="work", nominal=ran.nominal, verdict=Verdict.RAN, nonce="w", finished=stage.now)
+    step = claims.record_unguarded(stage.keys, ran, 1, 0, told)
+    stage.client.txn(step.compare, step.success, step.failure)
+    stage.at(75)
+    stage.term(job(**DARING)).plan_due()
+    assert (stage.open(), stage.done()) == ([], [told])
