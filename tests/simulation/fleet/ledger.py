@@ -8,6 +8,7 @@ from jobguard.runs.stored_records import Occurrence
 from tests.simulation.fleet.processes import SimProcess
 
 CLAIM_TIMEOUT_S = 9.5  # after so long without an answer, a worker takes the store for gone
+_ASKS_S = 0.9  # and it asks once more
 MET_S = 20.0
 """So long after it has connected, the leading beat has met a worker without jobguard. It asks every ten
 seconds, and takes the worker for a guarded one while the store lists the process before it."""
@@ -105,7 +106,9 @@ class Ledger:
 
     def begin_without_store(self, body: Body, *, allowed: bool) -> None:
         """Note a run that started without a claim, as its policy `no_quorum` may allow."""
-        if not allowed or body.began < body.process.store_answered_at + CLAIM_TIMEOUT_S:
+        # A retry may have waited for the one before it, while the store still answered.
+        silent_s = _ASKS_S if body.retry else CLAIM_TIMEOUT_S
+        if not allowed or body.began < body.process.store_answered_at + silent_s:
             raise Broken(f"{body} has no claim, though the store answered or its policy forbids that")
         occurrence = Occurrence(body.run.job, body.run.nominal_time)
         self.without_store.add(occurrence)

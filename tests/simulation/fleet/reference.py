@@ -227,7 +227,10 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
         case "missed":
             return unstarted and (not run.is_included(-slack) or run.planned > run.latest_start - slack)
         case "late":
-            return unstarted and run.ended > run.latest_start - slack
+            latest = run.latest_start
+            if run.open and run.open.unguarded:  # then it keeps others waiting only for a period
+                latest = min(latest, run.planned + run.job.policy.get("start_deadline", max(run.every_s, 60)))
+            return unstarted and run.ended > latest - slack
         case "expired":  # a later attempt's message, or one that a beat sent without the store
             expires = min(run.nominal, run.planned) + run.job.options.get("expires", DAY)
             return (not is_last or how == "handed back") and run.ended > expires - slack
