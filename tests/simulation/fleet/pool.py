@@ -177,6 +177,8 @@ class TaskPool(BasePool):  # type: ignore[misc]
 
     def register_with_event_loop(self, loop: Hub) -> None:
         self.hub = loop
+        if not all(child.process.alive for child in self.children):  # while it waited for the broker
+            loop.call_soon(self._replace_dead)
 
     def tell(self, child: Child, call: Callable[[], Any]) -> None:
         """Let the event loop make this call, when it has read the child's message."""
