@@ -9,7 +9,7 @@ import logging
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -83,15 +83,6 @@ class Definitions:
     @property
     def cluster(self) -> str:
         return cluster_name(self.client.cluster_id())
-
-    def moved_at(self) -> datetime:
-        """Return until when runs may have started in a store that was here before, as after a restore."""
-        # By the store's clock. If this host's is behind, a run that has started there is still to come here.
-        noticed = self.client.store_replaced_at
-        if noticed:
-            noticed += max(self.client.clock_offset() or 0.0, 0.0)
-        first_led = self._owner.since if self._owner and self._owner.former else LONG_AGO
-        return max(datetime.fromtimestamp(noticed, UTC), first_led)
 
     def find_job(self, name: str) -> Job | None:
         """Return a job, even if an operator has removed it, because its open runs still need it."""

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
 from typing import TypeVar
 
@@ -238,13 +238,17 @@ class Leader:
         # Ask only once. If the client finds a restored store before this plan is written, the runs in it must
         # still count as from the old one, because they may have happened there.
         cluster = definitions.cluster
-        found = job.due(cursor.record.nominal, self._plan_until(name, cursor.record.nominal, now))
         older = is_from_backup(cursor.record, cluster)
+        until = self._at_the_latest(now) if older else now
+        found = job.due(cursor.record.nominal, self._plan_until(name, cursor.record.nominal, until))
         if found.upto is None and not older:
             return None
         reached = found.upto or cursor.record.nominal
-        moved = definitions.moved_at()
-        found = found.not_started(RESTORED, until=max(now, moved) if older else moved)
+        # What was due before this beat came to a restored store may have run already.
+        if older:
+            found = found.not_started(RESTORED, until)
+        elif arrived := self.client.store_replaced_at:
+            found = found.not_started(RESTORED, self._at_the_latest(datetime.fromtimestamp(arrived, UTC)))
         control = definitions.controls[name]
         opens, dones = self._open_or_end(job, found, control.record if control else Control(), now, planner)
         opens = [msgspec.structs.replace(each, cluster=cluster) for each in opens]
@@ -261,6 +265,10 @@ class Leader:
             control_mod=control.mod_revision if control else 0,
         )
         return Plan(name, following, opens, dones, step)
+
+    def _at_the_latest(self, moment: datetime) -> datetime:
+        """Return a time of this host's clock by the store's clock, if that is later."""
+        return moment + timedelta(seconds=max(self.client.clock_offset() or 0.0, 0.0))
 
     def _plan_until(self, name: str, cursor: datetime, now: datetime) -> datetime:
         # Each run that was sent while the store was away gets a record of its own, and a transaction writes

@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from jobguard import observe, schedules
-from jobguard.celery.beat import install_definitions
 from jobguard.celery.beat.entries import Job, PlainMessage
 from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.recover_runs import Upkeep
@@ -228,7 +227,7 @@ def test_a_beat_whose_clock_is_behind_repeats_no_run_after_a_restore(
     """By its clock, the run is due after it has begun to lead. The old store saw it start seconds before."""
     stage.term()
     monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
-    monkeypatch.setattr(install_definitions, "store_time", lambda _: stage.now + timedelta(seconds=9))
+    monkeypatch.setattr(Client, "clock_offset", lambda _: 9.0)
     stage.at(59)
     stage.term().plan_due()
     for minute in (1, 2):
@@ -237,7 +236,19 @@ def test_a_beat_whose_clock_is_behind_repeats_no_run_after_a_restore(
     assert ([each.reason for each in stage.done()], stage.sent) == ([RESTORED], [("02:02:00", 1, 0)])
 
 
-def test_nor_does_it_repeat_one_in_an_empty_store(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runs_are_caught_up_long_after_a_restore(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first leader there had an older schedule, so the namespace gets its new identity only now."""
+    stage.term(version=2)
+    monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
+    stage.term(version=1).plan_due()
+    stage.at(90)
+    stage.term(version=2).plan_due()
+    assert (stage.sent, stage.done()) == ([("02:01:00", 1, 0)], [])
+
+
+def test_a_beat_whose_clock_is_behind_repeats_no_run_in_an_empty_store(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     stage.at(59)
     monkeypatch.setattr(type(stage.client), "store_replaced_at", stage.now.timestamp())
     monkeypatch.setattr(type(stage.client), "clock_offset", lambda _: 9.0)
