@@ -38,7 +38,7 @@ class Lease:
 
     def time_to_live(self, lease: int) -> Any:
         left = int(self.ends - self.now) if self.now < self.ends else -1
-        answer = SimpleNamespace(TTL=left, term=self.term)
+        answer = SimpleNamespace(TTL=left, term=self.term, cluster_id=7)
         self.asked += 1
         if self.asked > 1:
             self.now += self.stands_still_s  # before the answer is read

@@ -227,11 +227,16 @@ class Call:
         """
         own = self._own_ids() if line.before else set()
         same = [each for each in line.before if each.turn and each.turn.task_id in own]
-        # A restored store may have an entry of this very delivery, on the worker's former lease.
-        others = [each for each in same if each.turn and each.turn.nonce != self.nonce]
-        for each in others if self.unscheduled else ():
+        for each in same:
+            assert each.turn is not None
             theirs = int(self.process.keys.parts(each.key)[2], 16)
-            if each.turn and each.turn.r >= self.r and (theirs == lease.id or self._is_renewed(theirs)):
+            if each.turn.nonce == self.nonce:  # a restored store has it, on the worker's former lease
+                self._step_aside(each)
+            elif (
+                self.unscheduled
+                and each.turn.r >= self.r
+                and (theirs == lease.id or self._is_renewed(theirs))
+            ):
                 text = f"second delivery, already running or in line on {each.holder}"
                 logger.info("%s not run: %s", self, text)
                 raise Ignore(text)

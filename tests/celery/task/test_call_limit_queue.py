@@ -111,7 +111,7 @@ def test_a_call_takes_its_own_entry_in_a_restored_store_for_no_other_delivery(
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The backup has the entry, on the worker's former lease. That begins its TTL anew, as if renewed."""
-    stands(stage, "ours", ttl=2)
+    stands(stage, "ours", ttl=600)
     monkeypatch.setattr(Call, "_is_renewed", lambda *_: True)
     waiting = dataclasses.replace(call(process, {"lock": ["customer"], "wait": 60}), nonce="other")
     assert isinstance(waiting.take(), HeldKey)
