@@ -6,7 +6,7 @@ call, and its outcome is recorded after it. A request whose run cannot be claime
 
 import dataclasses
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -18,10 +18,10 @@ from celery.utils.log import get_logger
 from jobguard.celery.task import run_without_store
 from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.delivered_message import Delivery
-from jobguard.celery.task.guard import ClaimedRun, Guard
+from jobguard.celery.task.guard import ClaimedRun, Guard, held_tokens
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import Recorded
-from jobguard.celery.task.stopping import RunAborted
+from jobguard.celery.task.stopping import RunAborted, StoppableBody
 from jobguard.errors import LockLost
 from jobguard.runs.stored_records import HEADER
 
@@ -47,21 +47,24 @@ def run_batch(guard: Guard, task: Any, requests: Any, body: Callable[[Any], Any]
     process, nonce = guard.own_process(), secrets.token_hex(16)
     process.mark_guarded(task.name)
     first_of_each = {(each.id, each.request_dict.get("retries")): each for each in reversed(ours)}
+    stoppable = StoppableBody(nonce)  # one for all, because they have one body
     runs: dict[int, ClaimedRun | RunBody | None] = {}  # by the position of their requests
+    gone: dict[int, tuple[ClaimedRun, str]] = {}
     try:
         for position, request in enumerate(requests):
             if _is_ours(request):
                 setattr(request, _PASSED, True)
                 # A copy in the same batch has the same nonce, so its claim would pass for a repeated one.
                 is_copy = first_of_each[request.id, request.request_dict.get("retries")] is not request
-                runs[position] = (
-                    None if is_copy else _claim_run(guard, process, task, request, nonce, position)
-                )
-        # Only now, because this process may have stood still since the first claim.
-        ready = {position: _if_still_claimed(run) for position, run in runs.items()}
-        accepted = [each for position, each in enumerate(requests) if ready.get(position, True)]
-        return _run_once([*filter(None, ready.values())], partial(body, accepted)) if accepted else None
+                runs[position] = None if is_copy else _claim_run(guard, task, request, stoppable, position)
+        gone = _gone(process, {at: run for at, run in runs.items() if isinstance(run, ClaimedRun)})
+        runs |= dict.fromkeys(gone)
+        accepted = [each for position, each in enumerate(requests) if runs.get(position, True)]
+        bodies = [run.run if isinstance(run, ClaimedRun) else run for run in runs.values() if run]
+        return _run_once(bodies, partial(body, accepted)) if accepted else None
     finally:
+        for run, reason in gone.values():  # only now, because each may wait for the store
+            run.abandon(reason)
         process.report_end(nonce)
 
 
@@ -70,8 +73,9 @@ def _is_ours(request: Any) -> bool:
 
 
 def _claim_run(
-    guard: Guard, process: PoolProcess, task: Any, request: Any, nonce: str, position: int
+    guard: Guard, task: Any, request: Any, stoppable: StoppableBody, position: int
 ) -> ClaimedRun | RunBody | None:
+    process, nonce = guard.own_process(), stoppable.nonce
     context = Context(request.request_dict, args=request.args, kwargs=request.kwargs)
     try:
         delivery = Delivery.read(task, context, getattr(context, HEADER))
@@ -80,6 +84,7 @@ def _claim_run(
         delivery = dataclasses.replace(delivery, header=header, nonce=nonce)
         claimed = claim(process, delivery)
         if isinstance(claimed, Claim):
+            claimed = dataclasses.replace(claimed, stoppable=stoppable)
             return guard.claimed_run(process, claimed, delivery, unsent_name=f"{nonce}-{position}")
     except (Ignore, Reject):
         return None
@@ -88,15 +93,16 @@ def _claim_run(
     return partial(run_without_store.run, process, delivery, claimed.why)
 
 
-def _if_still_claimed(run: ClaimedRun | RunBody | None) -> RunBody | None:
-    if not isinstance(run, ClaimedRun):
-        return run
-    try:
-        run.ensure_claim()
-    except RunAborted as aborted:
-        run.abandon(str(aborted))
-        return None
-    return run.run
+def _gone(process: PoolProcess, runs: Mapping[int, ClaimedRun]) -> dict[int, tuple[ClaimedRun, str]]:
+    """Return the runs whose claims are gone, with the reason. This process may have stood still since."""
+    held = held_tokens(process, [run.claim for run in runs.values()], process.keys.prefix("active"))
+    gone = {}
+    for position, run in runs.items():
+        try:
+            run.ensure_claim(held)
+        except RunAborted as aborted:
+            gone[position] = run, str(aborted)
+    return gone
 
 
 def _run_once(runs: Sequence[RunBody], body: Callable[[], Any]) -> Any:

@@ -16,8 +16,7 @@ No run is called "ran" if the store rejected that outcome.
 import logging
 import os
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -44,13 +43,13 @@ from jobguard.celery.task.rejected import Recorded, drop
 from jobguard.celery.task.stopping import CLAIM_TAKEN, GREEN_KILL, GREEN_LIMIT, RunAborted, raised_by_celery
 from jobguard.celery.task.worker_directory import ActivityReport, WorkerDirectory
 from jobguard.errors import JobguardError, LockLost, NotGuarded, OutcomeUnknown, ServerError, Unavailable
-from jobguard.etcd.txn import get_op
+from jobguard.etcd.txn import get_prefix_op
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings
 from jobguard.runs.masking import error_text, kept_text, traceback_text
 from jobguard.runs.recovery import DEADLINE_GRACE, RESTORED
 from jobguard.runs.stored_records import HEADER, Done, Outcome, Verdict, cluster_name, is_from_backup
-from jobguard.runs.transaction_parts import Transaction, Written, first
+from jobguard.runs.transaction_parts import Transaction, Written, kvs
 from jobguard.settings import Settings
 
 logger = get_logger(__name__)
@@ -87,7 +86,7 @@ class Guard:
             run = self.claimed_run(process, claimed, delivery)
 
             def begin() -> Any:
-                run.ensure_claim()
+                run.ensure_claim(held_tokens(process, [claimed], process.keys.active(delivery.occurrence)))
                 return body()
 
             return run.run(begin)
@@ -146,6 +145,21 @@ class Guard:
             # process would read the reports of only one, and free the claims of the other.
             process = self._processes.setdefault(os.getpid(), made)
         return process
+
+
+def held_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) -> dict[bytes, int] | None:
+    """Read the tokens of the claims below `prefix`, by key, if this process has stood still since `claims`.
+
+    An operator may have released a run, which may have run elsewhere since. Returns None if there was no need
+    to ask, or no answer. Then the lease decides.
+    """
+    if all(boottime() - each.sent_at < _SOON_S for each in claims):
+        return None
+    try:
+        answer = process.client.txn(success=(get_prefix_op(prefix),), timeout=_ASK_S)
+    except JobguardError:
+        return None
+    return {kv.key: kv.create_revision for kv in kvs(answer, 0)}
 
 
 def after_delivery(task: Any, state: str, **_: Any) -> None:
@@ -215,18 +229,12 @@ class ClaimedRun:
             self._close(self._done(verdict, reason=reason))
         drop(self.delivery, reason, revoke=True)
 
-    def ensure_claim(self) -> None:
-        """Raise RunAborted if the claim is gone, because this process stood still since it sent the claim."""
-        claim, process = self.claim, self.process
-        process.ensure_lease(claim.lease)
-        if boottime() - claim.sent_at < _SOON_S:
-            return
-        # An operator may have released the run, which may have run elsewhere since.
-        key = get_op(process.keys.active(self.delivery.occurrence))
-        with suppress(JobguardError):  # without an answer, the lease decides
-            active = first(process.client.txn(success=(key,), timeout=_ASK_S), 0)
-            if active is None or active.create_revision != claim.token:
-                raise RunAborted(CLAIM_TAKEN)
+    def ensure_claim(self, held: Mapping[bytes, int] | None) -> None:
+        """Raise RunAborted if the claim is gone. `held` is the result of `held_tokens`."""
+        self.process.ensure_lease(self.claim.lease)
+        key = self.process.keys.active(self.delivery.occurrence)
+        if held is not None and held.get(key) != self.claim.token:
+            raise RunAborted(CLAIM_TAKEN)
 
     def run(self, body: Callable[[], Any]) -> Any:
         claim = self.claim

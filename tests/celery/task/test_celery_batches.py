@@ -13,6 +13,7 @@ from celery.exceptions import Reject, Retry
 
 from jobguard.celery.task import guard
 from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.runs.stored_records import Occurrence, Verdict, header
@@ -116,6 +117,24 @@ def test_a_run_that_was_released_since_its_claim_is_left_out(
     assert task([message(bench, each, each.job) for each in runs]) == 1
     assert task.got == [[runs[1 - released].job]]
     assert bench.verdict(runs[1 - released]).verdict is Verdict.RAN
+
+
+def test_a_body_that_was_told_to_stop_counts_for_none_of_its_runs(
+    task: Any, bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has caught RunAborted, and returned."""
+    call, told = StoppableBody.call, []
+
+    def stop_once(stoppable: StoppableBody, body: Any) -> Any:
+        if not told:
+            told.append(stoppable)
+            stoppable.flag("the worker's lease was not renewed in time", 0.0)
+        return call(stoppable, body)
+
+    monkeypatch.setattr(StoppableBody, "call", stop_once)
+    runs = [bench.plan("count", "count"), bench.plan("other", "count")]
+    task([message(bench, each, each.job) for each in runs])
+    assert [bench.client.get(bench.keys.done(each)) for each in runs] == [None, None]
 
 
 def test_a_plain_call_passes(task: Any) -> None:
