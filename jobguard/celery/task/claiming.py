@@ -3,11 +3,13 @@
 If the store rejects the claim, rejected.py decides what happens to the delivery.
 """
 
+import dataclasses
 import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import NoReturn
 
+import msgspec
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
 
@@ -185,6 +187,9 @@ def _store_answers(process: PoolProcess) -> bool:
 def _leave_unclaimed(delivery: Delivery, error: Exception) -> NoReturn:
     """Raise Ignore and leave the run open. Its message is published again, by a beat or else from here."""
     logger.warning("%s not run: left unclaimed, to be published again: %s", delivery, error)
-    if delivery.header.own_call or delivery.header.without_store:
+    if delivery.is_redelivery:  # the run may have ended without a result, and no beat sends it then
+        header = msgspec.structs.replace(delivery.header, replaces=delivery.r)
+        resend.send_later(dataclasses.replace(delivery, header=header))
+    elif delivery.header.own_call or delivery.header.without_store:
         resend.send_later(delivery)
     raise Ignore(f"left unclaimed: {error}")

@@ -216,15 +216,10 @@ class GuardedRequest:
             return False
         logger.warning("%s: outcome was recorded before its process died; delivering it again", self)
         task_ready(self)
-        # No beat sends a run that has ended. If the next worker cannot ask the store, it must do so itself.
-        sent = _replace(self, msgspec.structs.replace(header, own_call=True))
-        if not self.task.acks_late or self.acknowledged:
-            return sent
-        if sent:
-            self.acknowledge()
-        else:
+        if self.task.acks_late and not self.acknowledged:
             self.reject(requeue=True)
-        return True
+            return True
+        return _replace(self, header)
 
 
 def _deaths(request: Any, header: Header) -> int:

@@ -177,6 +177,19 @@ def test_what_cannot_be_claimed_comes_again_though_no_beat_can_send_it(
     assert_later(sent)
 
 
+@pytest.mark.parametrize("by", ["its worker", "the broker"])
+def test_a_redelivery_comes_again_if_the_store_is_away(
+    task: Any, sent: list[dict[str, Any]], by: str
+) -> None:
+    """Its run may have ended without a result. No beat sends it then, and its caller would wait for ever."""
+    task.acks_late = by == "the broker"
+    ours = PLANNED if task.acks_late else {**PLANNED, "replaces": 1}
+    request = delivered(ours, delivery_info={"redelivered": task.acks_late})
+    with pytest.raises(Ignore):
+        claiming.claim(pool_process(Unavailable("it is away")), Delivery.read(task, request, ours))
+    assert [message[HEADER]["replaces"] for message in sent] == [1]
+
+
 @pytest.mark.parametrize(("before", "published", "notes"), [(0, 0, 1), (0, 1, 1), (0, 2, 0), (4, 5, 1)])
 def test_only_the_last_message_of_a_waiting_run_makes_the_beat_send_another(
     task: Any, before: int, published: int, notes: int
@@ -273,9 +286,6 @@ class Request:
     def on_failure(self, *_: object) -> None: ...
 
     def reject(self, requeue: bool) -> None: ...
-
-    def acknowledge(self) -> None:
-        self.acknowledged = True
 
 
 def died(task: Any, ours: dict[str, Any], how: Exception) -> Any:
@@ -416,14 +426,9 @@ def test_the_retry_of_an_unguarded_copy_gives_the_outcome_that_the_copy_has_over
         found()
 
 
-@pytest.mark.parametrize("acks_late", [False, True])
 def test_an_outcome_whose_process_died_is_given_by_a_message_that_says_so(
-    task: Any, sent: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, acks_late: bool
+    task: Any, sent: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No beat sends a run that has ended. So a worker that cannot ask the store must send it once more."""
     monkeypatch.setattr("jobguard.celery.worker.request.is_settled", lambda *_: False)
-    task.acks_late = acks_late
-    told = died(task, PLANNED, WorkerLostError())
-    told.then(RAN)
-    assert [(each[HEADER]["replaces"], each[HEADER].get("own_call")) for each in sent] == [(1, True)]
-    assert told.request.acknowledged is acks_late
+    died(task, PLANNED, WorkerLostError()).then(RAN)
+    assert [message[HEADER]["replaces"] for message in sent] == [1]

@@ -160,7 +160,7 @@ _BUGS = [
         "jobguard.celery.task.claiming",
         "_leave_unclaimed",
         r"""
--    if delivery.header.own_call or delivery.header.without_store:
+-    elif delivery.header.own_call or delivery.header.without_store:
 -        resend.send_later(delivery)
      raise Ignore(f"left unclaimed: {error}")
 """,
