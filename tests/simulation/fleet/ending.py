@@ -208,6 +208,9 @@ class History:
                 run.lapses.append(now)
             case "open" if there:
                 run.open = decode(event.record.value, Open)
+                if run.open.unguarded:
+                    start = run.open.occurrence, run.open.n, run.open.r
+                    self.world.ledger.noted_unguarded.setdefault(start, now)
 
 
 def _end_of_pause(record: Record) -> float:

@@ -78,6 +78,7 @@ class Ledger:
     released: set[int] = field(default_factory=set)  # tokens; a release does not stop the body
     # Which worker had it, and by when a beat has met that one, unless it was hidden for longer.
     unguarded: dict[Start, tuple[SimProcess, float]] = field(default_factory=dict)
+    noted_unguarded: dict[Start, float] = field(default_factory=dict)  # when a beat wrote that down
     ran_unguarded: set[Start] = field(default_factory=set)  # with those that a beat has overlooked
     rerun: set[Occurrence] = field(default_factory=set)  # by an operator, perhaps after a restore
     replaced_at: dict[int, float] = field(default_factory=dict)  # when each store was, by the calendar
@@ -98,17 +99,18 @@ class Ledger:
         # run may be sent again, see docs/decisions/0039.
         repeated |= start[0] in self._offline and len(self._beats[start[0]]) > 1
         before, met = self.unguarded.get(start, (worker, float("inf")))
-        if sent > max(met, before.hidden_until + MET_S) and not repeated:
+        noted = self.noted_unguarded.get(start, float("inf")) if start in self.unguarded else float("inf")
+        if sent > min(noted, max(met, before.hidden_until + MET_S)) and not repeated:
             raise Broken(f"{start} was sent again after a worker without jobguard had started it")
         if not guarded:
             self.unguarded.setdefault(start, (worker, max(worker.connected_at, worker.stopped_until) + MET_S))
             self.ran_unguarded.add(start)
 
-    def begin_without_store(self, body: Body, *, allowed: bool) -> None:
+    def begin_without_store(self, body: Body, sent: float, *, allowed: bool) -> None:
         """Note a run that started without a claim, as its policy `no_quorum` may allow."""
         # A retry may have waited for the one before it, while the store still answered.
         silent_s = _ASKS_S if body.retry else CLAIM_TIMEOUT_S
-        if not allowed or body.began < body.process.store_answered_at + silent_s:
+        if not allowed or body.began < max(body.process.store_answered_at + silent_s, sent + CLAIM_TIMEOUT_S):
             raise Broken(f"{body} has no claim, though the store answered or its policy forbids that")
         occurrence = Occurrence(body.run.job, body.run.nominal_time)
         self.without_store.add(occurrence)

@@ -228,7 +228,7 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             return unstarted and (not run.is_included(-slack) or run.planned > run.latest_start - slack)
         case "late":
             latest = run.latest_start
-            if run.open and run.open.unguarded:  # then it keeps others waiting only for a period
+            if run.waits and run.open and run.open.unguarded:  # it keeps others waiting only for a period
                 latest = min(latest, run.planned + run.job.policy.get("start_deadline", max(run.every_s, 60)))
             return unstarted and run.ended > latest - slack
         case "expired":  # a later attempt's message, or one that a beat sent without the store

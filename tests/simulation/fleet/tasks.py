@@ -184,7 +184,7 @@ class Tasks:
                 yield body
             else:
                 allowed = policy.get("no_quorum") == "run-unguarded" and planned.limit is None
-                self.ledger.begin_without_store(body, allowed=allowed)
+                self.ledger.begin_without_store(body, task.request.published_at, allowed=allowed)
         if planned.limit is not None and guarded and task.app.conf.jobguard_namespace == KEYS.namespace:
             key = jobguard.held()
             holder = Holder(system.running, system.kernel.now, key, task.request.id, continues, token)
