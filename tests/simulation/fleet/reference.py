@@ -217,7 +217,9 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             # Or it dies between the claim and the body, or its lease does. A first try is then sent again.
             died |= not is_last and (
                 ("WorkerLostError" in done.reason and (done.r > 0 or run.may_die_first))
-                or any(each in done.reason for each in ("was not renewed", "before the body began"))
+                or any(
+                    each in done.reason for each in ("was not renewed", "lease was lost", "before the body")
+                )
             )
             # A body counts as lost if its process did not see that its lease was renewed, however it ended.
             died |= (
