@@ -132,6 +132,9 @@ def _send_claim(
             raise
         if isinstance(answer, Rejected):
             return answer
+        if not process.holds(lease):  # the body would be stopped at once, and its attempt lost
+            _take_back(process, delivery, attempt, lease.id)
+            _leave_unclaimed(delivery, Unavailable("the worker's lease ended while it waited for the store"))
         body = StoppableBody(attempt.nonce)
         may_stop = process.policy(delivery.header.job).on_suspect == "stop"
         return Claim(attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at)
@@ -152,7 +155,7 @@ def _attempt(process: PoolProcess, delivery: Delivery) -> Attempt:
 
 
 def _take_back(process: PoolProcess, delivery: Delivery, attempt: Attempt, lease: int) -> None:
-    """Have the worker's main process undo a claim that was sent but not answered."""
+    """Have the worker's main process undo a claim that was answered too late, or not at all."""
     # The claim may still be on its way to the store. `delete_child` also deletes this process's name there,
     # so a claim that arrives later is rejected.
     step = claim_endings.give_back(

@@ -24,7 +24,7 @@ from jobguard.errors import LockLost, Unavailable
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.stored_records import Completed, Occurrence, Verdict, decode, header
-from tests.harness.workers import Bench
+from tests.harness.workers import Bench, until
 
 
 @pytest.fixture
@@ -84,6 +84,25 @@ def test_no_body_begins_after_its_worker_has_lost_the_lease(
     with pytest.raises(LockLost, match="before the body began"):
         Guard(app).run(task, task.request, header(bench.namespace, occurrence, 1), lambda: began.append("it"))
     assert began == []
+
+
+def test_a_claim_that_outlasts_its_lease_is_taken_back_and_the_run_is_not_lost(
+    bench: Bench, app: Celery, task: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The store takes the claim after a long outage, because its new leader has renewed every lease."""
+    send, occurrence = PoolProcess.send, bench.plan("waited", "t")
+    ours = header(bench.namespace, occurrence, 1)
+    with monkeypatch.context() as away:
+
+        def answer_late(process: PoolProcess, *args: Any) -> Any:
+            away.setattr(PoolProcess, "lease", lambda _: WorkerLease())
+            return send(process, *args)
+
+        away.setattr(PoolProcess, "send", answer_late)
+        with pytest.raises(Ignore, match="left unclaimed"):
+            Guard(app).run(task, task.request, ours, lambda: "too early")
+    until(lambda: bench.active(occurrence) is None, "the claim is taken back")
+    assert Guard(app).run(task, task.request, ours, lambda: "result") == "result"
 
 
 def test_no_body_begins_after_an_operator_has_released_its_run(
