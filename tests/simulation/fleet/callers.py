@@ -100,6 +100,7 @@ class Callers:
     def _note_result(self, task_id: str) -> None:
         stored = Stored(self.world.system.running, self._has_result(task_id), self.world.kernel.now)
         self.stored[task_id].append(stored)
+        self.world.project.tasks.limits.note_state(stored.by, task_id)
 
     # --- a client ---
 

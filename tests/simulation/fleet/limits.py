@@ -7,6 +7,7 @@ from celery.states import SUCCESS
 from jobguard.celery.current import Held
 from tests.simulation.fleet.broker import Transport
 from tests.simulation.fleet.ledger import Broken, Work
+from tests.simulation.fleet.processes import SimProcess
 
 _CLOCKS_S = 2.5  # by which two workers may differ about the store's time
 
@@ -25,6 +26,7 @@ class Holder(Work):
     task_id: str
     continues: bool  # when it has lost the key: it belongs to a run whose policy `on_suspect` says so
     run_token: int  # of its run, or 0
+    state: str = ""  # that its process has stored for it in the result backend
 
     def __str__(self) -> str:
         return f"{self.task_id} on {self.process.name} with {self.key.name}, token {self.key.fencing_token}"
@@ -33,17 +35,24 @@ class Holder(Work):
         """Whether so few seconds have passed since it ended."""
         return now < (self.ended or now) + window_s - _CLOCKS_S
 
-    @property
-    def completed(self) -> bool:
-        """Whether Celery has taken the body's result. It has not if the process died first."""
-        return self.how == "returned" and Transport.broker.state_of(self.task_id) == SUCCESS
-
 
 @dataclass
 class Limits:
     released: set[int]  # tokens of runs; a release does not stop the body
     holders: list[Holder] = field(default_factory=list)
     recorded: set[tuple[int, str]] = field(default_factory=set)  # completed calls: process ids and task ids
+
+    def note_state(self, process: SimProcess | None, task_id: str) -> None:
+        for each in self.holders:
+            if each.process is process and each.task_id == task_id and each.ended and not each.state:
+                each.state = Transport.broker.state_of(task_id)
+
+    def _has_completed(self, holder: Holder) -> bool:
+        """Whether Celery has taken the body's result: from its process, or from our record of it."""
+        state = holder.state
+        if (holder.process.pid, holder.task_id) in self.recorded:
+            state = Transport.broker.state_of(holder.task_id)
+        return holder.how == "returned" and state == SUCCESS
 
     def begin(self, holder: Holder, limit: Limit) -> None:
         # A store that is restored is another cluster, which knows only the keys in its backup.
@@ -60,8 +69,6 @@ class Limits:
         for other in before:
             if limit.at_most == 1 and other.key.fencing_token >= holder.key.fencing_token:
                 raise Broken(f"the token of {holder} is not larger than that of {other}")
-            # If its process died before the store heard of it, another delivery has given the result.
-            is_known = other.process.alive or (other.process.pid, other.task_id) in self.recorded
-            if other.is_within(limit.window_s, holder.began) and other.completed and is_known:
+            if other.is_within(limit.window_s, holder.began) and self._has_completed(other):
                 raise Broken(f"{holder} began within the window of {other}")
         self.holders.append(holder)
