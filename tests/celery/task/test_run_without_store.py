@@ -99,7 +99,7 @@ def test_a_run_that_needs_its_turn_or_whose_process_was_suspended_is_left_unclai
         keys=Keys("default"),
         settings=Settings(),
     )
-    task, request = SimpleNamespace(name="t"), SimpleNamespace(id="1", retries=0)
+    task, request = SimpleNamespace(name="t", acks_late=False), SimpleNamespace(id="1", retries=0)
 
     def without_store() -> object:
         ours = header("default", Occurrence("work", START), 1, without_store=True)
