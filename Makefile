@@ -73,11 +73,11 @@ $(NEWER): pyproject.toml constraints.txt
 demo: $(READY)
 	@$(BIN)/jobguard demo $(ARGS)
 
-# The first time, one process compiles the tests while the packages arrive. Otherwise each of the six does.
+# The first time, one process compiles the tests while the packages arrive. Otherwise each of the eight does.
 test: $(READY)
 	@test -d tests/__pycache__ || $(BIN)/python -m pytest --collect-only >/dev/null & $(BIN)/python -m tests.harness.debian && wait
 	@echo "Running the tests (10 to 15 minutes: real nodes, workers and brokers are started and killed)"
-	@$(BIN)/python -m pytest --numprocesses 6 --dist loadfile --no-loadscope-reorder $(ARGS)
+	@$(BIN)/python -m pytest --numprocesses 8 --dist loadfile --no-loadscope-reorder $(ARGS)
 
 bounds: $(READY)
 	@$(BIN)/python -m tests.harness.debian
