@@ -270,12 +270,18 @@ def test_each_of_many_that_were_sent_has_a_record(stage: Stage) -> None:
     assert stage.done() == []
 
 
-def test_another_beat_that_thinks_it_was_missed_does_not_take_its_verdict_away(stage: Stage) -> None:
+def ran_before_it_was_planned(stage: Stage) -> Done:
+    """Let a worker record the first run, which a beat has sent without the store."""
     stage.term(job(**DARING))
     ran = Occurrence("work", START + timedelta(minutes=1))
     told = Done(job="work", nominal=ran.nominal, verdict=Verdict.RAN, nonce="w", finished=stage.now)
     step = claims.record_unguarded(stage.keys, ran, 1, 0, told)
     stage.client.txn(step.compare, step.success, step.failure)
+    return told
+
+
+def test_another_beat_that_thinks_it_was_missed_does_not_take_its_verdict_away(stage: Stage) -> None:
+    ran_before_it_was_planned(stage)
     stage.at(185)
     stage.term(job(**DARING)).plan_due()
     assert [(f"{each.nominal:%H:%M}", each.verdict) for each in stage.done()] == [
@@ -286,11 +292,7 @@ def test_another_beat_that_thinks_it_was_missed_does_not_take_its_verdict_away(s
 
 def test_another_beat_opens_no_run_that_has_its_verdict(stage: Stage) -> None:
     """It does not know that the beat before it has sent the run without the store."""
-    stage.term(job(**DARING))
-    ran = Occurrence("work", START + timedelta(minutes=1))
-    told = Done(job="work", nominal=ran.nominal, verdict=Verdict.RAN, nonce="w", finished=stage.now)
-    step = claims.record_unguarded(stage.keys, ran, 1, 0, told)
-    stage.client.txn(step.compare, step.success, step.failure)
+    told = ran_before_it_was_planned(stage)
     stage.at(75)
     stage.term(job(**DARING)).plan_due()
     assert (stage.open(), stage.done()) == ([], [told])

@@ -1,6 +1,7 @@
 """Simulate beats, workers and their broker on all cores (`make sim ARGS=--fleet`), or replay one history.
 
-A history depends only on its seed and on the code. The run tells how to replay each one that breaks.
+A history depends only on its seed and on the code. For each history that breaks, this program prints
+the command that replays it.
 """
 
 import os

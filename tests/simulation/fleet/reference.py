@@ -218,7 +218,8 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             died |= not is_last and (
                 ("WorkerLostError" in done.reason and (done.r > 0 or run.may_die_first))
                 or any(
-                    each in done.reason for each in ("was not renewed", "lease was lost", "before the body")
+                    each in done.reason
+                    for each in ("was not renewed", "lease was lost", "before the body began")
                 )
             )
             # A body counts as lost if its process did not see that its lease was renewed, however it ended.

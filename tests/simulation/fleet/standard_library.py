@@ -67,8 +67,7 @@ def _strand() -> Strand | None:
 
 
 def _process() -> SimProcess | None:
-    strand = system and system.kernel.running
-    return strand and strand.process  # type: ignore[return-value]
+    return None if system is None else system.running
 
 
 # --- clocks ---
