@@ -237,6 +237,8 @@ def check_ending(world: "World") -> Counter[str]:
     with_key = {each.name for each in world.project.tasks.planned if each.limit is not None}
     at_its_report = any(step.startswith("report ") for step in world.faults.steps.struck)
     releases = [each for each in world.faults.operators.acts if each.kind == "release_run"]
+    holders = world.project.tasks.limits.holders
+    plain = {each.task_id for each in holders if each.how == "returned" and not each.run_token}
     broken = []
     for occurrence, run in runs.items():
         # A soft time limit may strike a process before it can note that it guards the task.
@@ -251,6 +253,9 @@ def check_ending(world: "World") -> Counter[str]:
         returned = {
             each.run.attempt for each in run.bodies if each.how == "returned" and each.run.attempt < last
         }
+        run.returned_unclaimed = (
+            bool(run.ran_unguarded) and task_id(KEYS.namespace, occurrence, last) in plain
+        )
         attempts = set(range(1, 2 + len(run.bodies))) - returned
         own = {task_id(KEYS.namespace, occurrence, n) for n in attempts}
         tasks = [run.job.task] if not any(each.how == "Ignore" for each in run.bodies) else ["task"]

@@ -47,6 +47,7 @@ class PlannedRun:
     unguarded: bool = False  # a worker without jobguard may have had its message
     may_die_first: bool = False  # its process may have died between its last report and the body
     ran_unguarded: set[tuple[int, int]] = field(default_factory=set)  # attempts and retries, by such a worker
+    returned_unclaimed: bool = False  # in a retry whose header such a worker has lost, and which had its key
     without_store: bool = False  # it has run without a claim, by the policy `no_quorum`
     in_use: list[Use] = field(default_factory=list)  # by other calls: the keys that its task may need
     open: Open | None = None  # its last record before the verdict
@@ -201,7 +202,7 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
     has_no_key = _has_no_key(run, slack) and (not is_last or how == "handed back")
     match str(done.verdict):
         case "ran":
-            return is_last and how in ("returned", "Ignore")
+            return (is_last and how in ("returned", "Ignore")) or run.returned_unclaimed
         case "failed":  # a time limit may strike between the claim and the body, and right after the body
             at_limit = "TimeLimitExceeded" in (done.reason or done.error)
             return has_no_key or at_limit or (is_last and how not in ("returned", "Ignore"))
