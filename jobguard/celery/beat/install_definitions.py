@@ -270,8 +270,10 @@ class Definitions:
                 return None
             start, written_in = cursor.record.nominal, cursor.record.cluster
         else:
-            new = job.definition(now, self.version, self.host)
-            start, written_in = max(cursor.record.nominal, now) if cursor else now, self.cluster
+            # If this host's clock is behind, its next run may have started in the store before a restore.
+            since = max(now, self._owner.since) if self._owner and self._owner.former else now
+            new = job.definition(since, self.version, self.host)
+            start, written_in = max(cursor.record.nominal, since) if cursor else since, self.cluster
         following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=written_in)
         step = beat_transactions.install(
             self.keys,

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from jobguard import observe, schedules
+from jobguard.celery.beat import install_definitions
 from jobguard.celery.beat.entries import Job, PlainMessage
 from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.recover_runs import Upkeep
@@ -234,6 +235,20 @@ def test_a_beat_whose_clock_is_behind_repeats_no_run_after_a_restore(
         stage.at(60 * minute)
         stage.term().plan_due()
     assert ([each.reason for each in stage.done()], stage.sent) == ([RESTORED], [("02:02:00", 1, 0)])
+
+
+def test_nor_does_it_repeat_a_run_of_a_job_that_is_newer_than_the_backup(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage.term(job("older", every_s=3600))
+    monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
+    monkeypatch.setattr(install_definitions, "store_time", lambda _: stage.now + timedelta(seconds=9))
+    stage.at(55)
+    leader = stage.term(job("older", every_s=3600), job("work"), version=2)
+    for minute in (1, 2):
+        stage.at(60 * minute)
+        leader.plan_due()
+    assert stage.sent == [("02:02:00", 1, 0)]
 
 
 def test_runs_are_caught_up_long_after_a_restore(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
