@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-import msgspec
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
@@ -80,8 +79,7 @@ def _claim_run(
     try:
         delivery = Delivery.read(task, context, getattr(context, HEADER))
         # Runs of one job in one batch do not overlap, because one body takes them all.
-        header = msgspec.structs.replace(delivery.header, overlap="allow")
-        delivery = dataclasses.replace(delivery, header=header, nonce=nonce)
+        delivery = dataclasses.replace(delivery.with_header(overlap="allow"), nonce=nonce)
         claimed = claim(process, delivery)
         if isinstance(claimed, Claim):
             claimed = dataclasses.replace(claimed, stoppable=stoppable)

@@ -3,13 +3,11 @@
 If the store rejects the claim, rejected.py decides what happens to the delivery.
 """
 
-import dataclasses
 import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import NoReturn
 
-import msgspec
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
 from celery.utils.log import get_logger
 
@@ -68,28 +66,26 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Recorded | Unguar
     If the attempt has completed before, but Celery has not stored its result, returns the recorded outcome.
     """
     reject_other_namespace(process, delivery)
-    try:
-        return _claim(process, delivery)
-    except SoftTimeLimitExceeded:
-        resend.send_own_call(delivery)
-        raise
-
-
-def _claim(process: PoolProcess, delivery: Delivery) -> Claim | Recorded | Unguarded:
-    give_up_at = time.monotonic() + process.settings.claim_timeout
     earlier_retry: Seen[Open] | None = None
-    pause = _PAUSE_FIRST_S
-    while True:
-        answer = _send_claim(process, delivery, give_up_at, earlier_retry)
-        if isinstance(answer, Claim | Unguarded):
-            return answer
-        if answer.reason not in _PASSING or time.monotonic() >= give_up_at:
-            return reject(process, delivery, answer)
-        if answer.reason is RejectionReason.CHILD:
-            process.take_new_incarnation()
-        earlier_retry = answer.earlier_retry
-        time.sleep(pause)
-        pause = min(2 * pause, _PAUSE_MAX_S)
+    claiming, pause = delivery, _PAUSE_FIRST_S
+    try:
+        give_up_at = time.monotonic() + process.settings.claim_timeout
+        while True:
+            answer = _send_claim(process, claiming, give_up_at, earlier_retry)
+            if isinstance(answer, Claim | Unguarded):
+                return answer
+            if answer.reason not in _PASSING or time.monotonic() >= give_up_at:
+                return reject(process, delivery, answer)
+            if answer.reason is RejectionReason.CHILD:
+                process.take_new_incarnation()
+            if earlier_retry := answer.earlier_retry:
+                # The next claim tells the beats not to send this retry. That stays so if it is taken back.
+                claiming = delivery.with_header(own_call=True)
+            time.sleep(pause)
+            pause = min(2 * pause, _PAUSE_MAX_S)
+    except SoftTimeLimitExceeded:
+        resend.send_own_call(claiming)
+        raise
 
 
 def _send_claim(
@@ -132,7 +128,7 @@ def _send_claim(
             raise
         if isinstance(answer, Rejected):
             return answer
-        if not process.holds(lease):  # the body would be stopped at once, and its attempt lost
+        if not process.may_start_on(lease):  # the body would be stopped at once, and its attempt lost
             _take_back(process, delivery, attempt, lease.id)
             _leave_unclaimed(delivery, Unavailable("the worker's lease ended while it waited for the store"))
         body = StoppableBody(attempt.nonce)
@@ -190,9 +186,6 @@ def _store_answers(process: PoolProcess) -> bool:
 def _leave_unclaimed(delivery: Delivery, error: Exception) -> NoReturn:
     """Raise Ignore and leave the run open. Its message is published again, by a beat or else from here."""
     logger.warning("%s not run: left unclaimed, to be published again: %s", delivery, error)
-    if delivery.is_redelivery:  # the run may have ended without a result, and no beat sends it then
-        header = msgspec.structs.replace(delivery.header, replaces=delivery.r)
-        resend.send_later(dataclasses.replace(delivery, header=header))
-    elif delivery.header.own_call or delivery.header.without_store:
-        resend.send_later(delivery)
+    if delivery.may_be_the_last:
+        resend.send_later(delivery.to_send_again())
     raise Ignore(f"left unclaimed: {error}")

@@ -2,10 +2,11 @@
 
 import os
 import secrets
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
+import msgspec
 from celery.app.task import Context
 from celery.exceptions import Ignore
 from celery.utils.log import get_logger
@@ -44,6 +45,19 @@ class Delivery:
         # published this one, and says so in the header.
         not_acknowledged = self.task.acks_late and (self.request.delivery_info or {}).get("redelivered")
         return bool(not_acknowledged) or self.header.replaces == self.r
+
+    def with_header(self, **changes: Any) -> "Delivery":
+        return replace(self, header=msgspec.structs.replace(self.header, **changes))
+
+    def to_send_again(self) -> "Delivery":
+        """Return the same delivery with a header for its next message, which stays a redelivery."""
+        return self.with_header(replaces=self.r) if self.is_redelivery else self
+
+    @property
+    def may_be_the_last(self) -> bool:
+        """Whether perhaps no beat sends this message again, so that a worker must not just drop it."""
+        # The run of a redelivery may have ended without a result.
+        return self.header.own_call or self.header.without_store or self.is_redelivery
 
     def done_without_claim(self, verdict: Verdict, reason: str, **fields: Any) -> Done:
         fields |= {"task": self.task.name, "nonce": self.nonce, "worker": self.request.hostname or ""}

@@ -128,6 +128,10 @@ class PoolProcess:
         now = self.lease()
         return now.id == lease.id and boottime() < now.expires_at
 
+    def may_start_on(self, lease: WorkerLease) -> bool:
+        now = self.lease()
+        return now.id == lease.id and now.may_start()
+
     def ensure_lease(self, lease: WorkerLease) -> None:
         """Raise RunAborted if the lease has ended. This process may have been suspended since its claim."""
         if not self.holds(lease):

@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, NoReturn
 
-import msgspec
 from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
 
@@ -80,7 +79,7 @@ def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
     logger.error("%s[%s] not run: %s", delivery.task.name, delivery.request.id, text)
     _report(process, delivery, Rejected(RejectionReason.NAMESPACE, text))
     reason = f"it belongs to jobguard namespace {theirs!r}"
-    if delivery.header.own_call or delivery.header.without_store:
+    if delivery.may_be_the_last:
         _pass_on(delivery, reason)
     raise Ignore(reason)
 
@@ -188,7 +187,7 @@ def _pass_on(delivery: Delivery, reason: str) -> NoReturn:
     # After a day, the beat that planned the run has ended it.
     if passed_on > _PASSED_ON_MAX:
         drop(delivery, f"{reason}, and no worker there took it", revoke=True)
-    header = msgspec.structs.replace(delivery.header, passed_on=passed_on)
+    header = delivery.to_send_again().with_header(passed_on=passed_on).header
     pause = _PASSED_ON_S[min(passed_on, len(_PASSED_ON_S)) - 1]
     sent = resend.send(
         delivery.task, delivery.request, header, after_s=pause, patience_s=resend.BROKER_PATIENCE_S

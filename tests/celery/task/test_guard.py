@@ -2,7 +2,8 @@
 
 import dataclasses
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
-from jobguard.celery.task import guard
+from jobguard.celery.task import guard, resend
 from jobguard.celery.task.call_limit import CLAIM
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.call_limit_queue import Call, HeldKey
@@ -21,8 +22,9 @@ from jobguard.celery.task.worker_directory import Activity, WorkerLease
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import LockLost, Unavailable
+from jobguard.host.boot_clock import boottime
 from jobguard.runs.call_limits import KEY_OF_RUN
-from jobguard.runs.claims import Rejected, RejectionReason
+from jobguard.runs.claims import Claimed, Rejected, RejectionReason
 from jobguard.runs.stored_records import Completed, Occurrence, Verdict, decode, header
 from tests.harness.workers import Bench, until
 
@@ -86,23 +88,50 @@ def test_no_body_begins_after_its_worker_has_lost_the_lease(
     assert began == []
 
 
-def test_a_claim_that_outlasts_its_lease_is_taken_back_and_the_run_is_not_lost(
-    bench: Bench, app: Celery, task: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The store takes the claim after a long outage, because its new leader has renewed every lease."""
-    send, occurrence = PoolProcess.send, bench.plan("waited", "t")
-    ours = header(bench.namespace, occurrence, 1)
-    with monkeypatch.context() as away:
+@contextmanager
+def claims_answered_late(lease_after: Callable[[WorkerLease], WorkerLease]) -> Iterator[None]:
+    """Change the worker's lease while the store takes a claim. Expects that the claim is not used."""
+    send = PoolProcess.send
+    with pytest.MonkeyPatch.context() as away:
 
         def answer_late(process: PoolProcess, *args: Any) -> Any:
-            away.setattr(PoolProcess, "lease", lambda _: WorkerLease())
-            return send(process, *args)
+            answer, lease = send(process, *args), process.lease()
+            if isinstance(answer, Claimed):
+                away.setattr(PoolProcess, "lease", lambda _: lease_after(lease))
+            return answer
 
         away.setattr(PoolProcess, "send", answer_late)
         with pytest.raises(Ignore, match="left unclaimed"):
-            Guard(app).run(task, task.request, ours, lambda: "too early")
+            yield
+
+
+@pytest.mark.parametrize(
+    "lease_after",
+    [lambda _: WorkerLease(), lambda lease: WorkerLease(lease.id, boottime() + 60, ttl=600)],
+    ids=["ended", "about to end"],
+)
+def test_a_claim_that_outlasts_its_lease_is_taken_back_and_the_run_is_not_lost(
+    bench: Bench, app: Celery, task: Any, lease_after: Callable[[WorkerLease], WorkerLease]
+) -> None:
+    """The store takes the claim after a long outage, because its new leader has renewed every lease."""
+    occurrence = bench.plan("waited", "t")
+    ours = header(bench.namespace, occurrence, 1)
+    with claims_answered_late(lease_after):
+        Guard(app).run(task, task.request, ours, lambda: "too early")
     until(lambda: bench.active(occurrence) is None, "the claim is taken back")
     assert Guard(app).run(task, task.request, ours, lambda: "result") == "result"
+
+
+def test_the_retry_of_an_old_worker_is_sent_again_if_its_claim_is_taken_back(
+    bench: Bench, app: Celery, task: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its claim has told the beats that only this message has the arguments, so they do not send it."""
+    sent = []
+    monkeypatch.setattr(resend, "send", lambda _task, _request, header, **_: sent.append(header))
+    task.request.retries = 1
+    with claims_answered_late(lambda _: WorkerLease()):
+        Guard(app).run(task, task.request, header(bench.namespace, bench.plan("old", "t"), 1), lambda: None)
+    assert [each.own_call for each in sent] == [True]
 
 
 def test_no_body_begins_after_an_operator_has_released_its_run(

@@ -140,7 +140,7 @@ def pool_process(answer: Rejected | Exception) -> Any:
         keys=Keys("default"),
         policy=lambda job: policy_of({}, job),
         lease_to_claim_on=lambda until: WorkerLease(1, 1.0, 1.0),
-        client=SimpleNamespace(txn=give),
+        client=SimpleNamespace(txn=give, store_replaced_at=0.0),
         send=give,
         pid=1,
         directory=SimpleNamespace(leave_rejected=nothing),
@@ -178,15 +178,24 @@ def test_what_cannot_be_claimed_comes_again_though_no_beat_can_send_it(
 
 
 @pytest.mark.parametrize("by", ["its worker", "the broker"])
-def test_a_redelivery_comes_again_if_the_store_is_away(
-    task: Any, sent: list[dict[str, Any]], by: str
+@pytest.mark.parametrize(
+    ("answer", "namespace"),
+    [
+        (Unavailable("it is away"), "default"),
+        (Rejected(RejectionReason.ELSEWHERE, "it was planned in another store"), "default"),
+        (AssertionError("the store is not asked"), "staging"),
+    ],
+    ids=["store away", "another store", "another namespace"],
+)
+def test_a_redelivery_comes_again_if_this_worker_cannot_look_at_its_run(
+    task: Any, sent: list[dict[str, Any]], by: str, answer: Any, namespace: str
 ) -> None:
     """Its run may have ended without a result. No beat sends it then, and its caller would wait for ever."""
     task.acks_late = by == "the broker"
-    ours = PLANNED if task.acks_late else {**PLANNED, "replaces": 1}
+    ours = {**PLANNED, "ns": namespace} | ({} if task.acks_late else {"replaces": 1})
     request = delivered(ours, delivery_info={"redelivered": task.acks_late})
     with pytest.raises(Ignore):
-        claiming.claim(pool_process(Unavailable("it is away")), Delivery.read(task, request, ours))
+        claiming.claim(pool_process(answer), Delivery.read(task, request, ours))
     assert [message[HEADER]["replaces"] for message in sent] == [1]
 
 

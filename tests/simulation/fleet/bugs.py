@@ -160,11 +160,25 @@ _BUGS = [
         "jobguard.celery.task.claiming",
         "_leave_unclaimed",
         r"""
--    elif delivery.header.own_call or delivery.header.without_store:
--        resend.send_later(delivery)
+-    if delivery.may_be_the_last:
++    if delivery.is_redelivery:
+         resend.send_later(delivery.to_send_again())
      raise Ignore(f"left unclaimed: {error}")
 """,
         Temper(faults=("cut_off_from_store",), pause_s=5, habits=("retries",), every_s=10),
+    ),
+    Bug(
+        "keeps_a_claim_without_its_lease",
+        "The store answers a claim after an outage, when the worker has given its lease up. The run is lost, "
+        "though its body never began.",
+        "34eb410 Take a claim back that the store answers after the worker's lease has ended",
+        "jobguard.celery.task.claiming",
+        "_send_claim",
+        r"""
+-        if not process.may_start_on(lease):  # the body would be stopped at once, and its attempt lost
++        if False:
+""",
+        Temper(faults=("lose_quorum",), pause_s=10, policy={"on_lost": "fail"}, every_s=5),
     ),
     Bug(
         "counts_an_unstarted_body_as_lost",
