@@ -239,6 +239,7 @@ def check_ending(world: "World") -> Counter[str]:
     releases = [each for each in world.faults.operators.acts if each.kind == "release_run"]
     holders = world.project.tasks.limits.holders
     plain = {each.task_id for each in holders if each.how == "returned" and not each.run_token}
+    stood_still = max(each.stopped_until for each in world.system.processes.values())
     broken = []
     for occurrence, run in runs.items():
         # A soft time limit may strike a process before it can note that it guards the task.
@@ -248,6 +249,7 @@ def check_ending(world: "World") -> Counter[str]:
         run.ran_unguarded = {(n, r) for each, n, r in world.ledger.ran_unguarded if each == occurrence}
         run.without_store = occurrence in world.ledger.without_store
         run.may_die_first = at_its_report or run.job.task in with_key
+        run.may_wait_first = run.job.task in with_key or any(begin < stood_still for begin, _ in run.claims)
         # An attempt may die after its body has returned. With `once`, the next one then does not start.
         last = run.done.n if run.done else 0
         returned = {

@@ -46,6 +46,7 @@ class PlannedRun:
     released: int = 0  # how often an operator has taken it from its worker, or perhaps has
     unguarded: bool = False  # a worker without jobguard may have had its message
     may_die_first: bool = False  # its process may have died between its last report and the body
+    may_wait_first: bool = False  # after its claim: for a key, or because a process stood still
     ran_unguarded: set[tuple[int, int]] = field(default_factory=set)  # attempts and retries, by such a worker
     returned_unclaimed: bool = False  # in a retry whose header such a worker has lost, and which had its key
     without_store: bool = False  # it has run without a claim, by the policy `no_quorum`
@@ -156,6 +157,9 @@ _ASKS_FOR_RETRY = (
 )  # by `replace`, and by `autoretry_for`
 
 
+_LEASE_ENDED = ("was not renewed", "lease was lost", "before the body began")
+
+
 def _missing_start(run: PlannedRun, others: Sequence[PlannedRun]) -> Iterator[str]:
     """Without trouble, each run starts soon and returns, unless another one goes on or has its key."""
     # The broker may have lost a retry that no beat can send again. It keeps its job for a day.
@@ -216,13 +220,9 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
                 last.ended or run.ended, last.process.stopped_until
             )
             # Or it dies between the claim and the body, or its lease does. A first try is then sent again.
-            died |= not is_last and (
-                ("WorkerLostError" in done.reason and (done.r > 0 or run.may_die_first))
-                or any(
-                    each in done.reason
-                    for each in ("was not renewed", "lease was lost", "before the body began")
-                )
-            )
+            by_lease = any(each in done.reason for each in _LEASE_ENDED) and run.may_wait_first
+            by_death = "WorkerLostError" in done.reason and (done.r > 0 or run.may_die_first)
+            died |= not is_last and (by_lease or by_death)
             # A body counts as lost if its process did not see that its lease was renewed, however it ended.
             died |= (
                 "was not renewed" in done.reason and last is not None and last.stood_still(last.ended or 0.0)
