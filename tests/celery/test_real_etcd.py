@@ -114,12 +114,15 @@ def test_one_that_is_filling_up_is_told_of_with_its_own_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("jobguard.doctor._CHANGES_MAX", 5)
-    with (
-        running("etcd-now", tmp_path, extra=["--quota-backend-bytes", "25000"]) as cluster,
-        Client(cluster.endpoints, timeout=30) as client,
-    ):
+    with running("etcd-now", tmp_path) as cluster, Client(cluster.endpoints, timeout=30) as client:
         for _ in range(6):
-            client.put(client.key("k"), "v")
+            client.put(client.key("k"), "v" * 200_000)
+        (node,) = cluster.nodes
+        until(lambda: int(node.status()["dbSize"]) > 1_200_000, "its file has all of that")
+        node.command += ["--quota-backend-bytes", str(int(node.status()["dbSize"]) * 11 // 10)]
+        node.kill(SIGTERM)
+        node.start()
+        node.wait_until_ready()
         checks = found(client)
         assert checks["space"].status == checks["compaction"].status == "warn"
         assert "etcdctl alarm disarm" in checks["space"].fix
