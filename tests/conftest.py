@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import HealthCheck, settings
 
+from tests.harness.folders import ON_DISK, prefer_memory
 from tests.harness.members import run
 from tests.harness.stores import Cluster, Kind, etcd, running
 
@@ -27,6 +28,7 @@ if sys.platform == "linux":
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 os.environ.setdefault("GOMAXPROCS", "1")
 os.environ.setdefault("GOGC", "400")
+prefer_memory()
 
 # No example fails for how long it took: the host may have stood still meanwhile.
 settings.register_profile("any host", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -38,6 +40,7 @@ if "mix_stderr" in signature(CliRunner).parameters:
 
 TESTS = Path(__file__).parent
 LOG_LINES = 30
+MOSTLY_IDLE = ("--heartbeat-interval", "200")  # thirty shared stores wait, and each wakes at every heartbeat
 
 # The files that take longest. No worker of xdist shall begin one when the others are about to end.
 LONGEST = (
@@ -160,6 +163,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, help="replay this one simulated history instead of the usual ones")
 
 
+@pytest.fixture
+def on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Put the test's temporary folders on a disk, where a sync takes time."""
+    monkeypatch.setattr("tempfile.tempdir", str(ON_DISK))
+
+
 @pytest.fixture(scope="session")
 def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Kind], Cluster]]:
     """A store of one node, of the kind you ask for, which all tests share: each needs a namespace of its own.
@@ -171,7 +180,7 @@ def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Kind]
         @cache
         def store(kind: Kind) -> Cluster:
             if kind in ("etcd", "etcd-now"):
-                return Cluster(kind, stack.enter_context(etcd(kind=kind)))
-            return stack.enter_context(running(kind, tmp_path_factory.mktemp(kind)))
+                return Cluster(kind, stack.enter_context(etcd(kind=kind, extra=MOSTLY_IDLE)))
+            return stack.enter_context(running(kind, tmp_path_factory.mktemp(kind), extra=MOSTLY_IDLE))
 
         yield store

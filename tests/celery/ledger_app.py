@@ -8,10 +8,12 @@ import os
 import random
 import time
 from datetime import timedelta
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 from celery import Celery
+from sqlalchemy import Engine
 
 import jobguard
 from jobguard.celery.beat.scheduler import Scheduler
@@ -55,6 +57,15 @@ if plant := os.environ.get("TEST_PLANT"):
     PLANTS[plant]()
 
 
+@cache
+def outbox() -> Engine:
+    """Open the outbox in this pool process. It holds no connection between two bodies."""
+    engine = open_outbox(Path(os.environ["TEST_OUTBOX"]))
+    metadata.create_all(engine)
+    create_guards(engine)
+    return engine
+
+
 def work(seconds: float) -> None:
     """Each effect in a transaction of its own, with time to die between.
 
@@ -66,9 +77,7 @@ def work(seconds: float) -> None:
     with Path(os.environ["TEST_JOURNAL"]).open("a") as journal:
         line = {"occurrence": occurrence, "n": run.attempt, "token": run.fencing_token, "pid": os.getpid()}
         journal.write(json.dumps(line) + "\n")
-    engine = open_outbox(Path(os.environ["TEST_OUTBOX"]))
-    metadata.create_all(engine)
-    create_guards(engine)
+    engine = outbox()
     try:
         for step in STEPS:
             time.sleep(random.uniform(0, seconds))

@@ -12,7 +12,10 @@ from playwright.sync_api import Browser, Page, sync_playwright
 
 from tests.harness.debian import CHROMIUM, program
 
-AXE = {"runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"]}
+AXE = {
+    "runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"],
+    "resultTypes": ["violations"],  # otherwise, axe also describes each element that has passed
+}
 
 FONTS = """<fontconfig>
   <dir>{root}/usr/share/fonts</dir>

@@ -5,6 +5,7 @@ A test can kill, pause and restart each node. Every process is stopped by its ow
 
 import json
 import os
+import shutil
 import signal
 import ssl
 import sys
@@ -20,6 +21,7 @@ from typing import Any, Literal, TypeVar
 
 from tests.harness import debian, forked
 from tests.harness.certificates import Tls
+from tests.harness.folders import ON_DISK
 from tests.harness.gateway import Gateway, b64
 from tests.harness.ports import free_ports
 
@@ -190,10 +192,12 @@ def running(
         yield cluster
     finally:
         cluster.stop()
+        for log in directory.glob("*/member/wal"):  # 128 MiB for each real etcd
+            shutil.rmtree(log)
 
 
 @contextmanager
-def etcd(size: int = 1, kind: Kind = "etcd") -> Iterator[list[Node]]:
+def etcd(size: int = 1, kind: Kind = "etcd", extra: Sequence[str] = ()) -> Iterator[list[Node]]:
     """Run a real etcd to compare answers with. It does not sync its disk, so it is fast but survives no
     crash.
 
@@ -201,8 +205,8 @@ def etcd(size: int = 1, kind: Kind = "etcd") -> Iterator[list[Node]]:
     that only reads (etcd-io/etcd#14110).
     """
     with (
-        tempfile.TemporaryDirectory(prefix="jobguard-test-") as directory,
-        running(kind, Path(directory), size, ["--unsafe-no-fsync"]) as cluster,
+        tempfile.TemporaryDirectory(prefix="jobguard-test-", dir=ON_DISK) as directory,
+        running(kind, Path(directory), size, ["--unsafe-no-fsync", *extra]) as cluster,
     ):
         for node in cluster.nodes:
             eventually(node.knows_its_version, 60, f"the cluster's version at {node.name}")
@@ -272,4 +276,5 @@ def _program(kind: Kind) -> list[str]:
             program = debian.program(*debian.ETCD_3_4)
         case "etcd-now":
             program = debian.program(*debian.ETCD_NOW)
-    return [str(program), "--log-level", "warn", "--initial-cluster-token", str(os.getpid())]
+    cheap = ("--log-level", "warn", "--bcrypt-cost", "4")
+    return [str(program), *cheap, "--initial-cluster-token", str(os.getpid())]

@@ -11,16 +11,20 @@ import socket
 import sys
 import time
 
+_OF_A_NODE = ("encodings.idna", "importlib.readers", "jobguard_store.api.fast_path")
 PREPARED = {
-    "jobguard_store": ("jobguard_store.__main__",),
-    "tests.processes.fillable": ("tests.processes.fillable",),
+    "jobguard_store": ("jobguard_store.__main__", *_OF_A_NODE),
+    "tests.processes.fillable": ("tests.processes.fillable", *_OF_A_NODE),
     "tests.harness.celery_command": (
         "tests.harness.celery_command",
         "celery.backends.redis",
+        *(f"celery.bin.{each}" for each in ("beat", "call", "control", "migrate", "multi", "worker")),
         "celery.concurrency.prefork",
         "celery.worker.consumer",
+        "cffi.cparser",
         "jobguard.celery.beat",
         "jobguard.celery.worker.boot",
+        "jobguard.cli",
         "kombu.transport.redis",
     ),
 }

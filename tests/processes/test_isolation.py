@@ -23,6 +23,7 @@ ROUNDS_MAX = 20
 
 @pytest.mark.alone
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("on_disk")
 def test_no_neighbour_costs_a_put_more_than_twice_its_time() -> None:
     with nodes() as [store]:
         furnish(store.url)

@@ -20,11 +20,11 @@ from jobguard_store.raft import NOBODY, Configuration, HardState, Limits, Snapsh
 from jobguard_store.storage.database import Database
 from jobguard_store.storage.snapshot import stage
 from jobguard_store.storage.write_batch import Batch
+from tests.harness.folders import IN_MEMORY
 from tests.simulation.disk import Disk, Staged, State, Write
 from tests.simulation.node import Node
 from tests.simulation.temper import Temper
 from tests.simulation.world import World
-from tests.storage.member import IN_MEMORY
 
 HISTORIES = 3
 TROUBLE = Temper(  # entries are replaced and trimmed, and snapshots are installed

@@ -13,6 +13,7 @@ from jobguard_store.machine.results import ChangeEvent
 from jobguard_store.raft.messages import Entry, EntryKind, HardState
 from jobguard_store.storage.database import Database, Loaded
 from jobguard_store.storage.write_batch import Batch
+from tests.harness.folders import IN_MEMORY
 
 TERM = 3
 
@@ -80,12 +81,9 @@ class Member:
         self.database._writer.commit()
 
 
-# Where there is such a place: a property's hundreds of files wait for no disk, which others may keep busy.
-IN_MEMORY = Path("/dev/shm")
-
-
 @contextmanager
 def member_on_a_new_file() -> Iterator[Member]:
+    # A property's hundreds of files wait for no disk, which others may keep busy.
     with TemporaryDirectory(dir=IN_MEMORY if IN_MEMORY.is_dir() else None) as folder:
         member = Member(Path(folder) / "node.sqlite")
         try:

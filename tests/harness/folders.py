@@ -1,0 +1,23 @@
+"""Keep the temporary files of the tests in memory, on a machine that has plenty of it.
+
+Nodes sync their files all the time, which on a disk also costs processor time. A killed process loses the
+same in both places. `TMPDIR=/tmp make test` uses the disk all the same.
+"""
+
+import os
+import tempfile
+from pathlib import Path
+
+IN_MEMORY = Path("/dev/shm")
+ON_DISK = Path("/var/tmp")
+"""For a test that depends on how long a sync takes, and for large files that are never synced."""
+_ENOUGH = 4 << 30  # a real etcd reserves 128 MiB for its log
+
+
+def prefer_memory() -> None:
+    """Choose the temporary folder of this process and of all that it starts."""
+    if "TMPDIR" in os.environ or not IN_MEMORY.is_dir():
+        return
+    memory = os.statvfs(IN_MEMORY)
+    if memory.f_bavail * memory.f_frsize >= _ENOUGH and not memory.f_flag & os.ST_NOEXEC:
+        os.environ["TMPDIR"] = tempfile.tempdir = str(IN_MEMORY)
