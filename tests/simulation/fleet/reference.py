@@ -185,7 +185,9 @@ def _wrong_start(run: PlannedRun, others: Sequence[PlannedRun], clocks_ahead: fl
         yield "its job was paused, and it started"
     if not run.is_included(MOMENT + clocks_ahead):
         yield "catch_up does not include it, and it started"
-    if run.started > run.latest_start + (run.recorded - run.planned) + MOMENT + clocks_ahead:
+    is_late = run.started > run.latest_start + (run.recorded - run.planned) + MOMENT + clocks_ahead
+    # If a worker without jobguard began the run, its first body here may be a retry, which has no deadline.
+    if is_late and not (run.bodies[0].retry and run.ran_unguarded):
         yield f"it started after its start_deadline, at {run.started:.3f}"
     if run.began < run.due - clocks_ahead:
         yield f"it started before it was due, at {run.began:.3f}"
