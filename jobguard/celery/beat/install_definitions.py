@@ -9,7 +9,7 @@ import logging
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -21,6 +21,7 @@ from jobguard.celery.beat.send_as_leader import LONG_AGO, NamespaceTaken, Stale,
 from jobguard.client import Client
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
+from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.operate.audited import store_time
 from jobguard.runs import beat_transactions
 from jobguard.runs.stored_records import (
@@ -270,8 +271,7 @@ class Definitions:
                 return None
             start, written_in = cursor.record.nominal, cursor.record.cluster
         else:
-            # If this host's clock is behind, its next run may have started in the store before a restore.
-            since = max(now, self._owner.since) if self._owner and self._owner.former else now
+            since = self._after_restore(now)
             new = job.definition(since, self.version, self.host)
             start, written_in = max(cursor.record.nominal, since) if cursor else since, self.cluster
         following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=written_in)
@@ -286,6 +286,16 @@ class Definitions:
         )
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
         return Installation(job, following, step, f"task {job.task}{changes}")
+
+    def _after_restore(self, now: datetime) -> datetime:
+        """Return from when on new times are planned: `now`, unless the store was restored after that.
+
+        This host's clock is behind then, and its next run may have started in the old store.
+        """
+        if self._owner is None or not self._owner.former:
+            return now
+        # A beat that is further behind does not lead, so the store's clock was wrong at the restore.
+        return max(now, min(self._owner.since, now + timedelta(seconds=CLOCK_LIMIT_S + 1)))
 
     def install(self, installations: Sequence[Installation]) -> None:
         """Write up to TOGETHER definitions in one transaction. Raises Stale if the store has changed."""

@@ -251,6 +251,20 @@ def test_nor_does_it_repeat_a_run_of_a_job_that_is_newer_than_the_backup(
     assert stage.sent == [("02:02:00", 1, 0)]
 
 
+def test_a_wrong_clock_at_a_restore_does_not_silence_a_job_that_is_added_later(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    older = job("older", every_s=86_400)
+    stage.term(older)
+    monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
+    monkeypatch.setattr(install_definitions, "store_time", lambda _: stage.now + timedelta(hours=2))
+    stage.term(older)
+    leader = stage.term(older, job("work"), version=2)
+    stage.at(60)
+    leader.plan_due()
+    assert stage.sent == [("02:01:00", 1, 0)]
+
+
 def test_runs_are_caught_up_long_after_a_restore(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first leader there had an older schedule, so the namespace gets its new identity only now."""
     stage.term(version=2)
