@@ -9,7 +9,8 @@ import tempfile
 from pathlib import Path
 
 IN_MEMORY = Path("/dev/shm")
-ON_DISK = Path("/var/tmp")
+_CHOSEN = Path(os.environ.get("TMPDIR", "/tmp"))  # by the user, or by the test that has started this process
+ON_DISK = Path("/tmp") if _CHOSEN == IN_MEMORY else _CHOSEN
 """For a test that depends on how long a sync takes, and for large files that are never synced."""
 _ENOUGH = 4 << 30  # a real etcd reserves 128 MiB for its log
 

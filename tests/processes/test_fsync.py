@@ -9,9 +9,11 @@ import signal
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
+from tests.harness.folders import ON_DISK
 from tests.harness.stores import CALM, Cluster, Node, eventually, leader_of, make
 from tests.harness.strace import trace_syncs
 
@@ -70,10 +72,12 @@ def each_answer_is_synced(nodes: Sequence[Node], directory: Path) -> None:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    cluster = make("jobguard", tmp_path, 3, CALM)
-    yield cluster
-    cluster.stop()
+def cluster() -> Iterator[Cluster]:
+    """Three nodes on a disk. In memory, a sync that follows its answer would be over before we look."""
+    with TemporaryDirectory(prefix="jobguard-test-", dir=ON_DISK) as folder:
+        cluster = make("jobguard", Path(folder), 3, CALM)
+        yield cluster
+        cluster.stop()
 
 
 def start(nodes: Sequence[Node]) -> None:
