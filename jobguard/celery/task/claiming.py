@@ -128,11 +128,11 @@ def _send_claim(
             raise
         if isinstance(answer, Rejected):
             return answer
-        if not process.may_start_on(lease):  # the body would be stopped at once, and its attempt lost
+        may_stop = process.policy(delivery.header.job).on_suspect == "stop"
+        if not process.may_start_on(lease, may_stop=may_stop):  # its attempt would be lost at once
             _take_back(process, delivery, attempt, lease.id)
             _leave_unclaimed(delivery, Unavailable("the worker's lease ended while it waited for the store"))
         body = StoppableBody(attempt.nonce)
-        may_stop = process.policy(delivery.header.job).on_suspect == "stop"
         return Claim(attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at)
 
 

@@ -102,6 +102,9 @@ class Guard:
         If the store does not answer when the body has ended, the outcome is left in a file called
         `unsent_name`, and the worker's main process sends it later.
         """
+        if claim.opened.record.own_call and not delivery.header.own_call:  # an old worker has sent this retry
+            delivery = delivery.with_header(own_call=True)
+            setattr(delivery.request, HEADER, msgspec.to_builtins(delivery.header))  # for its own retries
         run = ClaimedRun(process, claim, delivery, unsent_name or claim.nonce)
         run.end_if_planned_before_restore()
         run.end_if_late()

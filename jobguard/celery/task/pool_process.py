@@ -128,7 +128,10 @@ class PoolProcess:
         now = self.lease()
         return now.id == lease.id and boottime() < now.expires_at
 
-    def may_start_on(self, lease: WorkerLease) -> bool:
+    def may_start_on(self, lease: WorkerLease, *, may_stop: bool) -> bool:
+        """Whether the lease lives, and for so long that the watchdog would not stop a body at once."""
+        if not (may_stop and self.can_be_stopped()):
+            return self.holds(lease)
         now = self.lease()
         return now.id == lease.id and now.may_start()
 

@@ -18,6 +18,7 @@ from enum import Enum
 from typing import TypeVar
 
 import billiard
+import msgspec
 from celery.utils.log import get_logger
 
 from jobguard.celery.task.pool_process import HOST
@@ -63,6 +64,10 @@ class Unstarted:
     """
 
     resend: bool
+    own_call: bool = False  # by the run's record; the header of an old worker's retry does not say so
+
+    def header(self, delivered: Header) -> Header:
+        return msgspec.structs.replace(delivered, own_call=True) if self.own_call else delivered
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +143,7 @@ def free_claim(
         if (
             first(answer, 3) is None and at <= attempt_and_retry
         ):  # less, if the retry before it has not ended yet
-            return Unstarted(resend=not report.has_body)
+            return Unstarted(resend=not report.has_body, own_call=opened.record.own_call)
         return Unstarted(resend=False) if active is not None and at == attempt_and_retry else None
     if ending is Ending.LOST:
         mark_lost(store, occurrence, active.record, active.create_revision, reason)

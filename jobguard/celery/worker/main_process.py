@@ -443,7 +443,7 @@ class MainProcess:
             left = self._reap(pid, header, retries, ending, reason)
             what = header.text(retries, request.id)
             logger.warning("%s: its process, %s pid %s, has ended: %s", what, HOST, pid or "unknown", reason)
-            if left == Unstarted(resend=True) and request.task_name in self.unclaimed_runs.tasks:
+            if isinstance(left, Unstarted) and left.resend and request.task_name in self.unclaimed_runs.tasks:
                 self.unclaimed_runs.died(request, header)  # its body may have begun without a report
                 return None
             return left

@@ -109,7 +109,7 @@ class GuardedRequest:
             match left:
                 case Done(n=header.n) if self._deliver_recorded(header, left):
                     return
-                case Unstarted() if self._leave_to_others(exc, header, left):
+                case Unstarted() if self._leave_to_others(exc, left.header(header), left):
                     return
             proceed(exc_info, send_failed_event, return_ok)
             if not isinstance(left, Unstarted):
@@ -199,7 +199,10 @@ class GuardedRequest:
         away for too long. But its run is still open.
         """
         gone = self._goes_back or self._already_cancelled or self._already_revoked
-        if not header.own_call or left != Unstarted(resend=True) or gone:
+        if gone or not (isinstance(left, Unstarted) and left.resend):
+            return
+        header = left.header(header)
+        if not header.own_call:
             return
         if self._is_hopeless(header):
             self._main.give_up(header, self)

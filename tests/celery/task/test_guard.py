@@ -25,7 +25,7 @@ from jobguard.errors import LockLost, Unavailable
 from jobguard.host.boot_clock import boottime
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.claims import Claimed, Rejected, RejectionReason
-from jobguard.runs.stored_records import Completed, Occurrence, Verdict, decode, header
+from jobguard.runs.stored_records import HEADER, Completed, Occurrence, Verdict, decode, header
 from tests.harness.workers import Bench, until
 
 
@@ -89,8 +89,10 @@ def test_no_body_begins_after_its_worker_has_lost_the_lease(
 
 
 @contextmanager
-def claims_answered_late(lease_after: Callable[[WorkerLease], WorkerLease]) -> Iterator[None]:
-    """Change the worker's lease while the store takes a claim. Expects that the claim is not used."""
+def claims_answered_late(
+    lease_after: Callable[[WorkerLease], WorkerLease], *, can_be_stopped: bool = True
+) -> Iterator[None]:
+    """Change the worker's lease while the store takes a claim."""
     send = PoolProcess.send
     with pytest.MonkeyPatch.context() as away:
 
@@ -101,25 +103,55 @@ def claims_answered_late(lease_after: Callable[[WorkerLease], WorkerLease]) -> I
             return answer
 
         away.setattr(PoolProcess, "send", answer_late)
-        with pytest.raises(Ignore, match="left unclaimed"):
-            yield
+        away.setattr(PoolProcess, "can_be_stopped", lambda _: can_be_stopped)
+        yield
 
 
-@pytest.mark.parametrize(
-    "lease_after",
-    [lambda _: WorkerLease(), lambda lease: WorkerLease(lease.id, boottime() + 60, ttl=600)],
-    ids=["ended", "about to end"],
-)
+def ended(_: WorkerLease) -> WorkerLease:
+    return WorkerLease()
+
+
+def about_to_end(lease: WorkerLease) -> WorkerLease:
+    return WorkerLease(lease.id, boottime() + 60, ttl=600)
+
+
+@pytest.mark.parametrize("lease_after", [ended, about_to_end])
 def test_a_claim_that_outlasts_its_lease_is_taken_back_and_the_run_is_not_lost(
     bench: Bench, app: Celery, task: Any, lease_after: Callable[[WorkerLease], WorkerLease]
 ) -> None:
     """The store takes the claim after a long outage, because its new leader has renewed every lease."""
     occurrence = bench.plan("waited", "t")
     ours = header(bench.namespace, occurrence, 1)
-    with claims_answered_late(lease_after):
+    with claims_answered_late(lease_after), pytest.raises(Ignore, match="left unclaimed"):
         Guard(app).run(task, task.request, ours, lambda: "too early")
     until(lambda: bench.active(occurrence) is None, "the claim is taken back")
     assert Guard(app).run(task, task.request, ours, lambda: "result") == "result"
+
+
+def test_a_body_that_nothing_stops_begins_as_long_as_the_lease_lives(
+    bench: Bench, app: Celery, task: Any
+) -> None:
+    ours = header(bench.namespace, bench.plan("in a thread", "t"), 1)
+    with claims_answered_late(about_to_end, can_be_stopped=False):
+        assert Guard(app).run(task, task.request, ours, lambda: "result") == "result"
+
+
+def test_all_messages_that_follow_the_retry_of_an_old_worker_say_that_no_beat_sends_them(
+    bench: Bench, app: Celery, task: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, workers would leave them to the beats, and the beats to the workers, for a day."""
+
+    def hand_back() -> None:
+        assert getattr(task.request, HEADER)["own_call"], "a retry copies this header"
+        raise Reject(requeue=True)
+
+    sent = []
+    monkeypatch.setattr(resend, "send", lambda _task, _request, header, **_: sent.append(header))
+    ours = header(bench.namespace, bench.plan("old", "t"), 1)
+    task.request.update({"retries": 1, HEADER: ours})
+    with pytest.raises(Reject):
+        Guard(app).run(task, task.request, ours, hand_back)
+    assert [each.own_call for each in sent] == [True]
 
 
 def test_the_retry_of_an_old_worker_is_sent_again_if_its_claim_is_taken_back(
@@ -129,7 +161,7 @@ def test_the_retry_of_an_old_worker_is_sent_again_if_its_claim_is_taken_back(
     sent = []
     monkeypatch.setattr(resend, "send", lambda _task, _request, header, **_: sent.append(header))
     task.request.retries = 1
-    with claims_answered_late(lambda _: WorkerLease()):
+    with claims_answered_late(ended), pytest.raises(Ignore, match="left unclaimed"):
         Guard(app).run(task, task.request, header(bench.namespace, bench.plan("old", "t"), 1), lambda: None)
     assert [each.own_call for each in sent] == [True]
 

@@ -326,6 +326,15 @@ def test_what_kills_each_process_comes_at_a_pace_though_no_beat_can_send_it(
 
 
 @pytest.mark.parametrize("when", ["then", "late"])
+def test_so_does_the_retry_of_an_old_worker_whose_header_does_not_say_so(
+    task: Any, sent: list[dict[str, Any]], when: str
+) -> None:
+    second_death = died(task, {**PLANNED, "replaces": 1}, WorkerLostError())
+    getattr(second_death, when)(Unstarted(resend=True, own_call=True))
+    assert_later(sent)
+
+
+@pytest.mark.parametrize("when", ["then", "late"])
 def test_what_kills_each_process_is_lost_in_the_end(task: Any, sent: list[dict[str, Any]], when: str) -> None:
     """No beat can send it, so its worker did, every half a minute, and the job stood still for ever."""
     ours = OWN

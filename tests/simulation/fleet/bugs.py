@@ -175,7 +175,7 @@ _BUGS = [
         "jobguard.celery.task.claiming",
         "_send_claim",
         r"""
--        if not process.may_start_on(lease):  # the body would be stopped at once, and its attempt lost
+-        if not process.may_start_on(lease, may_stop=may_stop):  # its attempt would be lost at once
 +        if False:
 """,
         Temper(faults=("lose_quorum",), pause_s=10, policy={"on_lost": "fail"}, every_s=5),
