@@ -239,7 +239,8 @@ def check_ending(world: "World") -> Counter[str]:
     releases = [each for each in world.faults.operators.acts if each.kind == "release_run"]
     holders = world.project.tasks.limits.holders
     plain = {each.task_id for each in holders if each.how == "returned" and not each.run_token}
-    stood_still = max(each.stopped_until for each in world.system.processes.values())
+    workers = [each for each in world.system.processes.values() if each.name.startswith("worker")]
+    stood_still = max(each.stopped_until for each in workers)
     broken = []
     for occurrence, run in runs.items():
         # A soft time limit may strike a process before it can note that it guards the task.

@@ -208,7 +208,9 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
     has_no_key = _has_no_key(run, slack) and (not is_last or how == "handed back")
     match str(done.verdict):
         case "ran":
-            return (is_last and how in ("returned", "Ignore")) or run.returned_unclaimed
+            return (
+                how in ("returned", "Ignore") if is_last and how != "handed back" else run.returned_unclaimed
+            )
         case "failed":  # a time limit may strike between the claim and the body, and right after the body
             at_limit = "TimeLimitExceeded" in (done.reason or done.error)
             return has_no_key or at_limit or (is_last and how not in ("returned", "Ignore"))
