@@ -40,13 +40,18 @@ SCHEME = "fleet"
 # What beats and workers import late. Each history would import it again.
 for _name in (
     "celery.app.control",
+    "celery.app.events",
     "celery.backends.rpc",
+    "celery.events.dispatcher",
+    "celery.events.receiver",
     "celery.fixups.django",
+    "celery.loaders.app",
     "celery.worker.autoscale",
     "celery.worker.consumer",
     "celery.worker.heartbeat",
     "celery.worker.pidbox",
     "celery.worker.strategy",
+    "cronsim.explain",
     "jobguard.celery.beat.stop_stock_beat",
     "jobguard.celery.worker.boot",
     "jobguard.doctor",
