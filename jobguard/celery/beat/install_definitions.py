@@ -9,7 +9,7 @@ import logging
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -294,8 +294,9 @@ class Definitions:
         """
         if self._owner is None or not self._owner.former:
             return now
-        # A beat that is further behind does not lead, so the store's clock was wrong at the restore.
-        return max(now, min(self._owner.since, now + timedelta(seconds=CLOCK_LIMIT_S + 1)))
+        # A beat that is further behind does not lead. A larger gap comes from a wrong clock at the restore.
+        behind_s = (self._owner.since - now).total_seconds()
+        return self._owner.since if 0 < behind_s <= CLOCK_LIMIT_S + 1 else now
 
     def install(self, installations: Sequence[Installation]) -> None:
         """Write up to TOGETHER definitions in one transaction. Raises Stale if the store has changed."""

@@ -259,6 +259,7 @@ def test_a_wrong_clock_at_a_restore_does_not_silence_a_job_that_is_added_later(
     monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
     monkeypatch.setattr(install_definitions, "store_time", lambda _: stage.now + timedelta(hours=2))
     stage.term(older)
+    stage.at(55)
     leader = stage.term(older, job("work"), version=2)
     stage.at(60)
     leader.plan_due()
