@@ -186,6 +186,7 @@ def _store_answers(process: PoolProcess) -> bool:
 def _leave_unclaimed(delivery: Delivery, error: Exception) -> NoReturn:
     """Raise Ignore and leave the run open. Its message is published again, by a beat or else from here."""
     logger.warning("%s not run: left unclaimed, to be published again: %s", delivery, error)
-    if delivery.may_be_the_last:
+    # The run of a redelivery may have ended without a result, and no beat sends it then.
+    if delivery.is_unknown_to_beats or delivery.is_redelivery:
         resend.send_later(delivery.to_send_again())
     raise Ignore(f"left unclaimed: {error}")

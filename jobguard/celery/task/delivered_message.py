@@ -54,10 +54,9 @@ class Delivery:
         return self.with_header(replaces=self.r) if self.is_redelivery else self
 
     @property
-    def may_be_the_last(self) -> bool:
-        """Whether perhaps no beat sends this message again, so that a worker must not just drop it."""
-        # The run of a redelivery may have ended without a result.
-        return self.header.own_call or self.header.without_store or self.is_redelivery
+    def is_unknown_to_beats(self) -> bool:
+        """Whether perhaps no beat can send this message again, so that a worker must not just drop it."""
+        return self.header.own_call or self.header.without_store
 
     def done_without_claim(self, verdict: Verdict, reason: str, **fields: Any) -> Done:
         fields |= {"task": self.task.name, "nonce": self.nonce, "worker": self.request.hostname or ""}

@@ -79,7 +79,9 @@ def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
     logger.error("%s[%s] not run: %s", delivery.task.name, delivery.request.id, text)
     _report(process, delivery, Rejected(RejectionReason.NAMESPACE, text))
     reason = f"it belongs to jobguard namespace {theirs!r}"
-    if delivery.may_be_the_last:
+    # A redelivery may have to give a recorded result. It goes round only briefly: its namespace may be gone.
+    may_give_result = delivery.is_redelivery and delivery.header.passed_on < _PASSED_ON_OLDER
+    if delivery.is_unknown_to_beats or may_give_result:
         _pass_on(delivery, reason)
     raise Ignore(reason)
 

@@ -199,6 +199,15 @@ def test_a_redelivery_comes_again_if_this_worker_cannot_look_at_its_run(
     assert [message[HEADER]["replaces"] for message in sent] == [1]
 
 
+def test_a_redelivery_of_a_namespace_that_no_worker_serves_ends_within_minutes(
+    task: Any, sent: list[dict[str, Any]]
+) -> None:
+    ours = {**PLANNED, "ns": "renamed", "replaces": 1, "passed_on": 10}
+    with pytest.raises(Ignore, match="belongs to jobguard namespace 'renamed'"):
+        claiming.claim(pool_process(Unavailable("not asked")), Delivery.read(task, delivered(ours), ours))
+    assert sent == []
+
+
 @pytest.mark.parametrize(("before", "published", "notes"), [(0, 0, 1), (0, 1, 1), (0, 2, 0), (4, 5, 1)])
 def test_only_the_last_message_of_a_waiting_run_makes_the_beat_send_another(
     task: Any, before: int, published: int, notes: int

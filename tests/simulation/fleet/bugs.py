@@ -160,7 +160,7 @@ _BUGS = [
         "jobguard.celery.task.claiming",
         "_leave_unclaimed",
         r"""
--    if delivery.may_be_the_last:
+-    if delivery.is_unknown_to_beats or delivery.is_redelivery:
 +    if delivery.is_redelivery:
          resend.send_later(delivery.to_send_again())
      raise Ignore(f"left unclaimed: {error}")
