@@ -475,7 +475,7 @@ class MainProcess:
         """End the process, and call `reap` until it succeeds. Then call `then` in the event loop.
 
         If that takes longer than the claim timeout, or if the worker stops, `then` gets None, and `late` gets
-        the result when it comes.
+        the result when it comes. A worker that never had a lease has no claim, so `then` does not wait there.
         """
         patience = boottime() + self._settings.claim_timeout
         to_end = pid
@@ -494,13 +494,13 @@ class MainProcess:
                 left = reap()
             except JobguardError as error:
                 logger.warning("jobguard: process %s ended; its claim is not freed yet: %s", pid, error)
-                again = AGAIN_S if self._session else None
+                again = AGAIN_S if self._session or late else None
             else:
                 again = None
             if again is None:
                 self._reaping.remove(pid)
             if tell is not None and tell in self._untold:
-                if again is None or boottime() >= patience:
+                if again is None or not self._session or boottime() >= patience:
                     self._untold.remove(tell)
                     tell(left)
             elif again is None and late is not None:

@@ -433,6 +433,33 @@ def test_what_is_left_of_an_attempt_is_told_though_celery_could_not_wait_for_it(
     until(lambda: told == [None, Unstarted(resend=True)], "nothing in time, and the rest when it is known")
 
 
+def test_so_it_is_by_a_worker_that_has_not_reached_the_store_since_its_start(
+    bench: Bench, directory: WorkerDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It can have no claim, so Celery does not wait. But its message may be one that no beat can send."""
+    told: list[object] = []
+
+    def free(*_: object) -> Unstarted:
+        if not told:
+            raise Unavailable("as if no node answered")
+        return Unstarted(resend=True)
+
+    monkeypatch.setattr(dead_pool_processes, "free_claim", free)
+    monkeypatch.setattr(MainProcess, "_have_lease", lambda _: None)
+    settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, claim_timeout=600)
+    main = MainProcess(settings, directory, advertisement("w1@test", "prefork", 1))
+    request = SimpleNamespace(worker_pid=None, id="1", task_name="t", _context=SimpleNamespace(retries=1))
+    header = Header(job="work", nominal="2026-11-24T02:00:00Z", n=1, ns="default")
+    main.start()
+    try:
+        main.process_ended(header, request, Ending.LOST, "killed", told.append, told.append)
+        until(
+            lambda: told == [None, Unstarted(resend=True)], "nothing at once, and the rest when it is known"
+        )
+    finally:
+        main.stop()
+
+
 def test_a_message_goes_out_once_more_only_where_no_body_has_begun(
     bench: Bench, main: MainProcess, report: ReportFile
 ) -> None:
