@@ -251,6 +251,8 @@ def check_ending(world: "World") -> Counter[str]:
         run.without_store = occurrence in world.ledger.without_store
         run.may_die_first = at_its_report or run.job.task in with_key
         run.may_wait_first = run.job.task in with_key or any(begin < stood_still for begin, _ in run.claims)
+        if run.job.task in with_key and world.faults.seen["lose_answers"]:  # it gives its key up first
+            run.recording_s += _ASKS_AGAIN_S
         # An attempt may die after its body has returned. With `once`, the next one then does not start.
         last = run.done.n if run.done else 0
         returned = {

@@ -47,6 +47,7 @@ class PlannedRun:
     unguarded: bool = False  # a worker without jobguard may have had its message
     may_die_first: bool = False  # its process may have died between its last report and the body
     may_wait_first: bool = False  # after its claim: for a key, or because a process stood still
+    recording_s: float = MOMENT  # what its process may need from the end of a body to its record
     ran_unguarded: set[tuple[int, int]] = field(default_factory=set)  # attempts and retries, by such a worker
     returned_unclaimed: bool = False  # in a retry whose header such a worker has lost, and which had its key
     without_store: bool = False  # it has run without a claim, by the policy `no_quorum`
@@ -220,7 +221,7 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
         case "lost":
             cut_off = any(last is None or last.began < lapse for lapse in run.lapses)
             # A process may die between the end of the body and its record. Or it stands still there.
-            died = last is not None and last.process.exited_at < MOMENT + max(
+            died = last is not None and last.process.exited_at < run.recording_s + max(
                 last.ended or run.ended, last.process.stopped_until
             )
             # Or it dies between the claim and the body, or its lease does. A first try is then sent again.

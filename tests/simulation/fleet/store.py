@@ -244,7 +244,8 @@ class Connection:
         strand = network.store.kernel.running
         assert strand is not None
         process: Any = strand.process
-        process.met_clusters.setdefault(self._cluster_id, network.store.kernel.now)
+        if status == 200:  # an error does not name its cluster
+            process.met_clusters.setdefault(self._cluster_id, network.store.kernel.now)
         # A node also tells its status without a quorum. And no thread knows what another one has heard.
         if status == 200 and network.store.quorum and strand is process.main:
             process.store_answered_at = network.store.kernel.now
