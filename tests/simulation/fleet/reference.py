@@ -216,7 +216,7 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             at_limit = "TimeLimitExceeded" in (done.reason or done.error)
             return has_no_key or at_limit or (is_last and how not in ("returned", "Ignore"))
         case "unrecorded":
-            at_limit = last is None and "TimeLimitExceeded" in done.error  # as for "failed"
+            at_limit = not is_last and "TimeLimitExceeded" in done.error  # as for "failed"
             return (at_limit or (is_last and how not in ("", "stopped", "Retry"))) and bool(run.lapses)
         case "lost":
             cut_off = any(last is None or last.began < lapse for lapse in run.lapses)
