@@ -19,6 +19,7 @@ from jobguard.runs.stored_records import (
     Open,
     StoredSchedule,
     Turn,
+    UnguardedWorkers,
     decode,
     read_header,
     task_id,
@@ -53,6 +54,8 @@ class History:
         self.all_uses: list[Use] = []
         self._forgotten: dict[Occurrence, PlannedRun] = {}  # by the store, since a backup
         self.restored = 0.0
+        # Each new leading beat counts with the old workers of the last one for another half a minute.
+        self.remembers_unguarded_until = 0.0
         self._led_since: float | None = None  # when a beat first led in the present store
         self._planned_since: set[str] = set()
         self._first_since: set[PlannedRun] = set()  # which the first leader after a restore found due
@@ -74,6 +77,8 @@ class History:
                 self._use(kind, event)
             elif kind == "identity" and self._led_since is None:  # each restored store gets a new one
                 self._led_since = self.world.kernel.now
+            elif kind == "unguarded":
+                self._remember_unguarded(event.record)
             elif kind == "workers":
                 self.world.deploys.note_hidden_workers()
         due = [each for kind, job, event in changes if kind == "cursors" for each in self._due(job, event)]
@@ -88,6 +93,10 @@ class History:
         for occurrence in due:
             if occurrence not in self.runs:
                 raise Broken(f"{occurrence} was due, and is neither open nor has it a verdict")
+
+    def _remember_unguarded(self, record: Record) -> None:
+        names_some = record.version and decode(record.value, UnguardedWorkers).queues
+        self.remembers_unguarded_until = CALM[0] if names_some else min(self.world.kernel.now, CALM[0])
 
     def _use(self, kind: str, event: ChangeEvent) -> None:
         now, key = self.world.kernel.now, event.record.key
@@ -247,6 +256,7 @@ def check_ending(world: "World") -> Counter[str]:
         run.unguarded = world.deploys.had_unguarded_worker(run.planned, run.ended) or any(
             world.faults.steps.struck[step] for step in ("report NOTHING", "touch guards")
         )
+        run.unguarded |= run.planned < world.history.remembers_unguarded_until
         run.ran_unguarded = {(n, r) for each, n, r in world.ledger.ran_unguarded if each == occurrence}
         run.without_store = occurrence in world.ledger.without_store
         run.may_die_first = at_its_report or run.job.task in with_key
