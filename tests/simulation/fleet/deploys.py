@@ -75,7 +75,8 @@ class Deploys:
             if listed is None or decode(listed.value, Worker).pid != process.pid:
                 self._unguarded.append((began, process))
 
-        process.on_exit.append(note_end)
+        if name.startswith("worker"):
+            process.on_exit.append(note_end)
 
     def note_hidden_workers(self) -> None:
         """Note for which workers without jobguard the store still lists another one, or has no quorum."""

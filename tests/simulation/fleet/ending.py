@@ -95,8 +95,11 @@ class History:
                 raise Broken(f"{occurrence} was due, and is neither open nor has it a verdict")
 
     def _remember_unguarded(self, record: Record) -> None:
-        names_some = record.version and decode(record.value, UnguardedWorkers).queues
-        self.remembers_unguarded_until = CALM[0] if names_some else min(self.world.kernel.now, CALM[0])
+        now = self.world.kernel.now
+        if not (record.version and decode(record.value, UnguardedWorkers).queues):
+            self.remembers_unguarded_until = min(now, self.remembers_unguarded_until)
+        elif self.world.deploys.had_unguarded_worker(now, now):
+            self.remembers_unguarded_until = CALM[0]
 
     def _use(self, kind: str, event: ChangeEvent) -> None:
         now, key = self.world.kernel.now, event.record.key
