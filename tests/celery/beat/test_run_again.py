@@ -23,6 +23,7 @@ def test_an_ended_run_is_sent_again_with_its_planned_time(stage: Stage) -> None:
         assert run_again(operator, run_id(ended.occurrence), actor=ANN) is None
     assert again
     assert again.nominal == START + timedelta(seconds=60, microseconds=1)
+    stage.now = datetime.now(UTC) + timedelta(seconds=2)  # it is due when it was asked for
     for _ in range(3):
         stage.upkeep(leader)
     assert stage.sent == [("02:01:00", 1, 0)]
