@@ -409,11 +409,8 @@ def test_the_incarnation_of_a_process_that_died_between_deliveries_is_deleted(
     assert bench.client.get(name) is None
 
 
-def test_what_is_left_of_an_attempt_is_told_though_celery_could_not_wait_for_it(
-    main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """If the store was away when its process died, a message that no beat can send was lost with it."""
-    ((pid, _),) = main._directory.reports().items()
+def store_away_until_celery_is_told(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Return a list for the results that Celery gets. While it is empty, freeing a claim fails."""
     told: list[object] = []
 
     def free(*_: object) -> Unstarted:
@@ -422,6 +419,15 @@ def test_what_is_left_of_an_attempt_is_told_though_celery_could_not_wait_for_it(
         return Unstarted(resend=True)
 
     monkeypatch.setattr(dead_pool_processes, "free_claim", free)
+    return told
+
+
+def test_what_is_left_of_an_attempt_is_told_though_celery_could_not_wait_for_it(
+    main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the store was away when its process died, a message that no beat can send was lost with it."""
+    ((pid, _),) = main._directory.reports().items()
+    told = store_away_until_celery_is_told(monkeypatch)
     monkeypatch.setattr("jobguard.celery.worker.main_process.AGAIN_S", 0.05)
     main._settings = dataclasses.replace(main._settings, claim_timeout=0.0)
     os.kill(pid, signal.SIGKILL)
@@ -433,18 +439,11 @@ def test_what_is_left_of_an_attempt_is_told_though_celery_could_not_wait_for_it(
     until(lambda: told == [None, Unstarted(resend=True)], "nothing in time, and the rest when it is known")
 
 
-def test_so_it_is_by_a_worker_that_has_not_reached_the_store_since_its_start(
+def test_a_worker_that_never_had_a_lease_also_finds_out_what_is_left_of_an_attempt(
     bench: Bench, directory: WorkerDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It can have no claim, so Celery does not wait. But its message may be one that no beat can send."""
-    told: list[object] = []
-
-    def free(*_: object) -> Unstarted:
-        if not told:
-            raise Unavailable("as if no node answered")
-        return Unstarted(resend=True)
-
-    monkeypatch.setattr(dead_pool_processes, "free_claim", free)
+    """The worker has no claim, so Celery goes on at once. The worker may still have to resend the message."""
+    told = store_away_until_celery_is_told(monkeypatch)
     monkeypatch.setattr(MainProcess, "_have_lease", lambda _: None)
     settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, claim_timeout=600)
     main = MainProcess(settings, directory, advertisement("w1@test", "prefork", 1))
