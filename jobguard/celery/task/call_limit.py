@@ -43,6 +43,7 @@ logger = get_logger(__name__)
 #: Notes on a request.
 CLAIM = "_jobguard_claim"
 RETRIED = "_jobguard_retried"
+REPLACED = "_jobguard_replaced"
 SKIPPED = "_jobguard_skipped"
 
 

@@ -88,7 +88,7 @@ def _claim_run(
         return None
     if isinstance(claimed, Recorded):  # a batch's body has no result for a single message
         return None
-    return partial(run_without_store.run, process, delivery, claimed.why)
+    return partial(run_without_store.run, process, claimed.delivery, claimed.why)
 
 
 def _gone(process: PoolProcess, runs: Mapping[int, ClaimedRun]) -> dict[int, tuple[ClaimedRun, str]]:

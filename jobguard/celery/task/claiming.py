@@ -16,7 +16,7 @@ from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.rejected import Recorded, reject, reject_other_namespace
-from jobguard.celery.task.stopping import StoppableBody
+from jobguard.celery.task.stopping import GREEN_LIMIT, StoppableBody
 from jobguard.celery.task.worker_directory import Activity, WorkerLease
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd.txn import get_op
@@ -57,6 +57,7 @@ class Claim:
 class Unguarded:
     """Permission to run a body without a claim, because the store is away and the job's policy allows it."""
 
+    delivery: Delivery
     why: str
 
 
@@ -83,8 +84,13 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Recorded | Unguar
                 claiming = delivery.with_header(own_call=True)
             time.sleep(pause)
             pause = min(2 * pause, _PAUSE_MAX_S)
-    except SoftTimeLimitExceeded:
-        resend.send_own_call(claiming)
+    except SoftTimeLimitExceeded as limit:
+        if resend.send_unclaimed(claiming):  # then that message gives the result, and calls the links
+            raise Ignore("left unclaimed at its soft time limit") from limit
+        raise
+    except BaseException as error:
+        if type(error).__name__ == GREEN_LIMIT:  # the main process sees to the hard limit of a pool process
+            resend.send_own_call(claiming)
         raise
 
 
@@ -169,7 +175,7 @@ def _without_store(process: PoolProcess, delivery: Delivery, error: Exception) -
     # store answers now, perhaps only this process had been suspended, and the store was never away.
     if chosen == "skip" or in_turn or isinstance(error, ServerError) or _store_answers(process):
         _leave_unclaimed(delivery, error)
-    return Unguarded(str(error))
+    return Unguarded(delivery.as_own_call() if delivery.header.own_call else delivery, str(error))
 
 
 def _store_answers(process: PoolProcess) -> bool:
@@ -186,7 +192,5 @@ def _store_answers(process: PoolProcess) -> bool:
 def _leave_unclaimed(delivery: Delivery, error: Exception) -> NoReturn:
     """Raise Ignore and leave the run open. Its message is published again, by a beat or else from here."""
     logger.warning("%s not run: left unclaimed, to be published again: %s", delivery, error)
-    # The run of a redelivery may have ended without a result, and no beat sends it then.
-    if delivery.is_unknown_to_beats or delivery.is_redelivery:
-        resend.send_later(delivery.to_send_again())
+    resend.send_unclaimed(delivery)
     raise Ignore(f"left unclaimed: {error}")

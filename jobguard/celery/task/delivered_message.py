@@ -12,7 +12,7 @@ from celery.exceptions import Ignore
 from celery.utils.log import get_logger
 
 from jobguard.celery.task.pool_process import HOST
-from jobguard.runs.stored_records import Done, Header, Occurrence, Verdict, read_header
+from jobguard.runs.stored_records import HEADER, Done, Header, Occurrence, Verdict, read_header
 
 logger = get_logger(__name__)
 
@@ -48,6 +48,12 @@ class Delivery:
 
     def with_header(self, **changes: Any) -> "Delivery":
         return replace(self, header=msgspec.structs.replace(self.header, **changes))
+
+    def as_own_call(self) -> "Delivery":
+        """Return the same delivery as one that no beat sends. The retries that it asks for say so, too."""
+        ours = self.with_header(own_call=True)
+        setattr(self.request, HEADER, msgspec.to_builtins(ours.header))
+        return ours
 
     def to_send_again(self) -> "Delivery":
         """Return the same delivery with a header for its next message, which stays a redelivery."""

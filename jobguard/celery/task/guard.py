@@ -34,7 +34,7 @@ from celery.worker.state import revoked
 
 from jobguard.celery import current
 from jobguard.celery.task import call_limit, resend, run_without_store, saved_results
-from jobguard.celery.task.call_limit import CLAIM, RETRIED, SKIPPED
+from jobguard.celery.task.call_limit import CLAIM, REPLACED, RETRIED, SKIPPED
 from jobguard.celery.task.call_limit_option import TurnOption
 from jobguard.celery.task.claiming import Claim, Unguarded, claim
 from jobguard.celery.task.delivered_message import Delivery
@@ -58,7 +58,6 @@ _SOON_S = 1.0  # from the claim to the body, if the process does not stand still
 _ASK_S = 1.0
 
 # Notes on a request.
-_REPLACED = "_jobguard_replaced"
 _OWN_CALL = "_jobguard_own_call"
 _HAND_OVER = "_jobguard_hand_over"  # to call when Celery has finished the delivery
 
@@ -81,7 +80,7 @@ class Guard:
             if isinstance(claimed, Recorded):
                 return claimed.give()
             if isinstance(claimed, Unguarded):
-                return run_without_store.run(process, delivery, claimed.why, body)
+                return run_without_store.run(process, claimed.delivery, claimed.why, body)
             setattr(request, CLAIM, claimed)
             run = self.claimed_run(process, claimed, delivery)
 
@@ -103,8 +102,7 @@ class Guard:
         `unsent_name`, and the worker's main process sends it later.
         """
         if claim.opened.record.own_call and not delivery.header.own_call:  # an old worker has sent this retry
-            delivery = delivery.with_header(own_call=True)
-            setattr(delivery.request, HEADER, msgspec.to_builtins(delivery.header))  # for its own retries
+            delivery = delivery.as_own_call()
         run = ClaimedRun(process, claim, delivery, unsent_name or claim.nonce)
         run.end_if_planned_before_restore()
         run.end_if_late()
@@ -129,7 +127,7 @@ class Guard:
             if (header := getattr(request, HEADER, None)) is not None:
                 ours = {**header, "own_call": True}
                 sig.set(headers={**(sig.options.get("headers") or {}), HEADER: ours})
-                setattr(request, _REPLACED, True)
+                setattr(request, REPLACED, True)
 
     def on_retry(self, request: Context, retry: Retry) -> None:
         """Note that Celery has published a retry, so the run does not end with this body."""
@@ -320,7 +318,7 @@ class ClaimedRun:
         self._finish(Verdict.FAILED, error=error_text(error), traceback=traceback_text(error))
 
     def _ignored(self) -> None:
-        if hasattr(self.delivery.request, _REPLACED):
+        if hasattr(self.delivery.request, REPLACED):
             self._hand_over(datetime.now(UTC))
         else:
             self._finish(Verdict.RAN, reason="the task ended by Ignore or was replaced by a workflow")
@@ -336,9 +334,7 @@ class ClaimedRun:
             )
             self._send(step)
             self._log_end(datetime.now(UTC), "given back", "its message comes again")
-            # If Celery acknowledged the message early, the broker does not deliver it again.
-            if not self.delivery.task.acks_late:
-                resend.send_own_call(self.delivery)
+            resend.send_handed_back(self.delivery)
         else:
             self._finish(Verdict.FAILED, error=kept_text(f"rejected: {reject.reason}"))
 

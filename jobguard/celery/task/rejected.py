@@ -121,6 +121,8 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Recor
             revoke = True
         case RejectionReason.CHILD:
             process.take_new_incarnation()
+            resend.send_unclaimed(delivery)
+            drop(delivery, text, revoke=False)
         case RejectionReason.ELSEWHERE:
             _send_on(process, delivery, refused.since)
     if not revoke and getattr(holder, "outcome", "") != Outcome.RETRY:

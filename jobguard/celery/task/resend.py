@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 from celery.app.task import Context
+from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.log import get_logger
 
 from jobguard.celery.message_header import header_kept
@@ -31,7 +32,8 @@ def send(
     """
     again = task.signature_from_request(request)
     again.set(headers={**(again.options.get("headers") or {}), HEADER: msgspec.to_builtins(header)})
-    try:
+
+    def publish() -> None:
         if patience_s:
             # Wait for the connection only. A message that was not confirmed may be out, and repeating it
             # would multiply it.
@@ -39,6 +41,12 @@ def send(
                 connection.ensure_connection(timeout=patience_s)
         with header_kept(request.id, lambda: again.options["headers"][HEADER]):
             again.apply_async(countdown=after_s, confirm_timeout=_CONFIRM_S)
+
+    try:
+        try:
+            publish()
+        except SoftTimeLimitExceeded:  # it was meant for the body, and comes only once
+            publish()
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         what = header.text(int(request.retries or 0), request.id)
         logger.warning("%s: cannot be sent again by its worker: %s", what, error)
@@ -52,14 +60,28 @@ def send_own_call(delivery: Delivery) -> None:
     The leading beat sends other messages again, but it knows only the arguments in the schedule.
     """
     if delivery.header.own_call:
-        send_later(delivery)
+        _send_later(delivery)
 
 
-def send_later(delivery: Delivery) -> None:
+def send_handed_back(delivery: Delivery) -> None:
+    """See to it that a message comes again whose body has raised `Reject(requeue=True)`."""
+    if not delivery.task.acks_late:  # Celery has acknowledged it, so the broker does not deliver it again
+        send_own_call(delivery)
+
+
+def send_unclaimed(delivery: Delivery) -> bool:
+    """Publish a message again later that could not be claimed, unless a beat does. Returns whether it was."""
+    # No beat sends a redelivery if its run has ended without a result, or if it is an old worker's retry.
+    if delivery.is_unknown_to_beats or delivery.is_redelivery:
+        return _send_later(delivery.to_send_again())
+    return False
+
+
+def _send_later(delivery: Delivery) -> bool:
     # This does not go on for ever. When the run has ended, the store rejects the claim, and the message
     # is not published again.
     message = delivery.task, delivery.request, delivery.header
-    send(*message, after_s=LATER_S, patience_s=BROKER_PATIENCE_S)
+    return send(*message, after_s=LATER_S, patience_s=BROKER_PATIENCE_S)
 
 
 def is_the_same_call(request: Context, retry: Any) -> bool:

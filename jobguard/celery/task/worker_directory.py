@@ -99,6 +99,10 @@ class ActivityReport:
     def has_body(self) -> bool:
         return self.activity in (Activity.STOPPABLE, Activity.UNSTOPPABLE)
 
+    @property
+    def runs_without_store(self) -> bool:
+        return self.has_body and not self.lease
+
 
 class ReportFile:
     """The file in which a pool process reports what it does, before each step.

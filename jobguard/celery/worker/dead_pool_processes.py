@@ -58,7 +58,7 @@ class Ending(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Unstarted:
-    """The pool process died before it began the task, which still has to run.
+    """The pool process died before it began the task under a claim, so the task still has to run.
 
     If `resend` is true, no other delivery has claimed the attempt, so the task's message must be sent again.
     """
@@ -140,10 +140,10 @@ def free_claim(
         return done.record if done else None
     if active is None or active.record.child != report.incarnation:
         at = opened.record.n, opened.record.r
-        if (
-            first(answer, 3) is None and at <= attempt_and_retry
-        ):  # less, if the retry before it has not ended yet
-            return Unstarted(resend=not report.has_body, own_call=opened.record.own_call)
+        if first(answer, 3) is None and at <= attempt_and_retry:  # less, if the retry before it has not ended
+            # If it had a body, that ran without the store. A beat sends the run again, unless it cannot.
+            own_call = opened.record.own_call
+            return Unstarted(resend=own_call or not report.has_body, own_call=own_call)
         return Unstarted(resend=False) if active is not None and at == attempt_and_retry else None
     if ending is Ending.LOST:
         mark_lost(store, occurrence, active.record, active.create_revision, reason)
@@ -182,7 +182,7 @@ def lose_unstarted(store: NamespaceStore, header: Header, attempt: Attempt, leas
     )
     claimed = store.send(step)
     if isinstance(claimed, Claimed):
-        reason = "each process that had its message died before the body began"
+        reason = "each process that had its message died before the body began, or ran it without the store"
         mark_lost(store, header.occurrence, attempt.as_active(), claimed.token, reason)
 
 

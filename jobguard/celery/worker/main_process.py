@@ -23,6 +23,7 @@ import msgspec
 from celery.app.task import Context
 from celery.utils.log import get_logger
 
+from jobguard.celery.task import run_without_store
 from jobguard.celery.task.delivered_message import done_without_claim
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.task.stopping import kill_group
@@ -440,7 +441,7 @@ class MainProcess:
         pid, retries = self._pool_process_of(request), request._context.retries or 0
 
         def reap() -> Done | Unstarted | None:
-            left = self._reap(pid, header, retries, ending, reason)
+            left = self._reap(pid, header, request, ending, reason)
             what = header.text(retries, request.id)
             logger.warning("%s: its process, %s pid %s, has ended: %s", what, HOST, pid or "unknown", reason)
             if isinstance(left, Unstarted) and left.resend and request.task_name in self.unclaimed_runs.tasks:
@@ -518,11 +519,17 @@ class MainProcess:
             self._reaped.popleft()()
 
     def _reap(
-        self, pid: int | None, header: Header, retries: int, ending: Ending, reason: str
+        self, pid: int | None, header: Header, request: Any, ending: Ending, reason: str
     ) -> Done | Unstarted | None:
         report = self._clean_up_after(pid) or ActivityReport("none", Activity.NOTHING, "", 0)
-        number = (header.n, retries)
-        return dead_pool_processes.free_claim(self._store, header.occurrence, number, report, ending, reason)
+        store, occurrence, n, r = self._store, header.occurrence, header.n, request._context.retries or 0
+        if ending is Ending.STOPPED and report.runs_without_store:
+            told = {"nonce": report.nonce, "task": request.task_name, "worker": self._worker.worker}
+            done = done_without_claim(
+                header, r, Verdict.FAILED, run_without_store.REASON, error=reason, **told
+            )
+            store.send(claims.record_unguarded(store.keys, occurrence, n, r, done, identity=header.identity))
+        return dead_pool_processes.free_claim(store, occurrence, (n, r), report, ending, reason)
 
     def _clean_up_after(self, pid: int | None) -> ActivityReport | None:
         """Free the lock that a dead pool process's task held, and return the process's last report."""
@@ -538,7 +545,7 @@ class MainProcess:
         return report
 
     def give_up(self, header: Header, request: Any) -> None:
-        """Record a retry as lost, because each process that had its message died before the body began.
+        """Record a retry as lost, because each process that had its message died without a claim.
 
         The leading beat then decides by the policy `on_lost` whether the run starts again.
         """

@@ -172,7 +172,7 @@ class GuardedRequest:
         task_ready(self)
         sent = left.resend and self._resend(header)
         follows = "sent again" if sent else "left to the next delivery"
-        logger.warning("%s: its process died before the body began; %s", self, follows)
+        logger.warning("%s: its process died, and had no claim; %s", self, follows)
         if task.acks_late and not self.acknowledged:
             self.acknowledge()
         return True

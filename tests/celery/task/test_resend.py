@@ -6,9 +6,11 @@ These tests need neither processes nor a store. They hand in what a process find
 from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import datetime
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+import gevent
 import pytest
 from celery import Celery
 from celery.app.task import Context, Task
@@ -17,10 +19,11 @@ from celery.backends.rpc import RPCBackend
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 from celery.signals import before_task_publish
 from celery.utils.dispatch import Signal
+from kombu import Connection
 from msgspec.structs import replace
 
-from jobguard.celery.task import claiming, rejected, resend
-from jobguard.celery.task.claiming import Claim
+from jobguard.celery.task import claiming, rejected, resend, run_without_store
+from jobguard.celery.task.claiming import Claim, Unguarded
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import Guard, after_delivery, keep_receivers_in_one_list
 from jobguard.celery.task.stopping import StoppableBody
@@ -28,7 +31,7 @@ from jobguard.celery.task.worker_directory import WorkerLease
 from jobguard.celery.worker.dead_pool_processes import Ending, Unstarted
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
-from jobguard.errors import Unavailable
+from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.jobs.policy import policy_of
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.stored_records import HEADER, Attempt, Done, Keys, Occurrence, Open, Verdict, header
@@ -125,11 +128,11 @@ def test_a_successor_says_whether_a_beat_could_send_it(task: Any) -> None:
 # --- by the pool process, which could not claim ---
 
 
-def pool_process(answer: Rejected | Exception) -> Any:
+def pool_process(answer: Rejected | BaseException) -> Any:
     """A process whose store gives this answer to each claim, or raises it for every question."""
 
     def give(*_: object, **__: object) -> Rejected:
-        if isinstance(answer, Exception):
+        if isinstance(answer, BaseException):
             raise answer
         return answer
 
@@ -145,6 +148,7 @@ def pool_process(answer: Rejected | Exception) -> Any:
         pid=1,
         directory=SimpleNamespace(leave_rejected=nothing),
         incarnation="a",
+        recording=nullcontext,
         **dict.fromkeys(("report", "leave_unsent", "take_new_incarnation"), nothing),
     )
 
@@ -197,6 +201,66 @@ def test_a_redelivery_comes_again_if_this_worker_cannot_look_at_its_run(
     with pytest.raises(Ignore):
         claiming.claim(pool_process(answer), Delivery.read(task, request, ours))
     assert [message[HEADER]["replaces"] for message in sent] == [1]
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [SoftTimeLimitExceeded(), Rejected(RejectionReason.CHILD, "the worker has given up this pool process")],
+    ids=["soft limit", "given up"],
+)
+def test_a_redelivery_comes_again_if_its_process_cannot_claim_it(
+    task: Any, sent: list[dict[str, Any]], answer: Any
+) -> None:
+    """It may be an old worker's retry. Only the run's record says that no beat sends that one.
+
+    It does not fail meanwhile, or its error links would be called each time.
+    """
+    task.acks_late = True
+    request = delivered(PLANNED, delivery_info={"redelivered": True})
+    with pytest.raises(Ignore):
+        claiming.claim(pool_process(answer), Delivery.read(task, request, PLANNED))
+    assert [message[HEADER]["replaces"] for message in sent] == [1]
+
+
+def test_the_hard_limit_of_gevent_loses_no_message_that_waits_for_its_claim(
+    task: Any, sent: list[dict[str, Any]]
+) -> None:
+    with pytest.raises(gevent.Timeout):
+        claiming.claim(pool_process(gevent.Timeout()), Delivery.read(task, delivered(OWN), OWN))
+    assert_later(sent)
+
+
+def test_a_soft_limit_loses_no_message_that_waits_for_the_broker(
+    task: Any, sent: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits, connect = [SoftTimeLimitExceeded()], Connection.ensure_connection
+
+    def connect_slowly(*args: Any, **kwargs: Any) -> Any:
+        if limits:
+            raise limits.pop()
+        return connect(*args, **kwargs)
+
+    monkeypatch.setattr(Connection, "ensure_connection", connect_slowly)
+    resend.send_own_call(Delivery.read(task, delivered(OWN), OWN))
+    assert_later(sent)
+
+
+def test_the_retry_of_an_old_worker_says_that_no_beat_sends_it_also_in_a_body_without_the_store(
+    task: Any,
+) -> None:
+    """The answer to its claim was lost, and that claim has told the beats not to send it."""
+    before = Seen(Open(job="work", nominal=START, task="again.turn", n=1, r=0), 7)
+    answers = [Rejected(RejectionReason.PREDECESSOR, "nobody has claimed it", earlier_retry=before)]
+    process = pool_process(Unavailable("it is away"))
+    lose_answer = pool_process(OutcomeUnknown("no answer")).send
+    process.send = lambda *_: answers.pop() if answers else lose_answer()
+    process.settings = Settings(claim_timeout=60)
+    process.policy = lambda job: policy_of({job: {"no_quorum": "run-unguarded"}}, job)
+    request = delivered(PLANNED)
+    unguarded = claiming.claim(process, Delivery.read(task, request, PLANNED))
+    assert getattr(request, HEADER).get("own_call"), "a retry copies this header"
+    assert isinstance(unguarded, Unguarded)
+    assert unguarded.delivery.header.own_call
 
 
 def test_a_redelivery_of_a_namespace_that_no_worker_serves_ends_within_minutes(
@@ -253,9 +317,10 @@ def test_a_tracer_hears_that_a_retry_may_begin_though_a_library_left_the_signal(
     assert [receiver for _, receiver in known_to_the_tracer] == [after_delivery]
 
 
+@pytest.mark.parametrize("has_store", [True, False])
 @pytest.mark.parametrize("acks_late", [False, True])
 def test_a_body_may_hand_back_a_message_that_no_beat_can_send(
-    task: Any, sent: list[dict[str, Any]], acks_late: bool
+    task: Any, sent: list[dict[str, Any]], acks_late: bool, has_store: bool
 ) -> None:
     """The broker delivers it again only if the worker has not acknowledged it."""
 
@@ -269,15 +334,17 @@ def test_a_body_may_hand_back_a_message_that_no_beat_can_send(
         )
         process.client.cluster_id = lambda: 1
         process.watched = lambda *_, **__: nullcontext()
-        process.recording = nullcontext
         process.send_or_leave = lambda *_: None
         claimed = Claim(
             CLAIMED, 9, Seen(opened, 9, 9), WorkerLease(), StoppableBody("b"), may_stop=False, sent_at=0
         )
+        delivery = Delivery.read(task, delivered(ours), ours)
+        if has_store:
+            run = Guard(task.app).claimed_run(process, claimed, delivery).run
+        else:
+            run = partial(run_without_store.run, process, delivery, "it is away")
         with pytest.raises(Reject):
-            Guard(task.app).claimed_run(process, claimed, Delivery.read(task, delivered(ours), ours)).run(
-                rejects
-            )
+            run(rejects)
 
     task.acks_late = acks_late
     hand_back(PLANNED)

@@ -1,21 +1,22 @@
 """`no_quorum: run-unguarded`: which runs start while the store is away, and what the store learns of them."""
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 
+import gevent
 import pytest
 from celery import Celery
-from celery.exceptions import Ignore, Retry
+from celery.exceptions import Ignore, Reject, Retry
 
 from jobguard import schedules
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send_without_store import OfflineSender
 from jobguard.celery.task import claiming, resend, run_without_store
-from jobguard.celery.task.call_limit import RETRIED
+from jobguard.celery.task.call_limit import REPLACED, RETRIED
 from jobguard.celery.task.claiming import Claim, Unguarded
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.pool_process import PoolProcess
@@ -164,6 +165,57 @@ def test_a_body_that_ran_unguarded_has_no_verdict_if_celery_has_published_its_re
         assert verdicts(lambda request: setattr(request, RETRIED, START)) == 0
     finally:
         process.client.close()
+
+
+@pytest.mark.parametrize(
+    ("ending", "notes", "verdicts"),
+    [
+        (Ignore(), {}, [Verdict.RAN]),
+        (Ignore(), {RETRIED: START}, []),
+        (Ignore(), {REPLACED: True}, []),
+        (Reject("no", requeue=False), {}, [Verdict.FAILED]),
+        (Reject("not now", requeue=True), {}, []),
+        (gevent.Timeout(), {}, [Verdict.FAILED]),
+        (SystemExit(), {}, []),
+    ],
+    ids=["ignored", "retried", "replaced", "rejected", "handed back", "hard limit of gevent", "stopped"],
+)
+def test_a_body_that_ran_unguarded_has_a_verdict_unless_another_message_follows(
+    ending: BaseException, notes: dict[str, object], verdicts: list[Verdict], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a beat sends the run again. If it is a retry that no beat can send, its job waits a day."""
+    left: list[Done] = []
+    monkeypatch.setattr(claims, "record_unguarded", lambda *given, **_: given[-1])
+    process: Any = SimpleNamespace(
+        keys=Keys("default"),
+        recording=nullcontext,
+        report=lambda *_: None,
+        leave_unsent=lambda _, done: left.append(done),
+    )
+    request: Any = SimpleNamespace(id="1", retries=1, hostname="w1@test", **notes)
+    task = SimpleNamespace(name="t", acks_late=False)
+    delivery = Delivery.read(task, request, header("default", Occurrence("work", START), 1))
+
+    def body() -> None:
+        raise ending
+
+    with pytest.raises(type(ending)):
+        run_without_store.run(process, delivery, "it is away", body)
+    assert [done.verdict for done in left] == verdicts
+
+
+def test_each_run_of_a_batch_that_ran_unguarded_has_its_verdict(
+    stage: Stage, directory: WorkerDirectory
+) -> None:
+    """They have one nonce."""
+    process = PoolProcess(Settings(endpoints=stage.client.urls, namespace=stage.keys.namespace), directory)
+    for number in range(2):
+        told = header(stage.keys.namespace, Occurrence("work", START + timedelta(minutes=number)), 1)
+        request: Any = SimpleNamespace(id=str(number), retries=0, hostname="w1@test")
+        delivery = replace(Delivery.read(SimpleNamespace(name="t"), request, told), nonce="batch")
+        run_without_store.run(process, delivery, "it is away", lambda: None)
+    process.client.close()
+    assert len(directory.unsent()) == 2
 
 
 # --- the beat's side, with a clock and a broker made of lists ---

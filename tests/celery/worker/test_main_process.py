@@ -479,6 +479,33 @@ def test_a_message_goes_out_once_more_only_where_no_body_has_begun(
     assert (bench.active(claimed), bench.attempt(claimed, 1)) == (None, None)
 
 
+def test_a_retry_that_no_beat_can_send_goes_out_again_if_it_died_in_an_unguarded_body(
+    bench: Bench, main: MainProcess
+) -> None:
+    """A beat would send any other run again. This one kept its job waiting for a day."""
+    dead = ActivityReport("dead", Activity.UNSTOPPABLE, "d" * 32, 0)
+    retry = bench.plan("retried", "run_once", r=1, own_call=True)
+    left = dead_pool_processes.free_claim(main._store, retry, (1, 1), dead, Ending.LOST, "killed")
+    assert left == Unstarted(resend=True, own_call=True)
+
+
+def test_an_unguarded_body_that_reaches_its_time_limit_has_failed_and_is_not_sent_again(
+    bench: Bench, main: MainProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dead = ActivityReport("dead", Activity.UNSTOPPABLE, "d" * 32, 0)
+    monkeypatch.setattr(main, "_clean_up_after", lambda _: dead)
+    retry = bench.plan("stopped", "run_once", r=1, own_call=True)
+    message = read_header(header(bench.namespace, retry, 1))
+    assert message is not None
+    request = SimpleNamespace(id="1", task_name="run_once", worker_pid=None, _context=Context(retries=1))
+    told: list[object] = []
+    monkeypatch.setattr(main, "_call_in_loop", lambda _, left: told.append(left))
+    main.process_ended(message, request, Ending.STOPPED, "hard time limit", then=told.append)
+    until(lambda: told, "what is left of it")
+    done = bench.verdict(retry)
+    assert (told, done.verdict, done.r, done.error) == ([done], Verdict.FAILED, 1, "hard time limit")
+
+
 def test_a_key_that_was_given_up_meanwhile_is_not_said_to_be_freed(main: MainProcess, caplog: Any) -> None:
     dead_pool_processes.remove_places(main._store, [main._store.keys.turn("invoice()", 1, "gone")])
     assert "freed" not in caplog.text

@@ -157,13 +157,12 @@ _BUGS = [
         "drops_a_retry_that_no_beat_can_send",
         "A worker without the store drops a retry with other arguments, which no beat can send again.",
         "04b0829 Send a message again that no beat could, each time a worker has used it up",
-        "jobguard.celery.task.claiming",
-        "_leave_unclaimed",
+        "jobguard.celery.task.resend",
+        "send_unclaimed",
         r"""
 -    if delivery.is_unknown_to_beats or delivery.is_redelivery:
 +    if delivery.is_redelivery:
-         resend.send_later(delivery.to_send_again())
-     raise Ignore(f"left unclaimed: {error}")
+         return _send_later(delivery.to_send_again())
 """,
         Temper(faults=("cut_off_from_store",), pause_s=5, habits=("retries",), every_s=10),
     ),
