@@ -92,7 +92,10 @@ def replay(seed: int) -> Lived:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="make sim", description=__doc__)
+    if "--fleet" in sys.argv:  # in a process of its own, which replaces the standard library
+        given = [each for each in sys.argv[1:] if each != "--fleet"]
+        os.execv(sys.executable, [sys.executable, "-m", "tests.simulation.fleet", *given])
+    parser = argparse.ArgumentParser(prog="make sim", description=__doc__, allow_abbrev=False)
     parser.add_argument("--seconds", type=float, default=60.0, help="how long")
     parser.add_argument(
         "--histories", type=int, help=f"until so many had at least {STEPS_MIN} steps, however long that takes"
@@ -100,12 +103,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, help="replay this history, and show all of it")
     parser.add_argument("--whole", action="store_true", help="whole members, not their cores alone")
     parser.add_argument("--fleet", action="store_true", help="beats, workers and their broker, not the store")
-    asked, more = parser.parse_known_args()
-    if asked.fleet:  # in a process of its own, which replaces the standard library
-        given = [each for each in sys.argv[1:] if each != "--fleet"]
-        os.execv(sys.executable, [sys.executable, "-m", "tests.simulation.fleet", *given])
-    if more:
-        parser.error(f"unrecognized arguments: {' '.join(more)}")
+    asked = parser.parse_args()
     if asked.whole:
         logging.disable()  # members log every trouble
     if asked.seed is not None:

@@ -1,7 +1,7 @@
 """Simulate beats, workers and their broker on all cores (`make sim ARGS=--fleet`), or replay one history.
 
 A history depends only on its seed and on the code. For each history that breaks, this program prints
-the command that replays it.
+the command that replays it. Ctrl-C ends a run as if its time were over.
 """
 
 import os
@@ -18,6 +18,8 @@ import itertools  # noqa: E402
 import json  # noqa: E402
 import math  # noqa: E402
 import secrets  # noqa: E402
+import shlex  # noqa: E402
+import signal  # noqa: E402
 import time  # noqa: E402
 from collections import Counter  # noqa: E402
 from collections.abc import Iterator  # noqa: E402
@@ -30,6 +32,7 @@ from tests.simulation.fleet.partings import FAMILY  # noqa: E402
 from tests.simulation.fleet.temper import ANY, STORM, Temper  # noqa: E402
 
 TOLD_EVERY_S = 10.0
+BROKEN_MAX = 100  # then a run ends, because more would tell nothing new
 CORES = len(os.sched_getaffinity(0))
 
 
@@ -41,10 +44,18 @@ def simulate(first: int, seconds: float, enough: float, temper: Temper) -> str:
     seen: dict[str, Counter[str]] = {
         kind: Counter() for kind in ("verdicts", "rejections", "recovery", "faults")
     }
+    flag = "--storm" if temper is STORM else ""
+    interrupts: list[int] = []
+    signal.signal(signal.SIGINT, lambda number, _: interrupts.append(number))
 
     def seeds() -> Iterator[int]:
         for seed in itertools.count(first):
-            if time.monotonic() > began + seconds or full >= enough:
+            if (
+                time.monotonic() > began + seconds
+                or full >= enough
+                or interrupts
+                or len(broken) >= BROKEN_MAX
+            ):
                 return
             yield seed
 
@@ -59,8 +70,7 @@ def simulate(first: int, seconds: float, enough: float, temper: Temper) -> str:
     for told in live_all(seeds(), cores=CORES, temper=temper):
         if told.failure:
             broken.append(told.seed)
-            flags = '"--fleet --storm"' if temper is STORM else "--fleet"
-            print(f"{told.failure}replay: make sim ARGS={flags} SEED={told.seed}", flush=True)
+            print(told.failure + how_to_replay(told.seed, flag), flush=True)
         lived, full = lived + 1, full + (told.is_full and not told.failure)
         for kind, counts in seen.items():
             counts.update(getattr(told, kind))
@@ -70,7 +80,14 @@ def simulate(first: int, seconds: float, enough: float, temper: Temper) -> str:
     print(rate())
     for kind, counts in seen.items():
         print(f"{kind + ':':12}{', '.join(f'{name} {count:,}' for name, count in counts.items())}")
+    if never := [name for counts in seen.values() for name, count in counts.items() if not count]:
+        print(f"{'never came:':12}{', '.join(never)}")
+    print(f"to go on:   --first {first + lived} {flag}".strip())
     return f"these seeds broke: {', '.join(map(str, sorted(broken)))}" if broken else ""
+
+
+def how_to_replay(seed: int, flag: str) -> str:
+    return f"replay: make sim ARGS={shlex.quote(f'--fleet {flag}'.strip())} SEED={seed}"
 
 
 def replay(seed: int, bug: Bug | None, temper: Temper) -> str:
@@ -83,9 +100,10 @@ def replay(seed: int, bug: Bug | None, temper: Temper) -> str:
 
 def find(bug: Bug, within: int) -> Told | None:
     """Return a history that breaks with the bug, and does not without it."""
+    bug.code()  # which raises if the bug does not fit any more
     strangers = range(0, within * FAMILY, FAMILY)  # which find more than neighbours
     for told in live_all(strangers, cores=CORES, bug=bug, temper=bug.temper):
-        if told.failure and not next(live_all([told.seed], cores=1, temper=bug.temper)).failure:
+        if told.breaks_a_rule and not next(live_all([told.seed], cores=1, temper=bug.temper)).failure:
             return told
     return None
 
@@ -97,7 +115,8 @@ def find_all(bugs: list[Bug], within: int) -> str:
         if told is None:
             missed.append(bug.name)
         else:
-            print(f"{bug.name}: seed {told.seed}, {told.failure.strip().splitlines()[-1]}", flush=True)
+            print(f"{bug.name}: {told.failure.strip().splitlines()[-1]}")
+            print(f"    {how_to_replay(told.seed, f'--bug {bug.name}')}", flush=True)
     return f"not found within {within} histories: {', '.join(missed)}" if missed else ""
 
 
@@ -130,12 +149,19 @@ def main() -> None:
     asked = parser.parse_args()
     histories.prepare()
     chosen = list(BUGS.values()) if "all" in (asked.bug or ()) else [BUGS[name] for name in asked.bug or ()]
+    if chosen and asked.storm:
+        parser.error("a bug says itself which faults strike: leave out --storm")
+    if len(chosen) > 1 and (asked.seeds or asked.seed is not None):
+        parser.error("a history has one bug at most: name one with --bug")
     bug = chosen[0] if chosen else None
     temper = bug.temper if bug else STORM if asked.storm else ANY
     if asked.seeds:
+        failure = ""
         for told in live_all(range(asked.seeds[0], asked.seeds[-1] + 1), cores=1, bug=bug, temper=temper):
             print(json.dumps(asdict(told)), flush=True)
-        failure = ""
+            if told.failure:
+                flag = f"--bug {bug.name}" if bug else "--storm" * asked.storm
+                failure += how_to_replay(told.seed, flag) + "\n"
     elif asked.seed is not None:
         failure = replay(asked.seed, bug, temper)
     elif chosen:

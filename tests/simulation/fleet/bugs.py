@@ -167,6 +167,25 @@ _BUGS = [
         Temper(faults=("cut_off_from_store",), pause_s=5, habits=("retries",), every_s=10),
     ),
     Bug(
+        "leaves_an_ignored_retry_open",
+        "A retry with other arguments runs without the store, and ends by Ignore. Its job waits for a day.",
+        "83c6ccb Leave no retry to a beat that cannot send it",
+        "jobguard.celery.task.run_without_store",
+        "run",
+        r"""
+-        if not hasattr(delivery.request, REPLACED):
++        if False:
+""",
+        Temper(
+            faults=("lose_quorum",),
+            pause_s=12,
+            habits=("retries", "retries", "ignores"),
+            options={"jobguard": None, "soft_time_limit": None, "time_limit": None},
+            policy={"no_quorum": "run-unguarded"},
+            every_s=5,
+        ),
+    ),
+    Bug(
         "keeps_a_claim_without_its_lease",
         "The store answers a claim after an outage, when the worker has given its lease up. The run is lost, "
         "though its body never began.",

@@ -315,7 +315,7 @@ def _latest_end(world: "World", run: PlannedRun, others: list[PlannedRun]) -> fl
         # No beat sends its message again. A deploy has removed the job, or an old worker may have run it.
         return run.planned + DAY if run.claims else run.latest_start + MOMENT
     lost = world.callers.has_lost(opened.occurrence)
-    lost |= (opened.occurrence, opened.n, opened.r) in world.ledger.ran_unguarded
+    lost |= (opened.occurrence, opened.n, opened.r) in world.ledger.ran_on_old_worker
     if opened.own_call and (lost or _has_message(world, opened.occurrence)):
         return float("inf")  # no beat can send it, and the broker does after its visibility timeout
     # A retry is due by the clock of the worker that asked for it, which may be a minute ahead.

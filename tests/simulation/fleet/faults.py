@@ -70,7 +70,8 @@ class Faults:
         ]
         self.seen.update(dict.fromkeys((kind.__name__ for kind in self._all_kinds), 0))
         self.choose()
-        self._next()
+        first_s = self.random.expovariate(1 / self._pause_s) % (until - self.kernel.now)  # none is without
+        self.kernel.call_at(self.kernel.now + first_s, self._strike)
 
     def choose(self) -> None:
         """Choose which kinds strike from now on, and how often."""

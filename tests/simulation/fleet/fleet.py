@@ -1,13 +1,11 @@
 """Real beats and workers, as simulated processes: their Celery app, and what each of them runs."""
 
-import itertools
 import os
 import signal
 import socket
 import sys
 from collections.abc import Callable, Mapping
 from copy import copy
-from heapq import heappush
 from importlib import import_module
 from typing import Any
 
@@ -21,16 +19,14 @@ from celery.utils import nodenames
 from celery.utils.imports import load_extension_class_names
 from celery.worker import WorkController
 from celery.worker.control import Panel
-from celery.worker.request import Request
 from kombu import pools
 from kombu.asynchronous import hub
-from kombu.asynchronous.timer import Timer, scheduled
 
 import jobguard
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.worker import remote_control
 from jobguard.etcd import client, endpoints
-from tests.simulation.fleet import broker, shortcuts, steps, store
+from tests.simulation.fleet import addresses, broker, shortcuts, steps, store
 from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.pool import Hub, TaskPool
 from tests.simulation.fleet.processes import Program, SimProcess, Slot, System
@@ -66,9 +62,7 @@ def install() -> None:
     endpoints.Connection = store.Connection  # type: ignore[misc,assignment]
     kombu.transport.TRANSPORT_ALIASES[SCHEME] = f"{broker.__name__}:Transport"
     celery.worker.components._Hub = Hub
-    Timer._enter = _enter_in_turn
-    # Celery keeps requests in sets, which otherwise go by their addresses in memory.
-    Request.__hash__ = lambda request: hash(request.id)  # type: ignore[method-assign]
+    addresses.install()
     nodenames.gethostname = socket.gethostname  # which Celery asks once
     steps.install()
     shortcuts.install()
@@ -95,15 +89,6 @@ def install() -> None:
             for name in _NO_POOLS
         ),
     ]
-
-
-_turns = itertools.count()
-
-
-def _enter_in_turn(timer: Timer, eta: float, priority: int, entry: Any) -> Any:
-    """Let timers that are due at the same time fire in turn. Kombu goes by their addresses in memory."""
-    heappush(timer._queue, scheduled(eta, (priority, next(_turns)), entry))
-    return entry
 
 
 class _Contents:

@@ -32,9 +32,10 @@ from jobguard.runs import claims, recovery
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.stored_records import Verdict
 from tests.simulation.fleet import bugs, fleet, standard_library
+from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.partings import family
 from tests.simulation.fleet.temper import ANY, Temper
-from tests.simulation.fleet.world import World
+from tests.simulation.fleet.world import LINES_KEPT, World
 
 FULL = 300  # transactions that write, deliveries and faults of a history that counts
 _LONGEST_S = 60  # of processor time; a history takes about 1 s
@@ -59,6 +60,11 @@ class Told:
     struck: dict[str, int] = field(default_factory=dict)  # steps at which a process died or stood still
     digest: str = ""
     log: list[str] = field(default_factory=list)
+
+    @property
+    def breaks_a_rule(self) -> bool:
+        """Whether it failed by a check, and not by a crash, as a planted bug may cause by mistake."""
+        return f"{Broken.__module__}.{Broken.__name__}: " in self.failure
 
     @property
     def is_full(self) -> bool:
@@ -128,7 +134,8 @@ def live(seeds: Sequence[int], temper: Temper, *, whole_log: bool = False) -> li
         world.run()
     except Exception:  # noqa: BLE001 - any error is told
         failure = traceback.format_exc()
-    for each in (world.log.lines, world.store._history, world.kernel.random.getstate()):
+    faults = getattr(world, "faults", None)  # None if it broke before they began
+    for each in (list(world.log.lines)[-LINES_KEPT:], world.store._history, world.kernel.random.getstate()):
         lines.update(repr(each).encode())
     told = Told(
         world.seeds[0],
@@ -140,8 +147,8 @@ def live(seeds: Sequence[int], temper: Temper, *, whole_log: bool = False) -> li
         dict.fromkeys(Verdict, 0) | dict(getattr(world, "verdicts", {})),
         dict(_rejections),
         dict(_recovery),
-        dict(world.faults.seen),
-        dict(world.faults.steps.struck),
+        dict(faults.seen) if faults else {},
+        dict(faults.steps.struck) if faults else {},
         lines.hexdigest(),
         list(world.log.lines) if whole_log else [],
     )
@@ -236,6 +243,8 @@ def _answer(pipe: int, live: Callable[[], list[Told]], bug: bugs.Bug | None, fol
         with open(pipe, "w") as file:
             file.writelines(json.dumps(asdict(each)) + "\n" for each in told)
         status = 0
+    except Exception:  # noqa: BLE001 - any error is told
+        os.write(pipe, traceback.format_exc().encode())
     finally:
         os._exit(status)
 

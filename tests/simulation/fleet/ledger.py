@@ -1,4 +1,4 @@
-"""What really happened in the tasks' bodies, and the rules that must hold whenever one begins or writes."""
+"""What really happened in the tasks' bodies, and the rules that must hold whenever one begins."""
 
 from dataclasses import dataclass, field
 from typing import ClassVar
@@ -80,6 +80,7 @@ class Ledger:
     unguarded: dict[Start, tuple[SimProcess, float]] = field(default_factory=dict)
     noted_unguarded: dict[Start, float] = field(default_factory=dict)  # when a beat wrote that down
     ran_unguarded: set[Start] = field(default_factory=set)  # with those that a beat has overlooked
+    ran_on_old_worker: set[Start] = field(default_factory=set)  # the same, but none that had lost the store
     rerun: set[Occurrence] = field(default_factory=set)  # by an operator, perhaps after a restore
     replaced_at: dict[int, float] = field(default_factory=dict)  # when each store was, by the calendar
     _beats: dict[Occurrence, set[int]] = field(default_factory=dict)  # which have planned or sent it
@@ -105,6 +106,7 @@ class Ledger:
         if not guarded:
             self.unguarded.setdefault(start, (worker, max(worker.connected_at, worker.stopped_until) + MET_S))
             self.ran_unguarded.add(start)
+            self.ran_on_old_worker.add(start)
 
     def begin_without_store(self, body: Body, sent: float, *, allowed: bool) -> None:
         """Note a run that started without a claim, as its policy `no_quorum` may allow."""
@@ -134,7 +136,9 @@ class Ledger:
             )
             if same and again and other.how != "handed back" and not (by_hand or early):
                 raise Broken(f"{body} started a second time, after {other}")
-            if same and other.run.fencing_token >= run.fencing_token:
+            # So whatever checks the tokens refuses the late writes of the other one.
+            in_turn = same or not (may_overlap or run.fencing_token in self.released)
+            if in_turn and other.run.fencing_token >= run.fencing_token:
                 raise Broken(f"the token of {body} is not larger than that of {other}")
             stops = not other.may_go_on(body.began) and other.run.fencing_token not in self.released
             if other.alive and stops and (same or not may_overlap):

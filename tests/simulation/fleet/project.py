@@ -17,6 +17,7 @@ from tests.simulation.fleet.temper import Temper
 
 SESSION_TTL_S = 8.0
 BEAT_TTL_S = 4.0  # by default, if `jobguard_session_ttl` is not set
+_OPTIONS = ({}, {}, {"countdown": 3}, {"countdown": 12}, {"expires": 10}, {"countdown": 2, "expires": 12})
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +42,7 @@ def some_job(random: Random, task: str, number: int) -> PlannedJob:
             policy[name] = random.choice(choices)
     if random.random() < 0.2:
         policy["no_quorum"] = "run-unguarded"
-    options = random.choice(({}, {}, {"countdown": 3}, {"expires": 10}, {"countdown": 2, "expires": 12}))
+    options = random.choice(_OPTIONS)
     return PlannedJob(f"job{number} {task}", random.choice((5, 10, 15, 30)), task, policy, options)
 
 

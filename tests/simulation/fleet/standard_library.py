@@ -18,6 +18,9 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
 
@@ -35,6 +38,8 @@ _real = SimpleNamespace(
     getpid=os.getpid,
     kill=os.kill,
     urandom=os.urandom,
+    listdir=os.listdir,
+    scandir=os.scandir,
     gethostname=socket.gethostname,
     get_ident=threading.get_ident,
     current_thread=threading.current_thread,
@@ -215,6 +220,31 @@ def _of_this_thread(local: _Local) -> _Local:
     return local
 
 
+# --- files ---
+
+
+def _listdir(path: Any = ".") -> list[Any]:
+    """List a folder by name. The real order depends on the file system, and differs in a copy."""
+    return sorted(_real.listdir(path))
+
+
+class _Scandir(Iterator[Any], AbstractContextManager[Any]):
+    def __init__(self, path: Any = ".") -> None:
+        self._entries = iter(sorted(_real.scandir(path), key=attrgetter("name")))
+
+    def __next__(self) -> Any:
+        return next(self._entries)
+
+    def __exit__(self, *_: object) -> None: ...
+
+
+def _mmap(descriptor: int, length: int, **options: Any) -> Any:
+    """Map a file into memory that all simulated processes share, and no real one. The file stays empty."""
+    if system is None:
+        return _real.mmap(descriptor, length, **options)
+    return system.mapped.setdefault(os.fstat(descriptor).st_ino, bytearray(length))
+
+
 # --- processes and signals ---
 
 
@@ -230,13 +260,6 @@ def _gethostname() -> str:
 
 def _urandom(size: int) -> bytes:
     return bytes(_real.urandom(size)) if system is None else system.kernel.random.randbytes(size)
-
-
-def _mmap(descriptor: int, length: int, **options: Any) -> Any:
-    """Map a file into memory that all simulated processes share, and no real one. The file stays empty."""
-    if system is None:
-        return _real.mmap(descriptor, length, **options)
-    return system.mapped.setdefault(os.fstat(descriptor).st_ino, bytearray(length))
 
 
 def _found(pid: int) -> SimProcess:
@@ -321,6 +344,9 @@ _real_signal, _real_getsignal = signal.signal, signal.getsignal
 
 
 def install() -> None:
+    os.environ.clear()  # CELERY_BROKER_URL would lead to a real broker, and JOBGUARD_* to another history
+    os.environ["TZ"] = "UTC"
+    time.tzset()
     threading.Lock = threading._allocate_lock = Lock  # type: ignore[assignment,attr-defined,misc]
     threading.RLock = threading._PyRLock  # type: ignore[assignment,attr-defined,misc]
     threading.Event = Event  # type: ignore[assignment,misc]
@@ -338,6 +364,7 @@ def install() -> None:
     random._urandom = _urandom  # type: ignore[attr-defined]
     os.kill, os.killpg, os.getpgid, os.setpgid = _kill, _killpg, _getpgid, _setpgid
     os.waitid = _waitid  # type: ignore[assignment]
+    os.listdir, os.scandir = _listdir, _Scandir  # type: ignore[assignment]
     socket.gethostname = _gethostname
     mmap.mmap = _mmap  # type: ignore[assignment,misc]
     # Celery formats the traceback of each failure. To underline a part of each line, Python would parse it.

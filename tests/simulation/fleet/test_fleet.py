@@ -5,8 +5,10 @@ more.
 """
 
 import json
+import os
 import subprocess
 import sys
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -18,19 +20,18 @@ FOUND_EARLY = ("loses_its_header_in_a_retry", "starts_a_backup_again")
 
 
 def test_no_rule_is_broken_and_the_same_seed_is_the_same_history() -> None:
-    """The four histories begin as one, and one of them is also lived alone."""
+    """The four histories begin as one, and one of them is also lived alone, with other settings around."""
+    other = {**os.environ, "CELERY_BROKER_URL": "memory://", "JOBGUARD_CLAIM_TIMEOUT": "3"}
     with ThreadPoolExecutor() as threads:
-        together, alone = threads.map(live, (4, 5), (7, 5))
-    for told in together:
-        assert not told["failure"], f"replay: make sim ARGS=--fleet SEED={told['seed']}"
+        together, alone = threads.map(live, (4, 5), (7, 5), (os.environ, other))
     assert together[1:2] == alone
     assert len({told["digest"] for told in together}) == len(together)
 
 
-def live(first: int, last: int) -> list[dict[str, Any]]:
-    """Run these histories in a new process."""
+def live(first: int, last: int, environment: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Run these histories in a new process. If one breaks, that process fails, and says how to replay it."""
     command = [sys.executable, "-m", "tests.simulation.fleet", str(first), str(last)]
-    out = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
+    out = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True).stdout
     return [{**json.loads(line), "took": 0.0} for line in out.splitlines()]
 
 

@@ -27,6 +27,7 @@ from tests.simulation.fleet.temper import ANY, Temper
 
 TROUBLE_S = 85.0
 SETTLE_S = 80.0
+LINES_KEPT = 400
 _RESTART_S = 5.0
 
 
@@ -89,11 +90,11 @@ class World:
             self.kernel.run(min(self.kernel.now + 1.0, end))
             if self.system.crashes:
                 process, thread, error = self.system.crashes[0]
-                raise Broken(f"{process.name}, {thread}: {error!r}") from error
+                raise RuntimeError(f"{process.name}, {thread}: {error!r}") from error
             if Broken.noted:
                 raise Broken(Broken.noted[0])
             if self.log.mistakes:
-                raise Broken(self.log.mistakes[0])
+                raise RuntimeError(self.log.mistakes[0])
 
     def _keep_running(self, start: Callable[..., SimProcess], host: Host, name: str) -> None:
         """Start a process, and start it again a moment after it has ended, as a supervisor does."""
@@ -116,7 +117,7 @@ class Log(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__(logging.INFO)
-        self.lines: deque[str] = deque(maxlen=400)
+        self.lines: deque[str] = deque(maxlen=LINES_KEPT)
         self.mistakes: list[str] = []
         self.setFormatter(logging.Formatter("%(message)s"))
         root = logging.getLogger()
