@@ -85,11 +85,13 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Recorded | Unguar
             time.sleep(pause)
             pause = min(2 * pause, _PAUSE_MAX_S)
     except SoftTimeLimitExceeded as limit:
-        if resend.send_unclaimed(claiming):  # then that message gives the result, and calls the links
-            raise Ignore("left unclaimed at its soft time limit") from limit
+        # What was sent without the store would never get to its body, and pile up. It is left to the beats.
+        if (claiming.header.own_call or claiming.is_redelivery) and resend.send_unclaimed(claiming):
+            raise Ignore("left unclaimed at its soft time limit") from limit  # the next one gives the result
         raise
     except BaseException as error:
-        if type(error).__name__ == GREEN_LIMIT:  # the main process sees to the hard limit of a pool process
+        # The main process sees to the hard limit of a pool process.
+        if type(error).__name__ == GREEN_LIMIT and not resend.comes_again_after_limit(delivery.task):
             resend.send_own_call(claiming)
         raise
 

@@ -32,26 +32,34 @@ def send(
     """
     again = task.signature_from_request(request)
     again.set(headers={**(again.options.get("headers") or {}), HEADER: msgspec.to_builtins(header)})
-
-    def publish() -> None:
+    try:
         if patience_s:
             # Wait for the connection only. A message that was not confirmed may be out, and repeating it
             # would multiply it.
-            with task.app.connection_for_write() as connection:
-                connection.ensure_connection(timeout=patience_s)
+            _wait_for_broker(task.app, patience_s)
         with header_kept(request.id, lambda: again.options["headers"][HEADER]):
             again.apply_async(countdown=after_s, confirm_timeout=_CONFIRM_S)
-
-    try:
-        try:
-            publish()
-        except SoftTimeLimitExceeded:  # it was meant for the body, and comes only once
-            publish()
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         what = header.text(int(request.retries or 0), request.id)
         logger.warning("%s: cannot be sent again by its worker: %s", what, error)
         return False
     return True
+
+
+def _wait_for_broker(app: Any, patience_s: float) -> None:
+    with app.connection_for_write() as connection:
+        try:
+            connection.ensure_connection(timeout=patience_s)
+        except SoftTimeLimitExceeded:  # it was meant for the body, and comes only once
+            connection.ensure_connection(timeout=patience_s)
+
+
+def comes_again_after_limit(task: Any) -> bool:
+    """Whether Celery leaves a message to the broker after a hard time limit, which delivers it again."""
+    acknowledges = getattr(task, "acks_on_timeout", None)
+    if acknowledges is None:  # before Celery 5.7
+        acknowledges = task.acks_on_failure_or_timeout
+    return bool(task.acks_late and not acknowledges)
 
 
 def send_own_call(delivery: Delivery) -> None:

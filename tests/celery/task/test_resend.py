@@ -225,9 +225,25 @@ def test_a_redelivery_comes_again_if_its_process_cannot_claim_it(
 def test_the_hard_limit_of_gevent_loses_no_message_that_waits_for_its_claim(
     task: Any, sent: list[dict[str, Any]]
 ) -> None:
-    with pytest.raises(gevent.Timeout):
-        claiming.claim(pool_process(gevent.Timeout()), Delivery.read(task, delivered(OWN), OWN))
+    def claim() -> None:
+        with pytest.raises(gevent.Timeout):
+            claiming.claim(pool_process(gevent.Timeout()), Delivery.read(task, delivered(OWN), OWN))
+
+    claim()
     assert_later(sent)
+    task.acks_late, task.acks_on_timeout = True, False
+    claim()
+    assert len(sent) == 1, "the broker delivers it again, so each time there would be two"
+
+
+def test_what_was_sent_without_the_store_does_not_pile_up_at_a_short_soft_limit(
+    task: Any, sent: list[dict[str, Any]]
+) -> None:
+    """It would never get to its body, and take a process every half a minute until the store is back."""
+    ours = {**PLANNED, "without_store": True}
+    with pytest.raises(SoftTimeLimitExceeded):
+        claiming.claim(pool_process(SoftTimeLimitExceeded()), Delivery.read(task, delivered(ours), ours))
+    assert sent == []
 
 
 def test_a_soft_limit_loses_no_message_that_waits_for_the_broker(
