@@ -13,7 +13,14 @@ from celery import Celery
 PATIENCE_S = 1.0
 """How long to wait for answers. A worker answers in that time unless its main process is busy."""
 
-_GUARDED = "Request=<class 'jobguard."
+GUARDED = "jobguard_guarded"
+"""A key of each queue in a guarded worker's answer to Celery's own command `active_queues`.
+
+So a beat learns with one answer that a worker takes its messages, and that it guards them. If the worker died
+between two answers, the beat would have to take it for one without jobguard, and send nothing again.
+"""
+
+_GUARDED_TASK = "Request=<class 'jobguard."
 """What remote control tells of a guarded task, with every version of Celery and of jobguard."""
 
 
@@ -73,7 +80,9 @@ def find_workers(app: Celery, listed: Collection[str], routes: Collection[Route]
     `listed` names the workers that have an entry in the store, so they guard their tasks.
     """
     queues = {route.queue for route in routes}
-    taken = {node: queue_names(told) for node, told in ask(app, "active_queues").items()}
+    answers = ask(app, "active_queues")
+    taken = {node: queue_names(told) for node, told in answers.items()}
+    guarding = {*listed, *(node for node, told in answers.items() if any(GUARDED in each for each in told))}
     # These may guard their tasks, too, because entries expire while the store is away. So ask each of them
     # that may take one of our messages.
     unlisted = [node for node in sorted(taken.keys() - set(listed)) if None in queues or taken[node] & queues]
@@ -83,7 +92,7 @@ def find_workers(app: Celery, listed: Collection[str], routes: Collection[Route]
             node,
             taken[node],
             tasks=task_names(told[node]) if node in told else None,
-            guards=node in listed or _GUARDED in str(told.get(node)),
+            guards=node in guarding or _GUARDED_TASK in str(told.get(node)),
         )
         for node in sorted(taken)
     ]

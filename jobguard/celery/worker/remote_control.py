@@ -15,8 +15,9 @@ from weakref import WeakSet
 import msgspec
 from celery import Celery
 from celery.worker import state as worker_state
-from celery.worker.control import inspect_command
+from celery.worker.control import Panel, inspect_command
 
+from jobguard.celery.ask_workers import GUARDED
 from jobguard.host.struct_types import study
 from jobguard.runs.stored_records import Identity
 
@@ -133,3 +134,16 @@ def asked_at(app: Celery) -> str:
 def broker_address(app: Celery) -> str:
     """Return the address of the app's broker, without its login."""
     return _LOGIN.sub("", app.connection_for_write().as_uri())
+
+
+# --- that this worker guards its tasks ------------------------------------------------------------
+
+_active_queues = Panel.data["active_queues"]
+
+
+def _marked_queues(state: Any) -> list[dict[str, Any]]:
+    mark = {GUARDED: True} if hasattr(state.app.tasks[_TELLS], SERVES) else {}
+    return [queue | mark for queue in _active_queues(state)]
+
+
+Panel.data["active_queues"] = _marked_queues

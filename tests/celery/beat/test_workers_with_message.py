@@ -15,7 +15,8 @@ from kombu.asynchronous.timer import Timer
 from kombu.exceptions import ContentDisallowed
 from msgspec import structs
 
-from jobguard.celery.ask_workers import Route, WorkerNode, can_be_asked, route_of
+from jobguard.celery import ask_workers
+from jobguard.celery.ask_workers import Route, WorkerNode, ask, can_be_asked, route_of
 from jobguard.celery.beat import workers_with_message
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.beat.workers_with_message import Fleet
@@ -89,6 +90,20 @@ def test_a_guarded_worker_whose_lease_expired_still_counts_as_guarded(
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     state = until(lambda: found if (found := answered(fleet)) is not Workers.NONE else None, "it answers")
     assert state is Workers.GUARDED
+
+
+def test_a_worker_says_with_its_queues_that_it_guards(
+    bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may have no lease, and die before the next question. Then no lost message was sent again."""
+
+    def ask_only_once(app: Celery, command: str, *nodes: Any, **arguments: Any) -> dict[str, Any]:
+        return ask(app, command, *nodes, **arguments) if command == "active_queues" else {}
+
+    monkeypatch.setattr(ask_workers, "ask", ask_only_once)
+    bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
+    found = until(lambda: ask_workers.find_workers(app, [], [Route(WORK, "celery")]), "it answers")
+    assert found == [WorkerNode("w1@test", TAKEN, guards=True)]
 
 
 def test_a_guarded_worker_that_dies_without_its_lease_counts_as_guarded(

@@ -148,7 +148,7 @@ _BUGS = [
         "jobguard.celery.ask_workers",
         "find_workers",
         r"""
--            guards=node in listed or _GUARDED in str(told.get(node)),
+-            guards=node in guarding or _GUARDED_TASK in str(told.get(node)),
 +            guards=node in listed,
 """,
         Temper(faults=("cut_off_from_store",), pause_s=5, every_s=5),

@@ -9,7 +9,7 @@ import celery.beat
 from celery import Celery
 
 from jobguard.jobs.times import times_of
-from jobguard.runs.stored_records import Deploy, StoredSchedule, Worker, decode
+from jobguard.runs.stored_records import Deploy, StoredSchedule, decode
 from tests.simulation.fleet.ledger import Broken, met_by
 from tests.simulation.fleet.processes import SimProcess
 from tests.simulation.fleet.project import PlannedJob
@@ -64,16 +64,11 @@ class Deploys:
 
     def note_start(self, name: str, process: SimProcess) -> None:
         self.processes[name] = process
-        began = self.kernel.now
 
         def note_end() -> None:
-            """A worker that stops before it is listed in the store counts as one without jobguard."""
             unguarded = any(each is process for _, each in self._unguarded)
             if unguarded and self.kernel.now < met_by(process):
                 self.world.faults.overlook_unguarded_workers()
-            listed = self.world.store.machine.keys.get(KEYS.worker(_node(process)))
-            if listed is None or decode(listed.value, Worker).pid != process.pid:
-                self._unguarded.append((began, process))
 
         if name.startswith("worker"):
             process.on_exit.append(note_end)
