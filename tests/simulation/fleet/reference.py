@@ -190,7 +190,8 @@ def _wrong_start(run: PlannedRun, others: Sequence[PlannedRun], clocks_ahead: fl
     # If a worker without jobguard began the run, its first body here may be a retry, which has no deadline.
     if is_late and not (run.bodies[0].retry and run.ran_unguarded):
         yield f"it started after its start_deadline, at {run.started:.3f}"
-    if run.began < run.due - clocks_ahead:
+    # Celery counts down by the worker's clock, which may be much further ahead than a leading beat's.
+    if run.began < (run.nominal - clocks_ahead if clocks_ahead else run.due):
         yield f"it started before it was due, at {run.began:.3f}"
     for other in others:
         # A run also goes on while it waits for a retry, or for its next attempt.
