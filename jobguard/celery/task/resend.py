@@ -1,14 +1,16 @@
 """Publish a task's message again, because a worker took it from the queue and did not complete the task."""
 
+import threading
+from contextlib import nullcontext
 from typing import Any
 
 import msgspec
 from celery.app.task import Context
-from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.log import get_logger
 
 from jobguard.celery.message_header import header_kept
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.stopping import without_soft_limit
 from jobguard.runs.stored_records import HEADER, Header
 
 logger = get_logger(__name__)
@@ -28,38 +30,26 @@ def send(
 ) -> bool:
     """Publish a request's message again, with a new jobguard header. Returns whether that succeeded.
 
-    `patience_s` is the time to wait for an unreachable broker.
+    `patience_s` is the time to wait for an unreachable broker. Only a process that runs tasks has any.
     """
     again = task.signature_from_request(request)
     again.set(headers={**(again.options.get("headers") or {}), HEADER: msgspec.to_builtins(header)})
+    # A soft time limit would lose the message, or leave it open whether the broker has it.
+    may_strike = patience_s and threading.current_thread() is threading.main_thread()
     try:
-        if patience_s:
-            # Wait for the connection only. A message that was not confirmed may be out, and repeating it
-            # would multiply it.
-            _wait_for_broker(task.app, patience_s)
-        with header_kept(request.id, lambda: again.options["headers"][HEADER]):
-            again.apply_async(countdown=after_s, confirm_timeout=_CONFIRM_S)
+        with without_soft_limit() if may_strike else nullcontext():
+            if patience_s:
+                # Wait for the connection only. A message that was not confirmed may be out, and repeating it
+                # would multiply it.
+                with task.app.connection_for_write() as connection:
+                    connection.ensure_connection(timeout=patience_s)
+            with header_kept(request.id, lambda: again.options["headers"][HEADER]):
+                again.apply_async(countdown=after_s, confirm_timeout=_CONFIRM_S)
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         what = header.text(int(request.retries or 0), request.id)
         logger.warning("%s: cannot be sent again by its worker: %s", what, error)
         return False
     return True
-
-
-def _wait_for_broker(app: Any, patience_s: float) -> None:
-    with app.connection_for_write() as connection:
-        try:
-            connection.ensure_connection(timeout=patience_s)
-        except SoftTimeLimitExceeded:  # it was meant for the body, and comes only once
-            connection.ensure_connection(timeout=patience_s)
-
-
-def comes_again_after_limit(task: Any) -> bool:
-    """Whether Celery leaves a message to the broker after a hard time limit, which delivers it again."""
-    acknowledges = getattr(task, "acks_on_timeout", None)
-    if acknowledges is None:  # before Celery 5.7
-        acknowledges = task.acks_on_failure_or_timeout
-    return bool(task.acks_late and not acknowledges)
 
 
 def send_own_call(delivery: Delivery) -> None:

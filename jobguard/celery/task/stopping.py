@@ -180,9 +180,9 @@ def raised_by_celery(error: BaseException) -> bool:
 
 @contextmanager
 def without_soft_limit() -> Iterator[None]:
-    """Ignore Celery's soft time limit during a `with` block that records an outcome.
+    """Ignore Celery's soft time limit during a `with` block that records an outcome or sends a message.
 
-    The limit is for the task's body. If it interrupted the recording, the outcome would be unknown.
+    The limit is for the task's body. If it interrupted that block, the outcome would be unknown.
     """
     before = signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     try:

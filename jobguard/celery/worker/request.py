@@ -92,11 +92,9 @@ class GuardedRequest:
             # delivery would be dropped as a second one.
             self._main.process_of_call_ended(self, lambda _: proceed(exc_info, send_failed_event, return_ok))
             return None
+        # After a time limit or a revoke, Celery need not wait, because the run has failed in any case.
         resend_later = partial(self._resend_own_call, header)
-        task = self.task  # type: ignore[attr-defined]
-        # After a time limit or a revoke, Celery need not wait, because the run has failed in any case. But if
-        # Celery alone would repeat the task for ever, the run counts as lost, and `on_lost` says how often.
-        if isinstance(exc, TimeLimitExceeded) and not resend.comes_again_after_limit(task):
+        if isinstance(exc, TimeLimitExceeded) and not self._repeats_after_limit():
             reason = f"hard time limit: {exc}"
             self._main.process_ended(header, self, Ending.STOPPED, reason, late=resend_later)
             return proceed(exc_info, send_failed_event, return_ok)
@@ -120,6 +118,17 @@ class GuardedRequest:
         reason = f"{type(exc).__name__}: {exc}"
         self._main.process_ended(header, self, Ending.LOST, reason, then, resend_later)
         return None
+
+    def _repeats_after_limit(self) -> bool:
+        """Whether Celery alone would deliver the task again and again after a hard time limit.
+
+        With jobguard, such a run counts as lost, so the policy `on_lost` says how often it is repeated.
+        """
+        task: Any = self.task  # type: ignore[attr-defined]
+        acknowledges = getattr(task, "acks_on_timeout", None)
+        if acknowledges is None:  # before Celery 5.7
+            acknowledges = task.acks_on_failure_or_timeout
+        return bool(task.acks_late and not acknowledges)
 
     def reject(self, requeue: bool = False) -> None:
         self._goes_back = requeue

@@ -3,6 +3,7 @@
 These tests need neither processes nor a store. They hand in what a process finds there.
 """
 
+import signal
 from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import datetime
@@ -19,7 +20,7 @@ from celery.backends.rpc import RPCBackend
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 from celery.signals import before_task_publish
 from celery.utils.dispatch import Signal
-from kombu import Connection
+from kombu import Connection, Producer
 from msgspec.structs import replace
 
 from jobguard.celery.task import claiming, rejected, resend, run_without_store
@@ -234,6 +235,10 @@ def test_the_hard_limit_of_gevent_loses_no_message_that_waits_for_its_claim(
     task.acks_late, task.acks_on_timeout = True, False
     claim()
     assert len(sent) == 1, "the broker delivers it again, so each time there would be two"
+    sent.clear()
+    task.acks_on_timeout, task.acks_on_failure_or_timeout = None, False  # before 5.7, Celery just keeps it
+    claim()
+    assert_later(sent)
 
 
 def test_what_was_sent_without_the_store_does_not_pile_up_at_a_short_soft_limit(
@@ -246,18 +251,25 @@ def test_what_was_sent_without_the_store_does_not_pile_up_at_a_short_soft_limit(
     assert sent == []
 
 
-def test_a_soft_limit_loses_no_message_that_waits_for_the_broker(
-    task: Any, sent: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("owner", "step"), [(Connection, "ensure_connection"), (Producer, "publish")])
+def test_a_soft_limit_loses_no_message_that_is_being_sent_again(
+    task: Any, sent: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, owner: type, step: str
 ) -> None:
-    limits, connect = [SoftTimeLimitExceeded()], Connection.ensure_connection
+    take = getattr(owner, step)
 
-    def connect_slowly(*args: Any, **kwargs: Any) -> Any:
-        if limits:
-            raise limits.pop()
-        return connect(*args, **kwargs)
+    def exceed(*_: object) -> None:
+        raise SoftTimeLimitExceeded
 
-    monkeypatch.setattr(Connection, "ensure_connection", connect_slowly)
-    resend.send_own_call(Delivery.read(task, delivered(OWN), OWN))
+    def take_slowly(*args: Any, **kwargs: Any) -> Any:
+        signal.raise_signal(signal.SIGUSR1)
+        return take(*args, **kwargs)
+
+    monkeypatch.setattr(owner, step, take_slowly)
+    before = signal.signal(signal.SIGUSR1, exceed)
+    try:
+        assert resend.send_unclaimed(Delivery.read(task, delivered(OWN), OWN))
+    finally:
+        signal.signal(signal.SIGUSR1, before)
     assert_later(sent)
 
 
