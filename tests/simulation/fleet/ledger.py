@@ -83,6 +83,7 @@ class Ledger:
     ran_on_old_worker: set[Start] = field(default_factory=set)  # the same, but none that had lost the store
     rerun: set[Occurrence] = field(default_factory=set)  # by an operator, perhaps after a restore
     replaced_at: dict[int, float] = field(default_factory=dict)  # when each store was, by the calendar
+    _restores: dict[Start, int] = field(default_factory=dict)  # before a worker without jobguard had it
     _beats: dict[Occurrence, set[int]] = field(default_factory=dict)  # which have planned or sent it
     _offline: set[Occurrence] = field(default_factory=set)  # sent without the store by one of them
 
@@ -99,6 +100,7 @@ class Ledger:
         # No other beat knows of a message that was sent without the store. If another beat has led since, the
         # run may be sent again, see docs/decisions/0039.
         repeated |= start[0] in self._offline and len(self._beats[start[0]]) > 1
+        repeated |= self._is_by_hand(start[0]) and self._restores.get(start) != len(self.replaced_at)
         before, met = self.unguarded.get(start, (worker, float("inf")))
         noted = self.noted_unguarded.get(start, float("inf")) if start in self.unguarded else float("inf")
         if sent > min(noted, max(met, before.hidden_until + MET_S)) and not repeated:
@@ -107,6 +109,11 @@ class Ledger:
             self.unguarded.setdefault(start, (worker, max(worker.connected_at, worker.stopped_until) + MET_S))
             self.ran_unguarded.add(start)
             self.ran_on_old_worker.add(start)
+            self._restores.setdefault(start, len(self.replaced_at))
+
+    def _is_by_hand(self, occurrence: Occurrence) -> bool:
+        """Whether an operator has started it, and may do so again if a restored store has forgotten that."""
+        return occurrence.nominal.microsecond > 0 or occurrence in self.rerun
 
     def begin_without_store(self, body: Body, sent: float, *, allowed: bool) -> None:
         """Note a run that started without a claim, as its policy `no_quorum` may allow."""
@@ -125,10 +132,8 @@ class Ledger:
                 continue
             same = other.run.nominal_time == run.nominal_time
             again = (other.run.attempt, other.retry) == (run.attempt, body.retry)
-            # A restored store may have forgotten the run, and an operator may start the same one again. Runs
-            # that are started by hand are due at a time with microseconds.
-            by_hand = other.run.cluster_id != run.cluster_id and (
-                run.nominal_time.microsecond > 0 or Occurrence(run.job, run.nominal_time) in self.rerun
+            by_hand = other.run.cluster_id != run.cluster_id and self._is_by_hand(
+                Occurrence(run.job, run.nominal_time)
             )
             # A beat whose clock was ahead has started it early, and the next store came within seconds.
             early = other.run.cluster_id != run.cluster_id and (
