@@ -181,8 +181,8 @@ class Callers:
         if "asked for a retry" in endings or unguarded:
             return
         linked = any(done.job == job.name for jobs in self.world.deploys.schedules.values() for job in jobs)
-        # A worker without the broker goes on trying to call them, while another one has the message.
-        cut_off = self.world.faults.seen["cut_off_from_broker"] > 0 and len(set(self.received[task_id])) > 1
+        # A worker without the broker goes on trying to call them, while the message is delivered again.
+        cut_off = self.world.faults.seen["cut_off_from_broker"] > 0 and len(self.received[task_id]) > 1
         # While the result backend is away, no delivery knows that another one has called them.
         repeated = len(self.received[task_id]) - 1 if self.world.faults.seen["lose_results"] else 0
         # After a restore, an operator may have started the same run again.
