@@ -67,7 +67,7 @@ class Deploys:
 
         def note_end() -> None:
             unguarded = any(each is process for _, each in self._unguarded)
-            if unguarded and self.kernel.now < met_by(process):
+            if unguarded and min(self.kernel.now, process.told_to_stop_at) < met_by(process):
                 self.world.faults.overlook_unguarded_workers()
 
         if name.startswith("worker"):

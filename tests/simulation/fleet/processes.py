@@ -88,6 +88,7 @@ class SimProcess(Process):
     group: int = 0
     connected_at: float = float("inf")  # to the broker, the last time
     hidden_until: float = 0.0  # no beat could find out before that this worker has no guard
+    told_to_stop_at: float = float("inf")  # a worker answers no questions while its last bodies end
     exit_status: int | None = None
     exited_at: float = float("inf")
     reaped: bool = False
@@ -138,6 +139,8 @@ class SimProcess(Process):
         if number == signal.SIGKILL:
             self.exit(-number)
             return
+        if number == signal.SIGTERM:
+            self.told_to_stop_at = min(self.system.kernel.now, self.told_to_stop_at)
         self.signals.append(number)
         if self.main is not self.system.kernel.running:
             self.system.kernel.nudge(self.main)
