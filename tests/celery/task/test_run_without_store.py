@@ -132,7 +132,8 @@ def test_a_retry_of_a_body_that_ran_unguarded_runs_at_once(stage: Stage, directo
     def deliver(retries: int) -> object:
         request: Any = SimpleNamespace(id="1", retries=retries, hostname="w1@test")
         told = header(keys.namespace, Occurrence("work", stage.now), 1)
-        return claiming.claim(process, Delivery.read(SimpleNamespace(name="t"), request, told))
+        task = SimpleNamespace(name="t", acks_late=False)
+        return claiming.claim(process, Delivery.read(task, request, told))
 
     try:
         assert isinstance(deliver(retries=1), Claim)
