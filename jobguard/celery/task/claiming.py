@@ -90,11 +90,15 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Recorded | Unguar
             raise Ignore("left unclaimed at its soft time limit") from limit  # the next one gives the result
         raise
     except BaseException as error:
-        # The main process sees to the hard limit of a pool process. Celery 5.7 may return the message itself.
-        goes_back = delivery.task.acks_late and getattr(delivery.task, "acks_on_timeout", None) is False
-        if type(error).__name__ == GREEN_LIMIT and not goes_back:
+        # The main process sees to the hard limit of a pool process.
+        if type(error).__name__ == GREEN_LIMIT and not _is_requeued_at_limit(delivery):
             resend.send_own_call(claiming)
         raise
+
+
+def _is_requeued_at_limit(delivery: Delivery) -> bool:
+    """Whether Celery returns the message to the broker at gevent's hard limit. Before 5.7 it never does."""
+    return bool(delivery.task.acks_late and getattr(delivery.task, "acks_on_timeout", None) is False)
 
 
 def _send_claim(

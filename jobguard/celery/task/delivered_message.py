@@ -50,7 +50,7 @@ class Delivery:
         return replace(self, header=msgspec.structs.replace(self.header, **changes))
 
     def as_own_call(self) -> "Delivery":
-        """Return the same delivery as one that no beat sends. The retries that it asks for say so, too."""
+        """Set `own_call` in a copy of this delivery, and in the request's header, which retries copy."""
         ours = self.with_header(own_call=True)
         setattr(self.request, HEADER, msgspec.to_builtins(ours.header))
         return ours

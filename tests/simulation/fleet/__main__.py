@@ -142,7 +142,8 @@ def main() -> None:
         "--bug",
         action="append",
         choices=("all", *BUGS),
-        help="plant this bug, or all one after the other, and look for it",
+        metavar="NAME",
+        help="plant this bug of fleet/bugs.py, or `all` one after the other, and look for it",
     )
     parser.add_argument("--within", type=int, default=2000, help="in how many histories to look for each bug")
     parser.add_argument("seeds", type=int, nargs="*", help="the first and the last: a line of JSON for each")

@@ -1,4 +1,4 @@
-"""What really happened in the tasks' bodies, and the rules that must hold whenever one begins."""
+"""Record each call of a task's body, and check the safety rules when the body begins."""
 
 from dataclasses import dataclass, field
 from typing import ClassVar
@@ -80,10 +80,10 @@ class Ledger:
     unguarded: dict[Start, tuple[SimProcess, float]] = field(default_factory=dict)
     noted_unguarded: dict[Start, float] = field(default_factory=dict)  # when a beat wrote that down
     ran_unguarded: set[Start] = field(default_factory=set)  # with those that a beat has overlooked
-    ran_on_old_worker: set[Start] = field(default_factory=set)  # the same, but none that had lost the store
+    # What a worker without jobguard has started, each with the number of restores of the store until then.
+    ran_on_old_worker: dict[Start, int] = field(default_factory=dict)
     rerun: set[Occurrence] = field(default_factory=set)  # by an operator, perhaps after a restore
     replaced_at: dict[int, float] = field(default_factory=dict)  # when each store was, by the calendar
-    _restores: dict[Start, int] = field(default_factory=dict)  # before a worker without jobguard had it
     _beats: dict[Occurrence, set[int]] = field(default_factory=dict)  # which have planned or sent it
     _offline: set[Occurrence] = field(default_factory=set)  # sent without the store by one of them
 
@@ -100,7 +100,7 @@ class Ledger:
         # No other beat knows of a message that was sent without the store. If another beat has led since, the
         # run may be sent again, see docs/decisions/0039.
         repeated |= start[0] in self._offline and len(self._beats[start[0]]) > 1
-        repeated |= self._is_by_hand(start[0]) and self._restores.get(start) != len(self.replaced_at)
+        repeated |= self._is_by_hand(start[0]) and self.ran_on_old_worker.get(start) != len(self.replaced_at)
         before, met = self.unguarded.get(start, (worker, float("inf")))
         noted = self.noted_unguarded.get(start, float("inf")) if start in self.unguarded else float("inf")
         if sent > min(noted, max(met, before.hidden_until + MET_S)) and not repeated:
@@ -108,11 +108,11 @@ class Ledger:
         if not guarded:
             self.unguarded.setdefault(start, (worker, max(worker.connected_at, worker.stopped_until) + MET_S))
             self.ran_unguarded.add(start)
-            self.ran_on_old_worker.add(start)
-            self._restores.setdefault(start, len(self.replaced_at))
+            self.ran_on_old_worker.setdefault(start, len(self.replaced_at))
 
     def _is_by_hand(self, occurrence: Occurrence) -> bool:
         """Whether an operator has started it, and may do so again if a restored store has forgotten that."""
+        # Runs that are started by hand are due at a time with microseconds.
         return occurrence.nominal.microsecond > 0 or occurrence in self.rerun
 
     def begin_without_store(self, body: Body, sent: float, *, allowed: bool) -> None:
