@@ -244,6 +244,12 @@ def settle(
     return only_if(compare, *put_verdict(keys, occurrence, done), *told)
 
 
+def retry_to_settle(opened: Seen[Open] | None, n: int, r: int) -> int:
+    """Return at which retry to `settle` a run whose retry `r` of attempt `n` will not start."""
+    # An earlier retry that ran without a claim never hands the run over. If it has a claim, `settle` fails.
+    return min(opened.record.r, r) if opened and opened.record.n == n else r
+
+
 def wait(keys: Keys, seen: Seen[Open]) -> Transaction[Seen[Open] | None]:
     """Record that a run has no message any more, because its last one came while another run was going on.
 

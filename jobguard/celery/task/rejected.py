@@ -105,7 +105,7 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Recor
         case RejectionReason.OVERLAP if skips:
             text = _running_instead(process, refused)
             _log_first_skip(header.job)
-            _skip(process, delivery, text)
+            _skip(process, delivery, text, refused.waiting)
             text, revoke = f"skipped: {text}", True
         case RejectionReason.OVERLAP if not header.own_call:
             _wait_for_turn(process, delivery, refused.waiting)
@@ -286,12 +286,11 @@ def _is_last_message(delivery: Delivery, record: Open) -> bool:
     return same and record.published <= delivery.header.published + 1
 
 
-def _skip(process: PoolProcess, delivery: Delivery, reason: str) -> None:
+def _skip(process: PoolProcess, delivery: Delivery, reason: str, opened: Seen[Open] | None) -> None:
     done = delivery.done_without_claim(Verdict.SKIPPED, reason)
     header = delivery.header
-    step = claims.settle(
-        process.keys, delivery.occurrence, header.n, delivery.r, done, identity=header.identity
-    )
+    at = claims.retry_to_settle(opened, header.n, delivery.r)
+    step = claims.settle(process.keys, delivery.occurrence, header.n, at, done, identity=header.identity)
     try:
         process.send(step, time.monotonic() + process.settings.timeout)
     except (Unavailable, OutcomeUnknown, ServerError):

@@ -142,11 +142,11 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
 def _on_revoked(main: MainProcess) -> Callable[..., None]:
     def receive(request: Context, terminated: bool = False, expired: bool = False, **_: object) -> None:
         header = read_header(getattr(request, HEADER, None))
-        # If `terminated` is set, the body may have begun. Then the run has been claimed, and the store does
-        # not let us end it as expired. Celery also sets `terminated` for messages that were not revoked. They
-        # are delivered again, so their runs stay open.
+        # If `terminated` is set, the body may have begun. If it has a claim, the store does not let us
+        # end the run here. Celery also sets `terminated` for messages that were not revoked. They are
+        # delivered again, so their runs stay open.
         if header is not None and (not terminated or request.id in revoked):
             why = "its message expired" if expired else "its task was revoked"
-            main.never_started(header, request, f"{why} before a worker started it")
+            main.never_started(header, request, f"{why} before a worker started it", terminated=terminated)
 
     return receive

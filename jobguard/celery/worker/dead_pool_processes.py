@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum
+from functools import partial
 from typing import TypeVar
 
 import billiard
@@ -27,7 +28,7 @@ from jobguard.celery.task.worker_directory import Activity, ActivityReport
 from jobguard.client import Client
 from jobguard.etcd.txn import compare_present, delete_op, get_op
 from jobguard.runs import claim_endings, claims
-from jobguard.runs.claims import Claimed
+from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.stored_records import (
     Active,
     Attempt,
@@ -175,15 +176,25 @@ def mark_lost(store: NamespaceStore, occurrence: Occurrence, active: Active, tok
     return store.send(claim_endings.abandon(store.keys, occurrence, token=token, attempt=attempt))
 
 
-def lose_unstarted(store: NamespaceStore, header: Header, attempt: Attempt, lease: int) -> None:
-    """Claim a retry that no process can begin, and give it up as lost."""
-    step = claims.claim(
-        store.keys, header.occurrence, attempt, lease=lease, overlap=header.overlap, identity=header.identity
+def lose_unstarted(store: NamespaceStore, header: Header, attempt: Attempt, lease: int) -> bool:
+    """Claim a retry that no process can begin, and give it up as lost. Returns False if it is too early."""
+    claim = partial(
+        claims.claim,
+        store.keys,
+        header.occurrence,
+        attempt,
+        lease=lease,
+        overlap=header.overlap,
+        identity=header.identity,
     )
-    claimed = store.send(step)
-    if isinstance(claimed, Claimed):
-        reason = "each process that had its message died before the body began, or ran it without the store"
-        mark_lost(store, header.occurrence, attempt.as_active(), claimed.token, reason)
+    answer = store.send(claim())
+    if isinstance(answer, Rejected) and answer.earlier_retry:
+        answer = store.send(claim(earlier_retry=answer.earlier_retry))
+    if isinstance(answer, Rejected):
+        return answer.reason not in (RejectionReason.PREDECESSOR, RejectionReason.OVERLAP)
+    reason = "each process that had its message died before the body began, or ran it without the store"
+    mark_lost(store, header.occurrence, attempt.as_active(), answer.token, reason)
+    return True
 
 
 def queue_places_among(store: NamespaceStore, keys: Iterable[bytes]) -> dict[bytes, str]:

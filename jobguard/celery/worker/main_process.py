@@ -561,20 +561,26 @@ class MainProcess:
         )
 
         def lose() -> float | None:
-            if not self._lease.id:
-                return AGAIN_S
-            dead_pool_processes.lose_unstarted(self._store, header, attempt, self._lease.id)
-            return None
+            lease = self._lease.id
+            if lease and dead_pool_processes.lose_unstarted(self._store, header, attempt, lease):
+                return None
+            return AGAIN_S
 
         self._background.add(lose)
 
-    def never_started(self, header: Header, request: Context, reason: str) -> None:
-        """End a run as expired, because its message expired or was revoked before any process had it."""
+    def never_started(
+        self, header: Header, request: Context, reason: str, *, terminated: bool = False
+    ) -> None:
+        """End a run that has no claim, because its message expired or was revoked.
+
+        With `terminated`, a process had the message, and the revoke has ended that process.
+        """
+        ending = Verdict.EXPIRED
+        if terminated and any(each.runs_without_store for each in self._reports()):  # it may have begun
+            ending, reason = Verdict.FAILED, "terminated by a revoke"
         n, r = header.n, int(request.retries or 0)
         nonce, task, worker = f"{request.id}-expired", str(getattr(request, "task", "")), self._worker.worker
-        verdict = done_without_claim(
-            header, r, Verdict.EXPIRED, reason, nonce=nonce, task=task, worker=worker
-        )
+        verdict = done_without_claim(header, r, ending, reason, nonce=nonce, task=task, worker=worker)
 
         def settle() -> float | None:
             keys, occurrence = self._store.keys, header.occurrence
@@ -583,7 +589,8 @@ class MainProcess:
             waits = opened is not None and (opened.record.n, opened.record.r) < (n, r)
             # Celery marks an expired retry as revoked. The attempt that asked for it may store "RETRY" later.
             retry = opened.record if opened and r else None
-            step = claims.settle(keys, occurrence, n, r, verdict, identity=header.identity, unanswered=retry)
+            at = claims.retry_to_settle(opened, n, r)
+            step = claims.settle(keys, occurrence, n, at, verdict, identity=header.identity, unanswered=retry)
             return None if self._store.send(step) or not waits else AGAIN_S
 
         self._background.add(settle)

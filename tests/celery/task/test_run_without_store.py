@@ -6,10 +6,12 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import gevent
 import pytest
 from celery import Celery
+from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry
 
 from jobguard import schedules
@@ -141,6 +143,30 @@ def test_a_retry_of_a_body_that_ran_unguarded_runs_at_once(stage: Stage, directo
             deliver(retries=0)
     finally:
         process.client.close()
+
+
+def test_a_skipped_retry_ends_the_run_if_the_one_before_ran_unguarded(
+    bench: Bench, directory: WorkerDirectory
+) -> None:
+    """Its callers are told that it was skipped, so no beat may start it again."""
+    directory.lease_file().write(WorkerLease(bench.client.grant(600).id, boottime() + 600, 600))
+    process = PoolProcess(Settings(endpoints=(bench.store.url,), namespace=bench.namespace), directory)
+    retried, running = bench.plan("work", "t"), bench.plan("work", "t")
+    task = SimpleNamespace(name="t", acks_late=False, ignore_result=True, backend=Mock())
+
+    def deliver(occurrence: Occurrence, retries: int) -> object:
+        request = Context(id=occurrence.stamp, retries=retries, hostname="w1@test")
+        return claiming.claim(process, Delivery.read(task, request, header(bench.namespace, occurrence, 1)))
+
+    try:
+        assert isinstance(deliver(running, retries=0), Claim)
+        with pytest.raises(Ignore, match="skipped"):
+            deliver(retried, retries=1)
+    finally:
+        process.client.close()
+    done = bench.done(retried)
+    assert done is not None
+    assert (done.verdict, done.r) == (Verdict.SKIPPED, 1)
 
 
 def test_a_body_that_ran_unguarded_has_no_verdict_if_celery_has_published_its_retry(

@@ -597,6 +597,45 @@ def test_a_retry_that_expires_before_its_attempt_has_handed_over_ends_the_run(
     assert bench.client.get(bench.keys.unanswered(task_id(bench.namespace, occurrence, 1)))
 
 
+def test_a_body_that_is_terminated_while_it_runs_without_the_store_has_failed(
+    bench: Bench, main: MainProcess, report: ReportFile
+) -> None:
+    """It has no claim, but it has begun."""
+    occurrence = bench.plan("work", "t")
+    message = read_header(header(bench.namespace, occurrence, 1))
+    assert message is not None
+    report.write(Activity.UNSTOPPABLE, "d" * 32)
+    main.never_started(message, Context(id="1", retries=0), "its task was revoked", terminated=True)
+    verdict = bench.verdict(occurrence)
+    assert (verdict.verdict, verdict.reason) == (Verdict.FAILED, "terminated by a revoke")
+
+
+@pytest.mark.parametrize(
+    "before", [{}, {"r": 1, "own_call": True}, {"r": 1, "unguarded": "old@test"}], ids=str
+)
+def test_a_retry_that_expires_ends_the_run_if_the_one_before_ran_without_a_claim(
+    bench: Bench, main: MainProcess, before: dict[str, object]
+) -> None:
+    """Nobody hands the run over then. A beat would repeat the earlier retry, or wait for a day."""
+    occurrence = bench.plan("work", "t", **before)
+    message = read_header(header(bench.namespace, occurrence, 1))
+    assert message is not None
+    main.never_started(message, Context(id="1", retries=2), "its message expired")
+    verdict = bench.verdict(occurrence)
+    assert (verdict.verdict, verdict.r) == (Verdict.EXPIRED, 2)
+
+
+def test_a_retry_that_is_given_up_is_lost_also_if_the_one_before_ran_without_a_claim(
+    bench: Bench, main: MainProcess
+) -> None:
+    occurrence = bench.plan("work", "t", r=1, own_call=True)
+    message = read_header(header(bench.namespace, occurrence, 1))
+    assert message is not None
+    main.give_up(message, SimpleNamespace(id="1", _context=Context(retries=2)))
+    lost = until(lambda: (told := bench.attempt(occurrence, 1, 2)) and told.outcome, "it is given up")
+    assert lost == Outcome.LOST
+
+
 def test_its_files_never_look_abandoned(main: MainProcess, report: ReportFile) -> None:
     """Systems remove old files from /tmp, and writes to mapped memory may not change a file's time."""
     directory = main._directory.path
