@@ -182,6 +182,26 @@ def test_a_call_whose_key_goes_at_the_end_of_its_wait_enters_again(
     assert [each.token for each in send(stage.client, look).turns] == [held.token]
 
 
+def test_a_call_whose_key_goes_while_it_looks_at_its_first_delivery_enters_again(
+    stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """To learn whether that one's worker lives may take as long as a lease lasts."""
+    monkeypatch.setattr(call_limit_queue, "_SHORT_WAIT_S", 0.2)
+    first = stands(stage, "ours", ttl=600)
+
+    def store_is_restored_meanwhile(*_: object) -> bool:
+        for each in send(stage.client, look).turns:
+            stage.client.delete(each.key)
+        time.sleep(call_limit_queue._SHORT_WAIT_S)
+        return False
+
+    look = call_limits.look(stage.keys, NAME, first.key)
+    monkeypatch.setattr(Call, "_is_renewed", store_is_restored_meanwhile)
+    held = call(process, {"limit": ["customer"], "at_most": 2, "wait": 60}).take()
+    assert isinstance(held, HeldKey)
+    assert [each.token for each in send(stage.client, look).turns] == [held.token]
+
+
 def test_a_window_that_is_over_lets_a_call_wait(stage: Stage, process: PoolProcess) -> None:
     """The record of the last completion is still there, and must not skip the call."""
     before = stands(stage, "before", ttl=60)

@@ -10,10 +10,12 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.harness.forked import ROOT
 from tests.simulation.fleet.bugs import BUGS
 
 FOUND_EARLY = ("loses_its_header_in_a_retry", "starts_a_backup_again")
@@ -33,6 +35,14 @@ def live(first: int, last: int, environment: Mapping[str, str]) -> list[dict[str
     command = [sys.executable, "-m", "tests.simulation.fleet", str(first), str(last)]
     out = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True).stdout
     return [{**json.loads(line), "took": 0.0} for line in out.splitlines()]
+
+
+def test_each_defect_that_a_seed_has_found_names_its_test() -> None:
+    lines = Path(__file__).with_name("found.txt").read_text().splitlines()
+    entries = [line for line in lines if not line.startswith("#")]
+    for defect, test in zip(entries[::2], entries[1::2], strict=True):
+        file, _, name = test.strip().partition("::")
+        assert f"def {name}(" in (ROOT / file).read_text(), defect
 
 
 def test_planted_bugs_are_found() -> None:
