@@ -33,6 +33,7 @@ from tests.simulation.fleet.temper import ANY, STORM, Temper  # noqa: E402
 
 TOLD_EVERY_S = 10.0
 BROKEN_MAX = 100  # then a run ends, because more would tell nothing new
+MANY = 5000  # full histories, in which even the rarest refusal comes dozens of times
 CORES = len(os.sched_getaffinity(0))
 
 
@@ -83,7 +84,11 @@ def simulate(first: int, seconds: float, enough: float, temper: Temper) -> str:
     if never := [name for counts in seen.values() for name, count in counts.items() if not count]:
         print(f"{'never came:':12}{', '.join(never)}")
     print(f"to go on:   --first {first + lived} {flag}".strip())
-    return f"these seeds broke: {', '.join(map(str, sorted(broken)))}" if broken else ""
+    if broken:
+        return f"these seeds broke: {', '.join(map(str, sorted(broken)))}"
+    if never and full >= MANY:
+        return f"no history checks these any more, so make a fleet do them: {', '.join(never)}"
+    return ""
 
 
 def how_to_replay(seed: int, flag: str) -> str:
