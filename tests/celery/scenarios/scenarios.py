@@ -18,6 +18,7 @@ from tests.celery.scenarios.steps import (
     kill_the_worker,
     let_go,
     loss_is_noted,
+    next_beat_leads,
     outcome_is_left_to_its_worker,
     reconnect_the_worker,
     release_it,
@@ -318,7 +319,7 @@ BEAT_IS_KILLED_LATER = (
         "the beat is killed before it notes that it has sent the message",
         Ending("ran", 1, 1, "done"),
         held=SENT,
-        steps=(kill_the_beat,),
+        steps=(kill_the_beat, next_beat_leads),
     ),
 )
 

@@ -235,6 +235,12 @@ def loss_is_noted(run: Play) -> None:
     eventually(is_noted, PATIENCE_S, f"the loss of {run.job} is noted")
 
 
+def next_beat_leads(run: Play) -> None:
+    """Wait until it has sent a run of another job. By then it would have sent this one again, too."""
+    other = Scenario(f"after {run.job}", Ending("ran", 1, 1, "done"))
+    assert play(other, run.place).ending() == other.ends
+
+
 def _for_all(name: str) -> Step:
     """Return a step that concerns a whole process, and so each scenario that is played with it."""
     return lambda run: run.place.together(getattr(run.place, name))
