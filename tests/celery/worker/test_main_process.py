@@ -30,7 +30,7 @@ from jobguard.celery.task.worker_directory import (
     WorkerDirectory,
     WorkerLease,
 )
-from jobguard.celery.worker import dead_pool_processes
+from jobguard.celery.worker import boot, dead_pool_processes
 from jobguard.celery.worker.dead_pool_processes import Ending, Unstarted
 from jobguard.celery.worker.main_process import MainProcess, advertisement
 from jobguard.celery.worker.repeat_store_calls import BackgroundWork
@@ -598,14 +598,14 @@ def test_a_retry_that_expires_before_its_attempt_has_handed_over_ends_the_run(
 
 
 def test_a_body_that_is_terminated_while_it_runs_without_the_store_has_failed(
-    bench: Bench, main: MainProcess, report: ReportFile
+    bench: Bench, main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has no claim, but it has begun."""
     occurrence = bench.plan("work", "t")
-    message = read_header(header(bench.namespace, occurrence, 1))
-    assert message is not None
+    monkeypatch.setattr(boot, "revoked", {"1"})
     report.write(Activity.UNSTOPPABLE, "d" * 32)
-    main.never_started(message, Context(id="1", retries=0), "its task was revoked", terminated=True)
+    request = Context(id="1", retries=0, jobguard=header(bench.namespace, occurrence, 1))
+    boot._on_revoked(main)(request, terminated=True)
     verdict = bench.verdict(occurrence)
     assert (verdict.verdict, verdict.reason) == (Verdict.FAILED, "terminated by a revoke")
 
