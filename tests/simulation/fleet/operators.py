@@ -47,7 +47,7 @@ class Act:
     kind: str
     began: float
     ended: float = float("inf")
-    how: str = "unknown"  # or done, or refused
+    how: str = "unknown"  # or done, refused, or undone by a restore
     job: str = ""
     result: Any = None
 
@@ -68,7 +68,8 @@ class Operators:
         def main() -> None:
             try:
                 act.result = do(Client([store.URL]), act)
-                act.how = "done"
+                if act.how != "undone":  # its answer may come from a store that has been replaced since
+                    act.how = "done"
             except _REFUSALS as refusal:
                 act.how, act.result = "refused", refusal
             except JobguardError as error:
