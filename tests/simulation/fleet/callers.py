@@ -9,6 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery import Celery, chain, chord, group
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 _PATIENCE_S = 20.0
 _SETTLED_S = 45.0  # a message that comes late has come by then, and its task has ended
 _STORED_S = 30.0  # from the end of a body until Celery has called the links and stored the result
+_SAME_MOMENT_S = 0.05
 _GIVEN_UP = (Verdict.LATE, Verdict.EXPIRED, Verdict.LOST)
 _NO_RESULT = {"rejected", "Ignore"}  # bodies that end like this have none, in plain Celery, too
 
@@ -58,6 +60,13 @@ class Stored(NamedTuple):
     at: float
 
 
+class Linked(NamedTuple):
+    """A call of a task's link."""
+
+    by: SimProcess | None
+    at: float
+
+
 class Callers:
     def __init__(self, world: "World", until: float) -> None:
         self.world, self.random, self.until = world, world.kernel.random, until
@@ -70,7 +79,7 @@ class Callers:
             str, float
         ] = {}  # until when the first sender of a task had heard of the store
         # By task id: who has called its links, by their ids, and the states that were stored.
-        self.links: dict[str, dict[str, SimProcess | None]] = defaultdict(dict)
+        self.links: dict[str, dict[str, Linked]] = defaultdict(dict)
         self.stored: dict[str, list[Stored]] = defaultdict(list)
         world.broker.on_publish = self._note_message
         world.broker.on_deliver = self._note_delivery
@@ -88,7 +97,8 @@ class Callers:
             self.messages[headers["id"]] = headers
             self.on_its_way[headers["id"]] = None
         if headers.get("task") == LINK:
-            self.links[headers["parent_id"]][headers["id"]] = self.world.system.running
+            linked = Linked(self.world.system.running, self.world.kernel.now)
+            self.links[headers["parent_id"]][headers["id"]] = linked
 
     def _note_delivery(self, held: Held) -> None:
         if "task" in held.payload["headers"]:
@@ -191,9 +201,14 @@ class Callers:
         # Celery calls the links before it stores the result. If the process dies in between, they are called
         # again.
         stored = [each.by for each in self.stored[task_id]]
-        died = [each for each in called.values() if each and not each.alive and each not in stored]
+        died = [by for by, _ in called.values() if by and not by.alive and by not in stored]
+        # If two copies of the message come at the same moment then, each finds that no result is stored.
+        others = [each for each in called.values() if each.by and each.by.pid != done.pid]
+        together = sum(
+            one.by is not other.by and other.at < one.at + _SAME_MOMENT_S for one, other in pairwise(others)
+        )
         missing = not called and linked and self.world.broker.state_of(task_id) == SUCCESS
-        if missing or len(called) > max(len(clusters), 1) + cut_off + repeated + len(died):
+        if missing or len(called) > max(len(clusters), 1) + cut_off + repeated + len(died) + together:
             raise Broken(f"the links of {task_id} were called {len(called)} times: {done}")
 
     def _has_result(self, task_id: str) -> bool:
@@ -229,13 +244,16 @@ class Callers:
 
         It does so if two processes store results, as after a retry that ends at once, or a time limit at the
         end of the body. And it does so if a process dies right after it has stored the result, or while it
-        goes on trying to call what follows.
+        goes on trying to call what follows. A body that asks for a retry and returns counts in its chord, and
+        so does that retry.
         """
         tries_s = 10 if self.world.faults.seen["cut_off_from_broker"] else 1
         stored = self.stored[task_id]
         first = next((position for position, each in enumerate(stored) if each.is_result), len(stored))
         died = any(each.by and each.by.exited_at < each.at + tries_s for each in stored[first:])
-        return died or len({each.by for each in stored[first:]}) > 1
+        in_group = self.messages.get(task_id, {}).get("group") and first < len(stored)
+        twice = bool(in_group) and "asked for a retry" in self.world.project.tasks.endings[task_id]
+        return died or twice or len({each.by for each in stored[first:]}) > 1
 
     def _comes_again(self, task_id: str) -> bool:
         """Whether Redis delivers this message again once its visibility timeout is over."""
