@@ -236,7 +236,7 @@ def loss_is_noted(run: Play) -> None:
 
 
 def next_beat_leads(run: Play) -> None:
-    """Wait until it has sent a run of another job. By then it would have sent this one again, too."""
+    """Wait until the new beat has sent another job. A wrong second copy of this run comes before that."""
     other = Scenario(f"after {run.job}", Ending("ran", 1, 1, "done"))
     assert play(other, run.place).ending() == other.ends
 

@@ -185,14 +185,14 @@ def test_a_call_whose_key_goes_at_the_end_of_its_wait_enters_again(
 def test_a_call_whose_key_goes_while_it_looks_at_its_first_delivery_enters_again(
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To learn whether that one's worker lives may take as long as a lease lasts."""
+    """A call may wait for a whole lease to learn whether the worker of its first delivery lives."""
     monkeypatch.setattr(call_limit_queue, "_SHORT_WAIT_S", 0.2)
     first = stands(stage, "ours", ttl=600)
 
     def store_is_restored_meanwhile(*_: object) -> bool:
         for each in send(stage.client, look).turns:
             stage.client.delete(each.key)
-        time.sleep(call_limit_queue._SHORT_WAIT_S)
+        time.sleep(call_limit_queue._SHORT_WAIT_S)  # stands for that wait; a longer one does no harm
         return False
 
     look = call_limits.look(stage.keys, NAME, first.key)

@@ -600,7 +600,7 @@ def test_a_retry_that_expires_before_its_attempt_has_handed_over_ends_the_run(
 def test_a_body_that_is_terminated_while_it_runs_without_the_store_has_failed(
     bench: Bench, main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has no claim, but it has begun."""
+    """The body has begun, although it has no claim. So "expired" would be untrue."""
     occurrence = bench.plan("work", "t")
     monkeypatch.setattr(boot, "revoked", {"1"})
     report.write(Activity.UNSTOPPABLE, "d" * 32)
@@ -616,7 +616,7 @@ def test_a_body_that_is_terminated_while_it_runs_without_the_store_has_failed(
 def test_a_retry_that_expires_ends_the_run_if_the_one_before_ran_without_a_claim(
     bench: Bench, main: MainProcess, before: dict[str, object]
 ) -> None:
-    """Nobody hands the run over then. A beat would repeat the earlier retry, or wait for a day."""
+    """The store still shows the earlier retry as open. A beat would send that again, or wait for a day."""
     occurrence = bench.plan("work", "t", **before)
     message = read_header(header(bench.namespace, occurrence, 1))
     assert message is not None

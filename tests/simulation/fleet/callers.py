@@ -202,7 +202,7 @@ class Callers:
         # again.
         stored = [each.by for each in self.stored[task_id]]
         died = [by for by, _ in called.values() if by and not by.alive and by not in stored]
-        # If two copies of the message come at the same moment then, each finds that no result is stored.
+        # After a death, two copies of the message may come together. Each finds no result, and calls them.
         others = [each for each in called.values() if each.by and each.by.pid != done.pid]
         together = sum(
             one.by is not other.by and other.at < one.at + _SAME_MOMENT_S for one, other in pairwise(others)
