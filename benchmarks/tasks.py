@@ -24,7 +24,10 @@ from benchmarks.results import Quantity, Row, spread
 from benchmarks.session import PATIENCE_S, Session, nodes_processor_s, processor_s
 from jobguard import Client
 from jobguard.etcd.txn import put_op
-from jobguard.runs.stored_records import HEADER, Keys, Occurrence, Open, encode, header, task_id
+from jobguard.runs.keys import Keys, Occurrence, task_id
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Open
 from tests.harness.ports import free_ports
 from tests.harness.stores import Cluster
 

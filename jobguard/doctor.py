@@ -22,19 +22,15 @@ from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Member
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times, times_of
-from jobguard.observe import real_etcd
-from jobguard.observe.cluster import make_room
 from jobguard.observe.duration_text import duration
-from jobguard.runs.stored_records import (
-    Active,
-    Done,
-    JobEvent,
-    Keys,
-    StoredSchedule,
-    Worker,
-    decode,
-    decode_known,
-)
+from jobguard.observe.facts import real_etcd
+from jobguard.observe.facts.cluster import make_room
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode, decode_known
+from jobguard.runs.records.run import Active, Done
+from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.worker import Worker
+from jobguard.runs.webhook_events import JobEvent
 
 CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is meant"
 

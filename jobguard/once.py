@@ -39,8 +39,10 @@ from jobguard.etcd.wire import Compare
 from jobguard.host.local_zone import local_zone
 from jobguard.jobs.host_times import CLOCK_OFF_MAX, host_times, period_text, planned_time
 from jobguard.runs import once
+from jobguard.runs.keys import Keys
 from jobguard.runs.masking import error_text, kept_text, masked
-from jobguard.runs.stored_records import HOSTS, Done, Keys
+from jobguard.runs.records.run import Done
+from jobguard.runs.records.schedule import HOSTS
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.session import Session, State, borrow, give_back
 from jobguard.watch import Watch

@@ -23,12 +23,13 @@ from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, put_
 from jobguard.jobs.run_time_schedule import Definition
 from jobguard.observe import schedules as list
 from jobguard.observe.consistent_reads import run_id
-from jobguard.observe.runs import occurrence_of
-from jobguard.observe.schedules import defined, no_such_job
-from jobguard.observe.schedules import schedule as read_schedule
+from jobguard.observe.facts.runs import occurrence_of
+from jobguard.observe.facts.schedules import defined, no_such_job
+from jobguard.observe.facts.schedules import schedule as read_schedule
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.backfill import NotConfirmed, Window, backfill
 from jobguard.operate.backfill import preview as preview_backfill
+from jobguard.operate.manual_run import started_by_hand
 from jobguard.operate.requests_once import Once
 from jobguard.operate.schedules import (
     OlderSchedule,
@@ -42,8 +43,9 @@ from jobguard.operate.schedules import (
     remove,
     take_over,
 )
-from jobguard.runs.beat_transactions import started_by_hand
-from jobguard.runs.stored_records import Control, Keys, Occurrence, encode
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.schedule import Control
 from jobguard.runs.transaction_parts import see
 
 if TYPE_CHECKING:

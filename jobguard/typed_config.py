@@ -34,8 +34,10 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.host.struct_types import study
 from jobguard.mirror import Mirror
 from jobguard.runs.audited_change import audited_change
+from jobguard.runs.keys import Keys
 from jobguard.runs.masking import kept_text
-from jobguard.runs.stored_records import Audit, Keys, RefusedConfig, encode
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.operator import Audit, RefusedConfig
 from jobguard.session import Session
 
 log = logging.getLogger("jobguard.config")

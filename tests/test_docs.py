@@ -14,7 +14,7 @@ from jobguard import errors
 from jobguard.cli import COMMANDS, main
 from jobguard.error_codes import KINDS
 from jobguard.jobs.policy import Policy
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 from jobguard.settings import Settings
 
 ROOT = Path(__file__).resolve().parent.parent

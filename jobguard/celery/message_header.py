@@ -6,7 +6,7 @@ from typing import Any
 
 from celery.signals import before_task_publish
 
-from jobguard.runs.stored_records import HEADER
+from jobguard.runs.records.header import HEADER
 
 
 @contextmanager

@@ -27,9 +27,9 @@ from jobguard.jobs.policy import Policy
 from jobguard.jobs.run_time_schedule import Definition
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron
-from jobguard.observe.other_beats import OtherBeat, other_beats
+from jobguard.observe.facts.other_beats import OtherBeat, other_beats
 from jobguard.operate.import_schedules import OldSchedule
-from jobguard.runs.stored_records import StoredSchedule
+from jobguard.runs.records.schedule import StoredSchedule
 
 _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)

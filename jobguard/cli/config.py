@@ -7,10 +7,10 @@ from jobguard.cli.command import REASON, Invocation, by_cli, command, page_optio
 from jobguard.config import read_value
 from jobguard.etcd.wire import Event
 from jobguard.observe import ConfigEntry, Difference, to_json
-from jobguard.observe.audit import shown_value
-from jobguard.observe.config import config_entry, config_key
+from jobguard.observe.facts.audit import shown_value
+from jobguard.observe.facts.config import config_entry, config_key
 from jobguard.operate.config import delete_config, put_config, roll_back_config
-from jobguard.runs.stored_records import Keys
+from jobguard.runs.keys import Keys
 
 
 @click.group()

@@ -7,7 +7,7 @@ import click
 from jobguard import observe
 from jobguard.cli.command import REASON, Invocation, by_cli, command, print_table, utc
 from jobguard.operate import people as directory
-from jobguard.runs.stored_records import Role
+from jobguard.runs.records.operator import Role
 
 
 @click.group()

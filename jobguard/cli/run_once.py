@@ -16,7 +16,7 @@ from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.host.leased_command import CommandEnded
 from jobguard.once import Ended, Once, Turn
 from jobguard.runs.masking import masked
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 
 _OUTPUT_KEPT = 4096
 _PATIENCE_S = 300.0

@@ -18,9 +18,9 @@ from jobguard.cli.command import (
 )
 from jobguard.cli.schedule_options import read_moment, read_start
 from jobguard.observe.consistent_reads import run_id
-from jobguard.observe.schedules import defined
+from jobguard.observe.facts.schedules import defined
 from jobguard.operate.run_again import BadRuns, Wanted, bad_runs, repeat_of, run_all_again
-from jobguard.runs.stored_records import Occurrence, stamp
+from jobguard.runs.keys import Occurrence, stamp
 
 
 @click.group()

@@ -16,16 +16,10 @@ from jobguard.client import Client
 from jobguard.demo.processes import DemoSystem
 from jobguard.errors import JobguardError
 from jobguard.etcd.wire import Event, KeyValue
-from jobguard.runs.stored_records import (
-    Active,
-    Attempt,
-    Done,
-    Keys,
-    Occurrence,
-    Open,
-    RejectedDelivery,
-    decode,
-)
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Active, Attempt, Done, Open
+from jobguard.runs.records.worker import RejectedDelivery
 from jobguard.watch import Watch
 
 Say = Callable[[str], None]

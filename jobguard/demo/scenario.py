@@ -25,19 +25,11 @@ from jobguard.demo.outbox import RECIPIENTS
 from jobguard.demo.processes import BEATS, STORES, WORKERS, DemoError, DemoSystem
 from jobguard.demo.report import Say, title
 from jobguard.errors import JobguardError
-from jobguard.runs.stored_records import (
-    HEADER,
-    Active,
-    Attempt,
-    Cursor,
-    Done,
-    Keys,
-    Occurrence,
-    Open,
-    Verdict,
-    decode,
-    header,
-)
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.schedule import Cursor
 
 T = TypeVar("T")
 

@@ -5,10 +5,10 @@ a single node answers from what it remembers. That needs no leader, but the answ
 """
 
 from jobguard.client import Client
-from jobguard.observe.attention import Concern
-from jobguard.observe.audit import Entry, audit
-from jobguard.observe.cluster import Cluster, Member, cluster
-from jobguard.observe.config import (
+from jobguard.observe.consistent_reads import BadCursor, NotFound, Page, run_id, to_json
+from jobguard.observe.facts.audit import Entry, audit
+from jobguard.observe.facts.cluster import Cluster, Member, cluster
+from jobguard.observe.facts.config import (
     ConfigChange,
     ConfigEntry,
     ConfigRefusal,
@@ -18,21 +18,21 @@ from jobguard.observe.config import (
     config_since,
     config_value,
 )
-from jobguard.observe.consistent_reads import BadCursor, NotFound, Page, run_id, to_json
-from jobguard.observe.due_runs import job_names
-from jobguard.observe.jobs import JobOverview, job, jobs, overlap
-from jobguard.observe.locks import Holder, Leader, LeaseHolder, Lock, leaders, lock, locks
-from jobguard.observe.other_beats import OtherBeat, other_beats
-from jobguard.observe.overdue import Late, late
-from jobguard.observe.overview import FirstPage, Overview, overview
-from jobguard.observe.people import KnownPerson, people
-from jobguard.observe.rejected_deliveries import Refusal, refusals
-from jobguard.observe.runs import VERDICTS, WENT_WRONG, Run, RunAttempt, run, runs, runs_beside
-from jobguard.observe.schedule_changes import Change, schedule_changes
-from jobguard.observe.schedule_version import Deploy, Installed, deploy, find_deploy, installed_versions
-from jobguard.observe.schedules import Schedule, job_id, job_of, schedule, schedules, upcoming_fires
-from jobguard.observe.status import Status, Trouble, status, status_of
-from jobguard.observe.workers import WorkerAtWork, workers
+from jobguard.observe.facts.due_runs import job_names
+from jobguard.observe.facts.locks import Holder, Leader, LeaseHolder, Lock, leaders, lock, locks
+from jobguard.observe.facts.other_beats import OtherBeat, other_beats
+from jobguard.observe.facts.people import KnownPerson, people
+from jobguard.observe.facts.rejected_deliveries import Refusal, refusals
+from jobguard.observe.facts.runs import VERDICTS, WENT_WRONG, Run, RunAttempt, run, runs, runs_beside
+from jobguard.observe.facts.schedule_changes import Change, schedule_changes
+from jobguard.observe.facts.schedule_version import Deploy, Installed, deploy, find_deploy, installed_versions
+from jobguard.observe.facts.schedules import Schedule, job_id, job_of, schedule, schedules, upcoming_fires
+from jobguard.observe.facts.workers import WorkerAtWork, workers
+from jobguard.observe.health.attention import Concern
+from jobguard.observe.health.overdue import Late, late
+from jobguard.observe.health.status import Status, Trouble, status, status_of
+from jobguard.observe.views.jobs import JobOverview, job, jobs, overlap
+from jobguard.observe.views.overview import FirstPage, Overview, overview
 
 __all__ = [
     "VERDICTS",

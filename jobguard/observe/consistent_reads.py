@@ -12,7 +12,7 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp
-from jobguard.runs.stored_records import Occurrence
+from jobguard.runs.keys import Occurrence
 
 T = TypeVar("T")
 

@@ -13,7 +13,8 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.observe.consistent_reads import ConsistentRead, read, under
-from jobguard.runs.stored_records import Keys, Record, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import Record, decode
 
 R = TypeVar("R", bound=Record)
 

@@ -9,7 +9,8 @@ from datetime import UTC, datetime, timedelta
 from jobguard.client import Client
 from jobguard.etcd.wire import Compare, RequestOp
 from jobguard.runs.audited_change import audited_change
-from jobguard.runs.stored_records import Audit, Keys
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.operator import Audit
 
 PATIENCE_S = 5.0
 """How long a change is sent again until its outcome is known. A person waits for it."""

@@ -17,10 +17,13 @@ from jobguard.etcd.txn import compare_absent, compare_mod, prefix_end, put_op
 from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.times import DAY, times_of
 from jobguard.observe.consistent_reads import read
-from jobguard.observe.schedules import defined
+from jobguard.observe.facts.schedules import defined
 from jobguard.operate.audited import Actor, commit, store_time
-from jobguard.runs.beat_transactions import started_by_hand
-from jobguard.runs.stored_records import Keys, Occurrence, Open, StoredSchedule, encode
+from jobguard.operate.manual_run import started_by_hand
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.run import Open
+from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.transaction_parts import Seen
 
 LIMIT = 1000

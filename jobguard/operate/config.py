@@ -5,11 +5,12 @@ from jobguard.client import Client
 from jobguard.config import read_value, write_value
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
-from jobguard.observe.config import config_key
+from jobguard.observe.facts.config import config_key
 from jobguard.operate.audited import Actor, commit, commit_all
 from jobguard.operate.schedules import NAME_BYTES_MAX
+from jobguard.runs.keys import Keys
 from jobguard.runs.masking import MASK, is_masked, restored
-from jobguard.runs.stored_records import Audit, Keys
+from jobguard.runs.records.operator import Audit
 
 
 class ValueChanged(JobguardError):

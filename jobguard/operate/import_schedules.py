@@ -19,7 +19,9 @@ from jobguard.jobs.run_time_schedule import Definition
 from jobguard.observe.consistent_reads import NotFound
 from jobguard.operate.audited import Actor, commit
 from jobguard.operate.schedules import get, preview_add, preview_change
-from jobguard.runs.stored_records import Control, Imported, Keys, StoredSchedule, decode, encode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.schedule import Control, Imported, StoredSchedule
 from jobguard.runs.transaction_parts import first
 
 

@@ -8,7 +8,9 @@ from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_absent, compare_present, delete_op, put_op
 from jobguard.observe import NotFound
 from jobguard.operate.audited import Actor, commit
-from jobguard.runs.stored_records import Keys, Person, Role, encode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.operator import Person, Role
 
 _NAME_MAX = 80
 

@@ -15,22 +15,14 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_created, delete_op
 from jobguard.etcd.wire import RequestOp
-from jobguard.observe.locks import queue_key
+from jobguard.observe.facts.locks import queue_key
 from jobguard.operate.audited import PATIENCE_S, Actor, commit, store_time
 from jobguard.runs import claim_endings, once
 from jobguard.runs.call_limits import KEY_OF_RUN
-from jobguard.runs.stored_records import (
-    HOSTS,
-    Attempt,
-    Audit,
-    Done,
-    Keys,
-    Occurrence,
-    Open,
-    Outcome,
-    Verdict,
-    cluster_name,
-)
+from jobguard.runs.keys import Keys, Occurrence, cluster_name
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
+from jobguard.runs.records.schedule import HOSTS
 from jobguard.runs.transaction_parts import Seen, see
 
 

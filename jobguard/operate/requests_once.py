@@ -12,7 +12,9 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import compare_absent, put_op
 from jobguard.etcd.wire import Compare, RequestOp
-from jobguard.runs.stored_records import Asked, Keys, decode, encode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.operator import Asked
 
 REMEMBERED_S = 24 * 3600
 

@@ -13,14 +13,15 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, put_op
 from jobguard.observe.consistent_reads import NotFound
-from jobguard.observe.job_health import HealthCheck, JobHealth
-from jobguard.observe.runs import WENT_WRONG, occurrence_of
-from jobguard.observe.schedules import defined
+from jobguard.observe.facts.runs import WENT_WRONG, occurrence_of
+from jobguard.observe.facts.schedules import defined
+from jobguard.observe.health.job_health import HealthCheck, JobHealth
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.backfill import NotConfirmed
+from jobguard.operate.manual_run import started_by_hand
 from jobguard.operate.requests_once import Once
-from jobguard.runs.beat_transactions import started_by_hand
-from jobguard.runs.stored_records import Keys, Occurrence, encode
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import encode
 
 AT_ONCE = 200
 """How many runs one request starts at most, because each takes a transaction."""

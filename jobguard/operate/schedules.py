@@ -20,23 +20,15 @@ from jobguard.jobs.run_time_schedule import Definition
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, times_of
 from jobguard.observe.consistent_reads import read, under
-from jobguard.observe.schedules import defined
+from jobguard.observe.facts.schedules import defined
 from jobguard.operate.audited import Actor, commit, store_time
+from jobguard.runs.keys import Keys
 from jobguard.runs.masking import MASK, is_masked, masked, restored
 from jobguard.runs.once import OnceJob
-from jobguard.runs.stored_records import (
-    MESSAGE_FIELDS,
-    RUN_TIME,
-    Audit,
-    Deploy,
-    Done,
-    Identity,
-    Keys,
-    StoredSchedule,
-    Verdict,
-    decode,
-    encode,
-)
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.schedule import MESSAGE_FIELDS, RUN_TIME, Deploy, Identity, StoredSchedule
 from jobguard.runs.transaction_parts import Seen, see
 
 _BEFORE_ALL = datetime(1970, 1, 1, tzinfo=UTC)

@@ -4,7 +4,9 @@ from collections.abc import Iterable, Sequence
 
 from jobguard.etcd.txn import compare_absent, get_op, put_op
 from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
-from jobguard.runs.stored_records import Audit, Keys, encode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.operator import Audit
 from jobguard.runs.transaction_parts import Transaction, first
 
 

@@ -13,6 +13,7 @@ and no completed call is recorded. Then no other call can start until this one l
 """
 
 from dataclasses import dataclass
+from datetime import datetime
 
 import msgspec
 
@@ -28,11 +29,57 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import Compare, KeyValue, TxnResponse
-from jobguard.runs.stored_records import Completed, Keys, Turn, decode, encode
+from jobguard.host.struct_types import study
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
 
 KEY_OF_RUN = "-key"
 """Ends the nonce of a scheduled run's entry. The rest of it is the nonce of the run's claim."""
+
+
+class Turn(Record, frozen=True, kw_only=True):
+    """A call of a task whose `jobguard` option limits how many calls run at a time.
+
+    It is stored under locks/<name>/<lease>/<nonce>, in the queue of all calls that share the limit. The first
+    `most` calls in the queue may run, and the others wait. The key is attached to the worker's lease, and its
+    create_revision is the fencing token.
+    """
+
+    # Other locks store a lock_queue.Contender under such keys. Commands and pages read both types as a
+    # Contender, so a field that both have must mean the same.
+    name: str
+    host: str
+    pid: int
+    nonce: str
+    since: datetime  # when it got its turn, or began to wait for it
+    worker: str = ""
+    task_id: str = ""
+    r: int = 0  # Celery's request.retries
+    most: int = 1
+
+    @property
+    def holder(self) -> str:
+        return f"{self.host} pid {self.pid}"
+
+
+class Completed(Record, frozen=True, kw_only=True):
+    """A call that has returned. No other call with the same lock name starts before `until`.
+
+    It is stored under completed/<name>, on a lease that lasts longer than `until`.
+    """
+
+    name: str
+    host: str
+    pid: int
+    nonce: str  # of its Turn
+    finished: datetime
+    until: datetime
+    task_id: str = ""
+    result: str | None = None  # as in Done
+
+
+study(Turn, Completed)
 
 
 @dataclass(frozen=True, slots=True)

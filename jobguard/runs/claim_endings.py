@@ -36,7 +36,10 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import RequestOp, TxnRequest, TxnResponse
-from jobguard.runs.stored_records import Active, Attempt, Audit, Done, Keys, Occurrence, Open, Verdict, encode
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
 from jobguard.runs.transaction_parts import (
     Seen,
     Transaction,

@@ -17,20 +17,10 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
-from jobguard.runs.stored_records import (
-    Active,
-    Attempt,
-    Done,
-    Identity,
-    Keys,
-    Occurrence,
-    Open,
-    Verdict,
-    decode,
-    encode,
-    moment,
-    stamp,
-)
+from jobguard.runs.keys import Keys, Occurrence, moment, stamp
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.schedule import Identity
 from jobguard.runs.transaction_parts import (
     Seen,
     Transaction,

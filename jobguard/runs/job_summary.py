@@ -14,7 +14,9 @@ import msgspec
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest, int64
 from jobguard.host.struct_types import structs_in, study
-from jobguard.runs.stored_records import FINE, NOT_STARTED, Done, Keys, Record, Verdict
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import Record
+from jobguard.runs.records.run import FINE, NOT_STARTED, Done, Verdict
 
 LATEST = 15
 """How many durations a summary keeps. Their median is how long a run usually takes."""

@@ -30,17 +30,10 @@ from jobguard.etcd.txn import (
 )
 from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.host.struct_types import structs_in, study
-from jobguard.runs.stored_records import (
-    Control,
-    Done,
-    Keys,
-    Occurrence,
-    Record,
-    StoredSchedule,
-    Verdict,
-    encode,
-    stamp,
-)
+from jobguard.runs.keys import Keys, Occurrence, stamp
+from jobguard.runs.records.encoding import Record, encode
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.schedule import Control, StoredSchedule
 from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
 
 LOST_MAX = 3

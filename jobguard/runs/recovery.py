@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, auto
 
-from jobguard.runs.stored_records import Active, Attempt, Open, Verdict
+from jobguard.runs.records.run import Active, Attempt, Open, Verdict
 
 RETRY_GRACE = timedelta(seconds=30)  # how late the message of a retry may come
 DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last moment

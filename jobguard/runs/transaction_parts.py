@@ -3,24 +3,15 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Generic, TypeVar, overload
+from typing import Generic, Never, TypeVar, overload
 
 import msgspec
 
-from jobguard.etcd.txn import compare_created, delete_op, prefix_end, put_op
+from jobguard.etcd.txn import compare_created, delete_op, get_op, prefix_end, put_op
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, TxnRequest, TxnResponse
-from jobguard.runs.stored_records import (
-    Attempt,
-    Done,
-    Keys,
-    Occurrence,
-    Open,
-    Record,
-    Unanswered,
-    decode,
-    encode,
-    task_id,
-)
+from jobguard.runs.keys import Keys, Occurrence, task_id
+from jobguard.runs.records.encoding import Record, decode, encode
+from jobguard.runs.records.run import Attempt, Done, Open, Unanswered
 
 T = TypeVar("T")
 R = TypeVar("R", bound=Record)
@@ -106,6 +97,36 @@ class Moved(Generic[T]):
     """
 
     now: T | None = None
+
+
+Led = Written | Deposed | Moved[Never]
+"""What became of a step of the leading beat. Moved means that another process was faster: read again."""
+
+
+def put_as_leader(
+    fence: Fence, key: bytes, record: Record, compare: Sequence[Compare], also: Sequence[RequestOp] = ()
+) -> Transaction[Led]:
+    """Write `record` under `key`, and do `also`, if this beat still leads and `compare` holds.
+
+    Every transaction of a beat compares its election key. So a beat that has lost its leadership, but does
+    not know it yet, changes nothing.
+    """
+    value = encode(record)
+
+    def read(answer: TxnResponse) -> Led:
+        if answer.succeeded:
+            return Written(answer.revision)
+        leader, there = first(answer, 0), first(answer, 1)
+        if there and there.value == value:  # by an earlier sending, whose answer was lost
+            return Written(there.mod_revision)
+        return Moved() if leader and leader.create_revision == fence.create_revision else Deposed()
+
+    return Transaction(
+        compare=(fence.holds(), *compare),
+        success=(put_op(key, value), *also),
+        failure=(get_op(fence.key), get_op(key)),
+        read=read,
+    )
 
 
 @overload

@@ -14,7 +14,7 @@ from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.task.worker_directory import WorkerDirectory
 from jobguard.celery.worker.main_process import MainProcess, advertisement
 from jobguard.client import Client
-from jobguard.runs.stored_records import Keys
+from jobguard.runs.keys import Keys
 from jobguard.settings import Settings
 from tests.celery.stage import Stage
 from tests.harness import rabbitmq, redis_broker

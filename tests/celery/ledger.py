@@ -33,7 +33,10 @@ from jobguard.client import Client
 from jobguard.demo.outbox import reading
 from jobguard.errors import JobguardError
 from jobguard.operate.audited import Actor as Operator
-from jobguard.runs.stored_records import Cursor, Done, Keys, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.schedule import Cursor
 from tests.celery.ledger_outbox import JOBS, STEPS, Effect, all_effects, metadata
 from tests.celery.ledger_plants import PLANTS
 from tests.harness import forked

@@ -12,7 +12,8 @@ from typing import Any
 
 from jobguard.celery.beat import recover_runs
 from jobguard.runs import claims, recovery
-from jobguard.runs.stored_records import Attempt, Keys, Occurrence
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.run import Attempt
 
 
 def copies_run() -> None:

@@ -18,19 +18,12 @@ from jobguard.jobs.policy import policy_of
 from jobguard.jobs.times import Every
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Claimed, Rejected
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
+from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.recovery import Workers
-from jobguard.runs.stored_records import (
-    Attempt,
-    Audit,
-    Done,
-    Keys,
-    Occurrence,
-    Open,
-    Outcome,
-    StoredSchedule,
-    Verdict,
-    decode,
-)
 from jobguard.runs.transaction_parts import Fence
 
 START = datetime(2026, 11, 24, 2, tzinfo=UTC)

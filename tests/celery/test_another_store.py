@@ -8,7 +8,8 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from jobguard.cli import main
-from jobguard.runs.stored_records import HEADER, Occurrence, header
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.header import HEADER, header
 from tests.harness.beats import beats
 from tests.harness.stores import running
 from tests.harness.workers import Bench, until

@@ -7,7 +7,8 @@ import pytest
 
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
-from jobguard.runs.stored_records import Done, Verdict, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Verdict
 from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, add_user, as_, enabled, token
 from tests.harness.beats import PATIENT, Beats, beats
 from tests.harness.gateway import Gateway

@@ -23,7 +23,9 @@ from jobguard.cli import main
 from jobguard.client import Client
 from jobguard.fencing.sqlalchemy import create_guards, fence
 from jobguard.jobs.policy import policies
-from jobguard.runs.stored_records import Done, Keys, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Verdict
 from jobguard.settings import Settings
 from jobguard.testing import fake_run
 from tests.harness.workers import Bench, until

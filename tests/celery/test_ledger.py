@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from jobguard.runs.stored_records import Done, Verdict
+from jobguard.runs.records.run import Done, Verdict
 from tests.celery.ledger import missing, run, wrong_effects, wrong_starts
 from tests.celery.ledger_outbox import STEPS, Effect
 

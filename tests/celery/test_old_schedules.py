@@ -21,12 +21,14 @@ from jobguard.celery.doctor.app import changed_since_import
 from jobguard.celery.old_schedules import old_schedules
 from jobguard.client import Client
 from jobguard.jobs.run_time_schedule import Definition
-from jobguard.observe.schedules import schedule as observed
-from jobguard.observe.schedules import upcoming_fires
+from jobguard.observe.facts.schedules import schedule as observed
+from jobguard.observe.facts.schedules import upcoming_fires
 from jobguard.operate.audited import Actor
 from jobguard.operate.import_schedules import OldSchedule, import_schedules
 from jobguard.operate.schedules import change, get
-from jobguard.runs.stored_records import Done, Keys, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Verdict
 from tests.harness.celery_command import CELERY
 from tests.harness.workers import Bench, until
 

@@ -6,7 +6,7 @@ import signal
 import pytest
 from kombu import Exchange, Queue
 
-from jobguard.runs.stored_records import Open, Verdict
+from jobguard.runs.records.run import Open, Verdict
 from tests.harness import rabbitmq
 from tests.harness.beats import PATIENT, Message, beats
 from tests.harness.workers import PATIENCE_S, Bench, until

@@ -9,7 +9,7 @@ import pytest
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.doctor import Finding, check_store
-from jobguard.observe.real_etcd import mended_in
+from jobguard.observe.facts.real_etcd import mended_in
 from tests.client.test_keys_and_transactions import compact
 from tests.harness.accounts import PASSWORD, add_user, enable
 from tests.harness.beats import PATIENT, beats

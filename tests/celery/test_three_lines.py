@@ -5,7 +5,8 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from jobguard.runs.stored_records import Done, Verdict, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Verdict
 from tests.celery.test_examples import README, running
 from tests.harness.workers import Bench, until
 

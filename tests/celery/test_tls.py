@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from jobguard.runs.stored_records import Done, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done
 from tests.harness.beats import PATIENT, beats
 from tests.harness.certificates import Tls
 from tests.harness.stores import PLUGINS_KINDS, Kind, Node, running

@@ -15,7 +15,10 @@ from click.testing import Result
 
 from jobguard import Client, observe, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Audit, Keys, Occurrence, Verdict, decode
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Verdict
 from jobguard_webui import create_app
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, queue, rejected, run_of
 from tests.harness.stores import eventually

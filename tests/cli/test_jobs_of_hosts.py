@@ -11,8 +11,9 @@ from flask.testing import FlaskClient
 from jobguard import Client
 from jobguard.observe import job_id, runs
 from jobguard.operate.run_again import Wanted, bad_runs
+from jobguard.runs.keys import Keys
 from jobguard.runs.once import OnceJob
-from jobguard.runs.stored_records import Keys, decode, encode
+from jobguard.runs.records.encoding import decode, encode
 from jobguard_webui import create_app
 
 Run = Callable[..., Result]

@@ -8,7 +8,9 @@ from click.testing import Result
 
 from jobguard import Client, observe
 from jobguard.cli import locks as command
-from jobguard.runs.stored_records import Audit, Keys, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
 from tests.harness.sample_records import queue, run_of, worker
 
 Run = Callable[..., Result]

@@ -10,9 +10,11 @@ import pytest
 from click.testing import Result
 
 from jobguard import Client
-from jobguard.observe.runs import runs
+from jobguard.observe.facts.runs import runs
 from jobguard.runs import once
-from jobguard.runs.stored_records import Done, Keys, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done
 from tests.harness.commands import Start, start
 from tests.harness.ports import free_ports
 from tests.harness.proxy import Proxy, proxied

@@ -13,7 +13,11 @@ from celery import Celery
 from click.testing import CliRunner, Result
 
 from jobguard import Client, observe
-from jobguard.runs.stored_records import Audit, Control, Deploy, Keys, Open, StoredSchedule, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Open
+from jobguard.runs.records.schedule import Control, Deploy, StoredSchedule
 from jobguard_webui import create_app
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 

@@ -9,7 +9,7 @@ from click.testing import Result
 
 from jobguard import Client, observe, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 from jobguard_webui import create_app
 from tests.harness.sample_records import NOT_SOON, done, ended
 

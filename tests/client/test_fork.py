@@ -17,7 +17,7 @@ from jobguard.client import Client
 from jobguard.errors import LeaseExpired, NotHolder
 from jobguard.etcd.http import _open
 from jobguard.host.forks import no_fork
-from jobguard.runs.stored_records import Keys
+from jobguard.runs.keys import Keys
 from jobguard.session import State, spare_sessions
 
 

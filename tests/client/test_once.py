@@ -13,15 +13,17 @@ import pytest
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, Skipped
 from jobguard.jobs.times import cron
-from jobguard.observe.job_health import job_health
-from jobguard.observe.locks import locks
-from jobguard.observe.overview import overview
-from jobguard.observe.runs import run, runs
-from jobguard.observe.schedules import schedules, upcoming_fires
+from jobguard.observe.facts.locks import locks
+from jobguard.observe.facts.runs import run, runs
+from jobguard.observe.facts.schedules import schedules, upcoming_fires
+from jobguard.observe.health.job_health import job_health
+from jobguard.observe.views.overview import overview
 from jobguard.once import Ended, Turn
 from jobguard.operate.release_holders import Then, release
+from jobguard.runs.keys import Keys
 from jobguard.runs.once import OnceJob
-from jobguard.runs.stored_records import Done, Keys, Verdict, decode, encode
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Done, Verdict
 from jobguard.schedules import Actor, Definition, add, pause
 from tests.harness.stores import eventually
 

@@ -9,7 +9,9 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.config import Config
 from jobguard.errors import ConfigurationError
-from jobguard.runs.stored_records import Audit, Keys, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
 from jobguard.typed_config import TypedConfig
 from tests.client.test_fork import in_child
 from tests.harness.stores import Cluster, eventually

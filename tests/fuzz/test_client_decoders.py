@@ -2,6 +2,8 @@
 
 import json
 from contextlib import suppress
+from importlib import import_module
+from pkgutil import walk_packages
 from typing import Any
 
 import msgspec
@@ -9,19 +11,24 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from jobguard import runs
 from jobguard.config import read_value
 from jobguard.etcd import wire
 from jobguard.etcd.endpoints import read_error_answer
 from jobguard.etcd.http import HttpAnswer
 from jobguard.lock import Seat
-from jobguard.observe.locks import contender
-from jobguard.runs import stored_records
-from jobguard.runs.stored_records import Record
+from jobguard.observe.facts.locks import contender
+from jobguard.runs.records.encoding import Record, decode
+from jobguard.runs.records.header import read_header
+from jobguard.runs.records.run import Active
+from jobguard.runs.records.schedule import Cursor
 from tests.fuzz.garbage import ODD_VALUES, damaged, fuzzed, odd_documents
 
 ANSWERS = [each for each in wire.Response.__subclasses__() if each is not wire.Response]
 LINES: list[type[msgspec.Struct]] = [wire.WatchLine, wire.LeaseKeepAliveLine]
-RECORDS: list[type[Record]] = [*Record.__subclasses__(), *stored_records.Active.__subclasses__()]
+for _module in walk_packages(runs.__path__, "jobguard.runs."):  # so that all records are defined
+    import_module(_module.name)
+RECORDS: list[type[Record]] = [*Record.__subclasses__(), *Active.__subclasses__()]
 HEADER = {"cluster_id": "1", "member_id": "2", "revision": "3", "raft_term": "4"}
 KEY_VALUE = {"key": "aw==", "value": "dg==", "create_revision": "1", "mod_revision": "2", "version": "1"}
 ANSWER = {
@@ -79,7 +86,7 @@ def test_whatever_a_proxy_answers_is_a_refusal(status: int, body: bytes) -> None
 @fuzzed(300)
 def test_a_record_is_of_its_kind_or_cannot_be_read(kind: type[Record], value: bytes) -> None:
     with suppress(msgspec.DecodeError):
-        assert type(stored_records.decode(value, kind)) is kind
+        assert type(decode(value, kind)) is kind
 
 
 @given(st.one_of(st.binary(max_size=60), bytes_like(RECORD), st.sampled_from(ODD_VALUES)))
@@ -98,7 +105,7 @@ def test_what_is_no_text_is_another_programs(value: bytes) -> None:
     assert Seat.read(kv).contender == contender(kv)
     read_value(value)
     with pytest.raises(msgspec.DecodeError):
-        stored_records.decode(value, stored_records.Cursor)
+        decode(value, Cursor)
 
 
 @given(
@@ -107,5 +114,5 @@ def test_what_is_no_text_is_another_programs(value: bytes) -> None:
 @fuzzed(200)
 def test_a_message_header_is_ours_or_none(value: Any) -> None:
     for header in (value, {**RECORD, **value} if isinstance(value, dict) else value):
-        found = stored_records.read_header(header)
+        found = read_header(header)
         assert found is None or found.occurrence

@@ -8,7 +8,10 @@ from typing import Any
 
 import redis
 
-from jobguard.runs.stored_records import HEADER, Header, Occurrence, Open, decode, read_header
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.header import HEADER, Header, read_header
+from jobguard.runs.records.run import Open
 from tests.harness import forked, rabbitmq
 from tests.harness.celery_command import CELERY
 from tests.harness.workers import Bench, CeleryProcess, until

@@ -8,19 +8,10 @@ import msgspec
 
 from jobguard import Client
 from jobguard.etcd.txn import put_op
-from jobguard.runs.stored_records import (
-    Active,
-    Attempt,
-    Done,
-    Keys,
-    Occurrence,
-    Open,
-    Record,
-    RejectedDelivery,
-    Verdict,
-    Worker,
-    encode,
-)
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import Record, encode
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.worker import RejectedDelivery, Worker
 
 NOW = datetime.now(UTC).replace(microsecond=0)
 NOT_SOON = f"30 2 1 {(NOW.month + 5) % 12 + 1} *"

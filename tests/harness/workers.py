@@ -22,21 +22,12 @@ from kombu import Connection
 from jobguard.celery.task.worker_directory import ActivityReport, WorkerDirectory
 from jobguard.client import Client
 from jobguard.runs import beat_transactions, claim_endings
-from jobguard.runs.stored_records import (
-    HEADER,
-    Active,
-    Attempt,
-    Cursor,
-    Done,
-    Keys,
-    Occurrence,
-    Open,
-    Verdict,
-    Worker,
-    decode,
-    header,
-    task_id,
-)
+from jobguard.runs.keys import Keys, Occurrence, task_id
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.schedule import Cursor
+from jobguard.runs.records.worker import Worker
 from jobguard.runs.transaction_parts import Fence, Written, see
 from tests.harness import forked
 from tests.harness.celery_command import CELERY

@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 from jobguard import Client
-from jobguard.runs.stored_records import Done, Keys, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done
 from tests.harness.hosts import hosts
 from tests.harness.stores import eventually, running
 from tests.processes.once import CLOCKS_APART_S, run

@@ -20,7 +20,8 @@ from jobguard import Client, Config
 from jobguard.demo import outbox
 from jobguard.demo.outbox import RECIPIENTS, Email
 from jobguard.demo.scenario import RunResult
-from jobguard.runs.stored_records import Done, Occurrence, Verdict
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Done, Verdict
 from tests.harness.stores import Cluster, Kind
 
 pytestmark = pytest.mark.timeout(300)

@@ -279,7 +279,7 @@ def exit_codes() -> Iterator[str]:
 
 def settings() -> Iterator[str]:
     from jobguard.jobs.policy import Policy
-    from jobguard.runs.stored_records import Verdict
+    from jobguard.runs.recovery import Verdict  # the module that defines it differs between builds
     from jobguard.settings import Settings
 
     for each in fields(Settings):

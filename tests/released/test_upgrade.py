@@ -16,7 +16,9 @@ from signal import SIGTERM
 import pytest
 
 from jobguard import Client, schedules
-from jobguard.runs.stored_records import Done, Keys, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Verdict
 from jobguard.schedules import Actor
 from tests.harness import redis_broker
 from tests.harness.beats import BeatProcess

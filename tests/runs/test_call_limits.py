@@ -11,8 +11,7 @@ from jobguard.client import Client
 from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
 from jobguard.runs import call_limits
-from jobguard.runs.call_limits import TurnQueue
-from jobguard.runs.stored_records import Completed, Turn
+from jobguard.runs.call_limits import Completed, Turn, TurnQueue
 from jobguard.runs.transaction_parts import Transaction
 from tests.celery.stage import Stage, operators
 

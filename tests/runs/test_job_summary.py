@@ -17,7 +17,8 @@ from jobguard.runs.job_summary import (
     summed_up,
     usual,
 )
-from jobguard.runs.stored_records import Done, Verdict, decode, encode
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Done, Verdict
 
 NIGHT = datetime(2026, 12, 24, 2, 30, tzinfo=UTC)
 

@@ -8,26 +8,15 @@ import msgspec
 import pytest
 
 from jobguard.client import Client
-from jobguard.runs import beat_transactions, claim_endings, claims
+from jobguard.runs import beat_transactions, claim_endings, claims, history_transactions
 from jobguard.runs.claim_endings import Gone
 from jobguard.runs.claims import Claimed, Rejected, RejectionReason
-from jobguard.runs.stored_records import (
-    Active,
-    Attempt,
-    Audit,
-    Cursor,
-    Done,
-    Keys,
-    Occurrence,
-    Open,
-    Record,
-    Verdict,
-    decode,
-    encode,
-    header,
-    read_header,
-    task_id,
-)
+from jobguard.runs.keys import Keys, Occurrence, task_id
+from jobguard.runs.records.encoding import Record, decode, encode
+from jobguard.runs.records.header import header, read_header
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.schedule import Cursor
 from jobguard.runs.transaction_parts import Deposed, Fence, Moved, Seen, Transaction, Written, see
 
 T = TypeVar("T")
@@ -211,7 +200,7 @@ def test_a_deposed_leader_plans_publishes_and_reopens_nothing(world: World) -> N
         beat_transactions.close(world.keys, old, planned, world.done()),
     ]
     assert [world.do(step) for step in steps] == [Deposed()] * 4
-    assert not world.do(beat_transactions.trim(world.keys, old, [world.occurrence]))
+    assert not world.do(history_transactions.trim(world.keys, old, [world.occurrence]))
     assert world.open() == planned
 
 
@@ -623,7 +612,7 @@ def test_no_worker_starts_a_run_that_the_leading_beat_has_ended(world: World) ->
 def test_trimmed_history_lets_nothing_run_again(world: World) -> None:
     world.plan()
     world.finish(world.claimed("n1"))
-    assert world.do(beat_transactions.trim(world.keys, world.fence, [world.occurrence]))
+    assert world.do(history_transactions.trim(world.keys, world.fence, [world.occurrence]))
     assert not world.exists(world.keys.attempt(world.occurrence, 1))
     assert world.rejected("n2").reason is RejectionReason.UNKNOWN
 

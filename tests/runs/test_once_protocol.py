@@ -18,7 +18,9 @@ from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
 from jobguard.jobs.times import Every
 from jobguard.runs import once
-from jobguard.runs.stored_records import Done, Keys, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.transaction_parts import Transaction
 from jobguard_store.machine.results import ChangeEvent
 from tests.simulation.fleet.store import Store

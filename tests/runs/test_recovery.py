@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from jobguard.runs.records.run import Active, Attempt, Open, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     RESTORED,
@@ -19,7 +20,6 @@ from jobguard.runs.recovery import (
     Workers,
     decide,
 )
-from jobguard.runs.stored_records import Active, Attempt, Open, Verdict
 
 DUE = datetime(2026, 11, 24, 2, tzinfo=UTC)
 

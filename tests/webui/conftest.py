@@ -1,6 +1,5 @@
 """Test the web UI against real stores: ours and etcd."""
 
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -58,7 +57,7 @@ def apps_are_made_fast(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
 @pytest.fixture(autouse=True)
 def a_host_may_stand_still(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give slow nodes time, because on a busy host they would count as down."""
-    monkeypatch.setattr(sys.modules["jobguard.observe.cluster"], "PATIENCE_S", 30.0)
+    monkeypatch.setattr("jobguard.observe.facts.cluster.PATIENCE_S", 30.0)
 
 
 @pytest.fixture

@@ -6,7 +6,8 @@ import pytest
 from flask.testing import FlaskClient
 
 from jobguard import Client
-from jobguard.runs.stored_records import Audit, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
 from tests.harness.sample_records import done, ended, occurrence, queue, rejected, run_of
 from tests.harness.stores import eventually
 

@@ -8,11 +8,14 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
 from jobguard.observe import Cluster, Holder, Leader, Member
-from jobguard.observe.attention import attention, headline
-from jobguard.observe.job_health import JobHealth
+from jobguard.observe.health.attention import attention, headline
+from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Active, Done, Keys, Open, StoredSchedule, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Active, Done, Open, Verdict
+from jobguard.runs.records.schedule import StoredSchedule
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
 
 ANN = Actor(by="ann", via="test", reason="asked for")

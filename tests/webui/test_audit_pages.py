@@ -11,7 +11,9 @@ from jobguard.observe import audit, locks, schedule_changes
 from jobguard.operate.audited import Actor
 from jobguard.operate.config import put_config
 from jobguard.operate.release_holders import Then, release
-from jobguard.runs.stored_records import Audit, Keys, encode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.operator import Audit
 from tests.harness.sample_records import NOW, queue, run_of
 
 ANN, BOB = Actor(by="ann", via="cli", reason="asked for"), Actor(by="bob", via="web", reason="it hangs")

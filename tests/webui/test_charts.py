@@ -8,7 +8,8 @@ from flask.testing import FlaskClient
 from msgspec.structs import replace
 
 from jobguard import Client, observe
-from jobguard.runs.stored_records import Attempt, Keys, Outcome
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Attempt, Outcome
 from jobguard_webui.charts import day, steps, tick, top
 from tests.harness.sample_records import done, ended, occurrence, put
 

@@ -1,7 +1,6 @@
 """The store's page shows its members, how many may fail, what to do, and the doctor's findings."""
 
 import socket
-import sys
 import threading
 from concurrent.futures import Future
 
@@ -12,7 +11,7 @@ from jobguard import Client
 from jobguard.etcd.wire import Member as WireMember
 from jobguard.etcd.wire import ResponseHeader, StatusResponse, int64
 from jobguard.observe import Member
-from jobguard.observe.cluster import State, advice, answer_of, ask_all, assess, build, state
+from jobguard.observe.facts.cluster import State, advice, answer_of, ask_all, assess, build, state
 from tests.harness.stores import eventually
 
 
@@ -32,7 +31,7 @@ LEADER, FOLLOWER, GONE = member("s1", "leader"), member("s2", "follower"), membe
 
 def test_the_thread_that_asks_a_hanging_member_ends_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """A process waits for its threads before it ends. So a command went on for a minute after its answer."""
-    monkeypatch.setattr(sys.modules["jobguard.observe.cluster"], "PATIENCE_S", 0.2)
+    monkeypatch.setattr("jobguard.observe.facts.cluster.PATIENCE_S", 0.2)
     before = set(threading.enumerate())
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         url = f"http://127.0.0.1:{deaf.getsockname()[1]}"

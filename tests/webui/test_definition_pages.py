@@ -10,7 +10,8 @@ from werkzeug.datastructures import MultiDict
 
 from jobguard import Client, observe, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Deploy, Keys
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.schedule import Deploy
 from tests.harness.sample_records import NOW, put
 from tests.webui.conftest import OURS
 from tests.webui.test_schedule_pages import audits, path_of, planned_by_code

@@ -6,7 +6,9 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Attempt, Keys, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Attempt, Verdict
 from jobguard_webui import create_app
 from tests.harness.sample_records import done, ended, put, run_of
 from tests.webui.conftest import OURS, TOKEN

@@ -7,8 +7,9 @@ import pytest
 from flask.testing import FlaskClient
 
 from jobguard import Client, observe
-from jobguard.observe import due_runs
-from jobguard.runs.stored_records import Keys, Open, Verdict, stamp
+from jobguard.observe.facts import due_runs
+from jobguard.runs.keys import Keys, stamp
+from jobguard.runs.records.run import Open, Verdict
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 
 HOUR = 3600

@@ -13,7 +13,9 @@ import pytest
 from flask import Flask
 
 from jobguard import Client
-from jobguard.runs.stored_records import Deploy, Keys, Verdict
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.schedule import Deploy
 from jobguard_webui.api.openapi import describe
 from tests.harness.sample_records import NOW, done, ended, put, queue, rejected, run_of
 from tests.harness.stores import Kind

@@ -5,10 +5,10 @@ from datetime import UTC, date, datetime, timedelta
 from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
-from jobguard.observe.job_days import compared
+from jobguard.observe.views.job_days import compared
 from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import Day, JobDays, Pace
-from jobguard.runs.stored_records import Keys
+from jobguard.runs.keys import Keys
 from tests.harness.sample_records import put
 
 ANN = Actor(by="ann", via="test", reason="asked for")

@@ -8,11 +8,13 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
 from jobguard.etcd.txn import put_op
-from jobguard.observe import job_summaries
-from jobguard.observe.job_health import HealthCheck, JobHealth, is_slower, job_health
+from jobguard.observe.facts import job_summaries
+from jobguard.observe.health.job_health import HealthCheck, JobHealth, is_slower, job_health
 from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import JobSummary, Pace, Summarised, add, summed_up
-from jobguard.runs.stored_records import Active, Done, Keys, Open, Verdict, decode, encode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Active, Done, Open, Verdict
 from tests.harness.sample_records import NOT_SOON, done, ended, occurrence, put, run_of
 
 ANN = Actor(by="ann", via="test", reason="asked for")

@@ -19,7 +19,9 @@ from flask.testing import FlaskClient
 from jobguard import Client, schedules
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Active, Keys, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Active, Verdict
 from jobguard_webui import create_app
 from tests.harness import debian
 from tests.harness.ports import REFUSING, free_ports

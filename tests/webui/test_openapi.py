@@ -15,7 +15,8 @@ from openapi_spec_validator import validate
 
 from jobguard import Client, observe
 from jobguard.error_codes import KINDS
-from jobguard.runs.stored_records import Deploy, Keys
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.schedule import Deploy
 from jobguard_webui.api.openapi import PLACE, PREFIX, describe
 from tests.harness.sample_records import NOW, put, queue
 from tests.webui.conforming import Document, Mismatch

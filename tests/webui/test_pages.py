@@ -6,7 +6,8 @@ from flask.testing import FlaskClient
 
 from jobguard import Client
 from jobguard.observe import BadCursor, run_id, runs
-from jobguard.runs.stored_records import Keys, Open, Verdict
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Open, Verdict
 from tests.harness.sample_records import NOW, done, ended, occurrence, put, queue, rejected, run_of
 
 EVIL = "<script>alert('job')</script>/../ü?#%41"
@@ -163,7 +164,7 @@ def test_pages_of_runs_lose_none_and_repeat_none(client: Client) -> None:
 
 def write_together(client: Client, ops: list[tuple[bytes, object]]) -> None:
     from jobguard.client import put_op
-    from jobguard.runs.stored_records import encode
+    from jobguard.runs.records.encoding import encode
 
     client.txn(success=[put_op(key, encode(record)) for key, record in ops])  # type: ignore[arg-type]
 

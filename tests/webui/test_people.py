@@ -11,7 +11,8 @@ from jobguard import Client, observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Keys, Role
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.operator import Role
 from jobguard_webui import auth, create_app
 from jobguard_webui import people as directory
 from tests.harness.ports import REFUSING

@@ -12,8 +12,11 @@ from flask.testing import FlaskClient
 from jobguard import Client, observe
 from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
-from jobguard.runs.call_limits import KEY_OF_RUN
-from jobguard.runs.stored_records import Attempt, Audit, Done, Keys, Open, Turn, Verdict, decode
+from jobguard.runs.call_limits import KEY_OF_RUN, Turn
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Attempt, Done, Open, Verdict
 from jobguard_webui import create_app
 from tests.harness.proxy import proxied
 from tests.harness.sample_records import NOW, put, queue, run_of, worker

@@ -8,11 +8,14 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, schedules
 from jobguard.observe import job_id, late, run_id
-from jobguard.observe.runs import occurrence_of
+from jobguard.observe.facts.runs import occurrence_of
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
 from jobguard.operate.run_again import run_again
-from jobguard.runs.stored_records import Audit, Keys, Open, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Open, Verdict
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, put, run_of
 from tests.webui.conftest import OURS
 

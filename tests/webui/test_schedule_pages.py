@@ -10,7 +10,11 @@ from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Audit, Keys, StoredSchedule, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.schedule import StoredSchedule
 from jobguard_webui.pause_form import next_morning
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 from tests.webui.conftest import OURS

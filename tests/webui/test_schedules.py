@@ -9,8 +9,9 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, schedules
 from jobguard.operate.audited import Actor
+from jobguard.runs.keys import Keys
 from jobguard.runs.masking import MASK
-from jobguard.runs.stored_records import Deploy, Keys, StoredSchedule
+from jobguard.runs.records.schedule import Deploy, StoredSchedule
 from tests.harness.sample_records import NOW, put
 
 ANN = Actor(by="ann", via="test", reason="asked for")

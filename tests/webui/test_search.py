@@ -8,7 +8,10 @@ from flask.testing import FlaskClient
 
 from jobguard import Client
 from jobguard.etcd.txn import put_op
-from jobguard.runs.stored_records import Keys, StoredSchedule, Verdict, encode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.schedule import StoredSchedule
 from tests.harness.sample_records import NOW, done, ended, queue, run_of
 from tests.harness.stores import Kind
 from tests.webui.test_run_again import fail

@@ -5,7 +5,7 @@ from threading import Event
 
 import pytest
 
-from jobguard.observe.overview import Kept
+from jobguard.observe.views.overview import Kept
 from jobguard_webui import shared_reading
 from jobguard_webui.shared_reading import SharedReading
 from tests.harness.stores import eventually

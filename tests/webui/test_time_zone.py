@@ -12,7 +12,7 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
 from jobguard.operate import people
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 from tests.harness.sample_records import NOW, done, ended, occurrence, queue, run_of
 from tests.harness.stores import Kind
 from tests.webui.conftest import OURS

@@ -5,7 +5,9 @@ from datetime import timedelta
 from flask.testing import FlaskClient
 
 from jobguard import Client, observe
-from jobguard.runs.stored_records import Keys, Open, Worker
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Open
+from jobguard.runs.records.worker import Worker
 from tests.harness.sample_records import NOW, occurrence, put, run_of
 
 

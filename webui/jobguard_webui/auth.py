@@ -22,7 +22,7 @@ from werkzeug.datastructures import WWWAuthenticate
 from werkzeug.exceptions import Forbidden, TooManyRequests, Unauthorized
 
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Person, Role
+from jobguard.runs.records.operator import Person, Role
 from jobguard_webui.people import People
 from jobguard_webui.proxy_sign_on import ProxySignOn
 

@@ -11,7 +11,7 @@ from flask import Flask
 
 from jobguard import observe
 from jobguard.observe.duration_text import duration
-from jobguard.observe.runs import RunAttempt
+from jobguard.observe.facts.runs import RunAttempt
 from jobguard_webui.formats import here
 
 _HOUR = 3600

@@ -11,7 +11,7 @@ from importlib.metadata import version
 from flask import Blueprint, Response
 
 from jobguard import Client
-from jobguard.observe.job_health import HealthCheck, JobHealth, need_beat
+from jobguard.observe.health.job_health import HealthCheck, JobHealth, need_beat
 from jobguard_webui.freshness import store
 from jobguard_webui.shared_reading import shared
 

@@ -13,7 +13,9 @@ from jobguard import Client
 from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.observe.consistent_reads import read, under
 from jobguard.operate.people import digest
-from jobguard.runs.stored_records import Keys, Person, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Person
 
 log = logging.getLogger(__name__)
 

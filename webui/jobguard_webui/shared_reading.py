@@ -15,7 +15,7 @@ from flask import current_app
 
 from jobguard import Client, observe
 from jobguard.errors import JobguardError
-from jobguard.observe.overdue import Late, Lateness
+from jobguard.observe.health.overdue import Late, Lateness
 
 T = TypeVar("T")
 

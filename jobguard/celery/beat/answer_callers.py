@@ -19,7 +19,8 @@ from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.celery.task.saved_results import store_revoked
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import DAY
-from jobguard.runs.stored_records import Unanswered, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Unanswered
 
 logger = get_logger("jobguard.beat")
 

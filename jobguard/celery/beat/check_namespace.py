@@ -22,7 +22,10 @@ from jobguard.celery.beat.entries import Job
 from jobguard.celery.worker.remote_control import SERVES, Serves, broker_address, read_serves
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue
-from jobguard.runs.stored_records import Identity, Keys, StoredSchedule, cluster_name, decode, is_from_backup
+from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import is_from_backup
+from jobguard.runs.records.schedule import Identity, StoredSchedule
 from jobguard.runs.transaction_parts import see
 from jobguard.settings import Settings
 

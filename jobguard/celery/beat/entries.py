@@ -38,7 +38,9 @@ from jobguard.jobs.times import (
     start_deadline,
     times_of,
 )
-from jobguard.runs.stored_records import Done, Occurrence, Open, StoredSchedule, Verdict
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Done, Open, Verdict
+from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.settings import Settings
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")

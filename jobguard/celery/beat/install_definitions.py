@@ -23,20 +23,13 @@ from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.operate.audited import store_time
-from jobguard.runs import beat_transactions
-from jobguard.runs.stored_records import (
-    Audit,
-    Control,
-    Cursor,
-    Deploy,
-    Identity,
-    Keys,
-    StoredSchedule,
-    cluster_name,
-    encode,
-    is_from_backup,
-)
-from jobguard.runs.transaction_parts import Fence, Seen, Transaction, Written, first, see
+from jobguard.runs import deploy_transactions
+from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import is_from_backup
+from jobguard.runs.records.schedule import Control, Cursor, Deploy, Identity, StoredSchedule
+from jobguard.runs.transaction_parts import Fence, Led, Seen, Transaction, Written, first, see
 
 logger = get_logger("jobguard.beat")
 
@@ -49,7 +42,7 @@ class Installation:
 
     job: Job
     cursor: Cursor
-    step: Transaction[beat_transactions.Led]
+    step: Transaction[Led]
     what: str
 
 
@@ -132,7 +125,7 @@ class Definitions:
         over = found.record.over if found and found.record.version == self.version else 0
         ours = Deploy(version=self.version, registered=self.registered, by=self.host, over=over)
         identity = self._identity(owner)
-        step = beat_transactions.register(
+        step = deploy_transactions.register(
             self.keys,
             self.fence,
             ours,
@@ -151,7 +144,9 @@ class Definitions:
         identity = self._identity(owner)
         if owner and owner.record == identity:
             return
-        step = beat_transactions.identify(self.keys, self.fence, identity, owner.mod_revision if owner else 0)
+        step = deploy_transactions.identify(
+            self.keys, self.fence, identity, owner.mod_revision if owner else 0
+        )
         if not isinstance(send(self.client, step), Written):
             raise Stale("identity")
         self.identity, self._owner = identity.id, identity
@@ -275,7 +270,7 @@ class Definitions:
             new = job.definition(since, self.version, self.host)
             start, written_in = max(cursor.record.nominal, since) if cursor else since, self.cluster
         following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=written_in)
-        step = beat_transactions.install(
+        step = deploy_transactions.install(
             self.keys,
             self.fence,
             new,
@@ -312,7 +307,8 @@ class Definitions:
     def _withdraw(self, name: str, old: Seen[StoredSchedule], now: datetime) -> None:
         audited = self._audited(name, now, old.record, None)
         send(
-            self.client, beat_transactions.withdraw(self.keys, self.fence, name, old.mod_revision, **audited)
+            self.client,
+            deploy_transactions.withdraw(self.keys, self.fence, name, old.mod_revision, **audited),
         )
         logger.info("jobguard: %s is no beat entry any more and is no longer planned", name)
 

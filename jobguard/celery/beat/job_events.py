@@ -1,14 +1,15 @@
 """Decide which events to tell about the jobs: trouble that is new, and that a job has recovered.
 
-Whether a job is in trouble is decided in `observe.job_health`, as for the first page.
+Whether a job is in trouble is decided in `health.job_health`, as for the first page.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from hashlib import sha256
 
-from jobguard.observe.job_health import JobHealth
-from jobguard.runs.stored_records import RECOVERED, JobEvent, Verdict
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.runs.records.run import Verdict
+from jobguard.runs.webhook_events import RECOVERED, JobEvent
 
 EVENTS = {
     "hanging": "hanging",

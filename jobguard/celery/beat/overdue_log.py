@@ -15,8 +15,8 @@ from celery.utils.log import get_logger
 
 from jobguard.client import Client
 from jobguard.errors import JobguardError
-from jobguard.observe.other_beats import other_beats
-from jobguard.observe.overdue import Late, Lateness
+from jobguard.observe.facts.other_beats import other_beats
+from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")

@@ -32,18 +32,12 @@ from jobguard.errors import ServerError
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import Due, next_look
 from jobguard.runs import beat_transactions
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Open, Verdict, is_from_backup
+from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.recovery import RESTORED
-from jobguard.runs.stored_records import (
-    Control,
-    Cursor,
-    Done,
-    Keys,
-    Open,
-    Verdict,
-    decode,
-    is_from_backup,
-)
-from jobguard.runs.transaction_parts import TOGETHER, Fence, Seen, Transaction, Written
+from jobguard.runs.transaction_parts import TOGETHER, Fence, Led, Seen, Transaction, Written
 
 logger = get_logger("jobguard.beat")
 
@@ -75,7 +69,7 @@ class Plan:
     cursor: Cursor
     opens: list[Open]
     dones: list[Done]
-    step: Transaction[beat_transactions.Led]
+    step: Transaction[Led]
 
 
 class _Agenda:

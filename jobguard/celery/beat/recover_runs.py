@@ -26,6 +26,9 @@ from jobguard.celery.beat.workers_with_message import Fleet
 from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs import beat_transactions
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import Record
+from jobguard.runs.records.run import Active, Attempt, Open, Outcome, Verdict, is_from_backup
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     PACE,
@@ -40,16 +43,6 @@ from jobguard.runs.recovery import (
     Workers,
     attempt_text,
     decide,
-)
-from jobguard.runs.stored_records import (
-    Active,
-    Attempt,
-    Occurrence,
-    Open,
-    Outcome,
-    Record,
-    Verdict,
-    is_from_backup,
 )
 from jobguard.runs.transaction_parts import Seen, Written, first, kvs, see
 

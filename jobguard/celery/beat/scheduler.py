@@ -49,8 +49,10 @@ from jobguard.etcd.txn import get_op
 from jobguard.host.beat_pulse import Pulse
 from jobguard.host.boot_clock import boottime
 from jobguard.operate.audited import store_time
+from jobguard.runs.keys import Keys, task_id
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Open
 from jobguard.runs.recovery import PACE
-from jobguard.runs.stored_records import HEADER, Keys, Open, header, task_id
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 

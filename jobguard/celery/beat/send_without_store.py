@@ -15,7 +15,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.entries import Job, occurrence_text
 from jobguard.celery.beat.plan_and_publish import Leader, Sent
 from jobguard.celery.beat.send_as_leader import AFTER_FAILURE, LeadershipEnded
-from jobguard.runs.stored_records import Open
+from jobguard.runs.records.run import Open
 
 logger = get_logger("jobguard.beat")
 

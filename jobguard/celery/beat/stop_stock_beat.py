@@ -30,8 +30,10 @@ from jobguard.doctor import named
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.consistent_reads import read, under
-from jobguard.observe.locks import election_leaders
-from jobguard.runs.stored_records import Identity, Keys, StoredSchedule, decode
+from jobguard.observe.facts.locks import election_leaders
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.schedule import Identity, StoredSchedule
 from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")

@@ -17,9 +17,10 @@ from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.celery.beat.send_as_leader import Stale, isolated
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue, RequestOp
-from jobguard.runs import beat_transactions
+from jobguard.runs import history_transactions
 from jobguard.runs.job_summary import JobDays, JobSummary, Summarised, ended_after, summed_up, with_pace
-from jobguard.runs.stored_records import Done, Record, decode
+from jobguard.runs.records.encoding import Record, decode
+from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import TOGETHER, Seen, Written, first, kvs, see
 
 R = TypeVar("R", bound=Record)
@@ -93,7 +94,7 @@ class Summaries:
                     days[job] = known.followed_by(ended_days)
                     summaries[job] = with_pace(summaries[job], days[job])
         newest = verdicts[-1]
-        step = beat_transactions.summarise(keys, self.leader.fence, self._counted, newest, summaries, days)
+        step = history_transactions.summarise(keys, self.leader.fence, self._counted, newest, summaries, days)
         outcome = self.leader.send(step)
         if not isinstance(outcome, Written):
             raise Stale("the summaries of jobs")

@@ -10,8 +10,10 @@ from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import CLOCK_LIMIT_S
-from jobguard.runs import beat_transactions
-from jobguard.runs.stored_records import Completed, Done, decode
+from jobguard.runs import history_transactions
+from jobguard.runs.call_limits import Completed
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import see
 
 _STEP = 50
@@ -73,7 +75,7 @@ class HistoryTrimmer:
                 gone.pop()
         if gone:
             ended, forget = [keys.occurrence(kv.key) for kv in gone], len(gone) == oldest.count
-            leader.send(beat_transactions.trim(keys, leader.fence, ended, forget_job=forget))
+            leader.send(history_transactions.trim(keys, leader.fence, ended, forget_job=forget))
         # More may be left. Take the same job again, because a frequent job may add verdicts fast.
         if len(gone) == _STEP:
             self._from, self._next = prefix, 0.0
@@ -92,7 +94,7 @@ class HistoryTrimmer:
             past = leader.keys.audit(leader.clock() - self.limits.age, "")
             gone = [key for key in gone if key < past]
         if gone:
-            leader.send(beat_transactions.forget(leader.fence, gone))
+            leader.send(history_transactions.forget(leader.fence, gone))
         if len(gone) == _STEP:
             self._next = 0.0
 
@@ -106,4 +108,4 @@ class HistoryTrimmer:
             seen = see(leader.client.get(key), Completed)
             # Workers compare `until` with the store's clock, which they know to a second.
             if seen and seen.record.until < leader.clock() - timedelta(seconds=CLOCK_LIMIT_S):
-                leader.send(beat_transactions.forget_call(leader.keys, leader.fence, seen))
+                leader.send(history_transactions.forget_call(leader.keys, leader.fence, seen))

@@ -22,10 +22,12 @@ from jobguard.celery.beat.send_as_leader import LeadershipEnded, send
 from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.observe.consistent_reads import read, to_json, under
-from jobguard.observe.job_health import HealthCheck
-from jobguard.runs import beat_transactions
-from jobguard.runs.stored_records import RECOVERED, JobEvent, Keys, decode_known
+from jobguard.observe.health.job_health import HealthCheck
+from jobguard.runs import webhook_events
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.transaction_parts import TOGETHER, Fence
+from jobguard.runs.webhook_events import RECOVERED, JobEvent
 from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
@@ -118,7 +120,7 @@ class Webhook:
         events = list(news(jobs, term.told, datetime.now(UTC), late_jobs=settled))
         for position in range(0, len(events), TOGETHER):
             part = events[position : position + TOGETHER]
-            if not send(self._client, beat_transactions.tell(self._keys, term.fence, part)):
+            if not send(self._client, webhook_events.tell(self._keys, term.fence, part)):
                 raise LeadershipEnded
             for event in part:
                 term.waiting[event.id] = event
@@ -162,7 +164,7 @@ class Webhook:
         return True
 
     def _forget(self, event: JobEvent, term: _Term) -> None:
-        if not send(self._client, beat_transactions.taken(self._keys, term.fence, event)):
+        if not send(self._client, webhook_events.taken(self._keys, term.fence, event)):
             raise LeadershipEnded
         del term.waiting[event.id]
 

@@ -30,18 +30,11 @@ from jobguard.celery.beat.entries import Job
 from jobguard.celery.worker.remote_control import RECEIVED
 from jobguard.client import Client
 from jobguard.etcd.txn import put_op
+from jobguard.runs.keys import Keys, Occurrence, task_id
+from jobguard.runs.records.encoding import decode, decode_known, encode
+from jobguard.runs.records.run import Open
+from jobguard.runs.records.worker import UnguardedWorkers, Worker
 from jobguard.runs.recovery import Workers
-from jobguard.runs.stored_records import (
-    Keys,
-    Occurrence,
-    Open,
-    UnguardedWorkers,
-    Worker,
-    decode,
-    decode_known,
-    encode,
-    task_id,
-)
 from jobguard.runs.transaction_parts import Fence
 
 logger = get_logger("jobguard.beat")

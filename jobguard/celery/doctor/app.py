@@ -45,7 +45,7 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.jobs.policy import DEFAULTS
 from jobguard.observe import confirm
 from jobguard.operate.import_schedules import imported
-from jobguard.runs.stored_records import Worker
+from jobguard.runs.records.worker import Worker
 from jobguard.settings import Settings
 
 _INSPECT_S = 1.0

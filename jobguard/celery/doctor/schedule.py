@@ -8,8 +8,11 @@ import msgspec
 from jobguard.celery.beat.entries import Job
 from jobguard.client import Client
 from jobguard.doctor import Finding, named, passed, warned
-from jobguard.observe.schedule_version import Deploy, find_deploy
-from jobguard.runs.stored_records import Done, Keys, StoredSchedule, Verdict, decode
+from jobguard.observe.facts.schedule_version import Deploy, find_deploy
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.schedule import StoredSchedule
 
 _LATEST = 20  # verdicts looked at, of each job
 _SKIPPED_MIN = 3

@@ -34,9 +34,8 @@ from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.stopping import CLAIM_TAKEN, RunAborted, StoppableBody, raised_by_celery
 from jobguard.errors import LeaseNotFound, LockLost, OutcomeUnknown, Skipped, Unavailable
 from jobguard.runs import call_limits
-from jobguard.runs.call_limits import KEY_OF_RUN
+from jobguard.runs.call_limits import KEY_OF_RUN, Completed
 from jobguard.runs.masking import error_text
-from jobguard.runs.stored_records import Completed
 
 logger = get_logger(__name__)
 

@@ -24,8 +24,9 @@ from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.worker_directory import Activity, WorkerLease
 from jobguard.errors import Compacted, LeaseNotFound, OutcomeUnknown, ServerError, Skipped, Unavailable
 from jobguard.runs import call_limits
-from jobguard.runs.call_limits import QueuedTurn, TurnQueue
-from jobguard.runs.stored_records import HEADER, Completed, Turn, read_header, stamp, task_id
+from jobguard.runs.call_limits import Completed, QueuedTurn, Turn, TurnQueue
+from jobguard.runs.keys import stamp, task_id
+from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.transaction_parts import Seen
 from jobguard.watch import Watch
 

@@ -22,7 +22,7 @@ from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import Recorded
 from jobguard.celery.task.stopping import RunAborted, StoppableBody
 from jobguard.errors import LockLost
-from jobguard.runs.stored_records import HEADER
+from jobguard.runs.records.header import HEADER
 
 logger = get_logger(__name__)
 

@@ -23,7 +23,7 @@ from jobguard.etcd.txn import get_op
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Rejected, RejectionReason
-from jobguard.runs.stored_records import Attempt, Open
+from jobguard.runs.records.run import Attempt, Open
 from jobguard.runs.transaction_parts import Seen
 
 logger = get_logger(__name__)

@@ -12,7 +12,9 @@ from celery.exceptions import Ignore
 from celery.utils.log import get_logger
 
 from jobguard.celery.task.pool_process import HOST
-from jobguard.runs.stored_records import HEADER, Done, Header, Occurrence, Verdict, read_header
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.header import HEADER, Header, read_header
+from jobguard.runs.records.run import Done, Verdict
 
 logger = get_logger(__name__)
 

@@ -46,9 +46,11 @@ from jobguard.errors import JobguardError, LockLost, NotGuarded, OutcomeUnknown,
 from jobguard.etcd.txn import get_prefix_op
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings
+from jobguard.runs.keys import cluster_name
 from jobguard.runs.masking import error_text, kept_text, traceback_text
+from jobguard.runs.records.header import HEADER
+from jobguard.runs.records.run import Done, Outcome, Verdict, is_from_backup
 from jobguard.runs.recovery import DEADLINE_GRACE, RESTORED
-from jobguard.runs.stored_records import HEADER, Done, Outcome, Verdict, cluster_name, is_from_backup
 from jobguard.runs.transaction_parts import Transaction, Written, kvs
 from jobguard.settings import Settings
 

@@ -35,7 +35,7 @@ from jobguard.etcd import wire
 from jobguard.etcd.txn import put_op
 from jobguard.host.boot_clock import boottime
 from jobguard.jobs.policy import policy_of
-from jobguard.runs.stored_records import Keys
+from jobguard.runs.keys import Keys
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
 

@@ -37,7 +37,9 @@ from jobguard.errors import JobguardError, OutcomeUnknown, ServerError, Unavaila
 from jobguard.etcd.txn import get_op
 from jobguard.runs import claims
 from jobguard.runs.claims import Rejected, RejectionReason
-from jobguard.runs.stored_records import Attempt, Done, Open, Outcome, RejectedDelivery, Verdict, encode
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
+from jobguard.runs.records.worker import RejectedDelivery
 from jobguard.runs.transaction_parts import Seen, first
 
 logger = get_logger(__name__)

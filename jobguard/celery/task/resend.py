@@ -11,7 +11,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.message_header import header_kept
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.stopping import without_soft_limit
-from jobguard.runs.stored_records import HEADER, Header
+from jobguard.runs.records.header import HEADER, Header
 
 logger = get_logger(__name__)
 

@@ -21,7 +21,7 @@ from jobguard.celery.task.stopping import GREEN_LIMIT
 from jobguard.celery.task.worker_directory import Activity
 from jobguard.runs import claims
 from jobguard.runs.masking import error_text, kept_text
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 
 logger = get_logger(__name__)
 

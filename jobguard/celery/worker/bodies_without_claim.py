@@ -26,7 +26,9 @@ from jobguard.celery.worker.dead_pool_processes import NamespaceStore
 from jobguard.celery.worker.repeat_store_calls import AGAIN_S, Work
 from jobguard.etcd.txn import get_op
 from jobguard.runs import claims
-from jobguard.runs.stored_records import HEADER, Header, Identity, Open, Verdict, read_header
+from jobguard.runs.records.header import HEADER, Header, read_header
+from jobguard.runs.records.run import Open, Verdict
+from jobguard.runs.records.schedule import Identity
 from jobguard.runs.transaction_parts import first, see
 
 logger = get_logger(__name__)

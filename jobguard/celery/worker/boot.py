@@ -20,7 +20,7 @@ from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess, advertisement
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.jobs.policy import policy_of
-from jobguard.runs.stored_records import HEADER, read_header
+from jobguard.runs.records.header import HEADER, read_header
 from jobguard.settings import Settings
 
 logger = get_logger(__name__)

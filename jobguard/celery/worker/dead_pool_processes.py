@@ -29,17 +29,9 @@ from jobguard.client import Client
 from jobguard.etcd.txn import compare_present, delete_op, get_op
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Rejected, RejectionReason
-from jobguard.runs.stored_records import (
-    Active,
-    Attempt,
-    Done,
-    Header,
-    Keys,
-    Occurrence,
-    Open,
-    Outcome,
-    Verdict,
-)
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.header import Header
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.transaction_parts import Transaction, first, see
 
 T = TypeVar("T")

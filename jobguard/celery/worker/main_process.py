@@ -42,20 +42,12 @@ from jobguard.host.boot_clock import boottime
 from jobguard.host.threads import native_thread, write_log
 from jobguard.runs import claims
 from jobguard.runs.call_limits import KEY_OF_RUN
-from jobguard.runs.stored_records import (
-    Active,
-    Attempt,
-    Done,
-    Header,
-    Identity,
-    Keys,
-    Open,
-    Verdict,
-    Worker,
-    cluster_name,
-    decode,
-    encode,
-)
+from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.header import Header
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.schedule import Identity
+from jobguard.runs.records.worker import Worker
 from jobguard.runs.transaction_parts import see
 from jobguard.session import Session, State
 from jobguard.settings import Settings

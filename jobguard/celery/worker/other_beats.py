@@ -14,7 +14,9 @@ from celery import signals
 
 from jobguard.celery.worker.dead_pool_processes import NamespaceStore
 from jobguard.etcd.txn import put_op
-from jobguard.runs.stored_records import HEADER, BeatMessage, OtherBeats, call_digest, encode
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.header import HEADER
+from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 
 BEAT_HEADER = "celery_beat_task"
 

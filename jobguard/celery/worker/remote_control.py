@@ -19,7 +19,7 @@ from celery.worker.control import Panel, inspect_command
 
 from jobguard.celery.ask_workers import GUARDED
 from jobguard.host.struct_types import study
-from jobguard.runs.stored_records import Identity
+from jobguard.runs.records.schedule import Identity
 
 RECEIVED = "jobguard_received"
 

@@ -23,7 +23,8 @@ from jobguard.celery.task.saved_results import is_settled
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.dead_pool_processes import Ending, Unstarted
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.runs.stored_records import HEADER, Done, Header, Verdict, read_header
+from jobguard.runs.records.header import HEADER, Header, read_header
+from jobguard.runs.records.run import Done, Verdict
 
 logger = get_logger(__name__)
 

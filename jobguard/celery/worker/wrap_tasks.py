@@ -28,7 +28,7 @@ from jobguard.celery.task.resend import is_the_same_call
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import ConfigurationError, JobguardError
-from jobguard.runs.stored_records import HEADER
+from jobguard.runs.records.header import HEADER
 
 _MARK = "__jobguard__"
 _PASSED = "_jobguard_passed"

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import click
 
-from jobguard.runs.stored_records import Cursor, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.schedule import Cursor
 from tests.harness import redis_broker
 from tests.harness.beats import Beats, beats
 from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind, running

@@ -12,8 +12,9 @@ from jobguard.celery.beat.answer_callers import Callers
 from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.operate.audited import Actor
 from jobguard.operate.release_holders import release
+from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.records.run import Verdict
 from jobguard.runs.recovery import Workers
-from jobguard.runs.stored_records import Occurrence, Verdict, task_id
 from tests.celery.stage import START, Stage, job, operators
 
 

@@ -16,7 +16,10 @@ from jobguard.celery.beat.entries import PlainMessage
 from jobguard.celery.worker.remote_control import SERVES, Serves, asked_at, read_serves, tell_serves
 from jobguard.client import Client
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Identity, Keys, StoredSchedule, Worker, cluster_name, encode
+from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.schedule import Identity, StoredSchedule
+from jobguard.runs.records.worker import Worker
 from jobguard.schedules import take_over
 from jobguard.settings import Settings
 from tests.celery.stage import START, Stage, job

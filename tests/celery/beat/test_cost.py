@@ -19,7 +19,10 @@ from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnResponse
 from jobguard.jobs.policy import Policy
 from jobguard.jobs.times import Every
-from jobguard.runs.stored_records import Cursor, Deploy, Identity, Keys, Occurrence, Open, decode, encode
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Open
+from jobguard.runs.records.schedule import Cursor, Deploy, Identity
 from jobguard.runs.transaction_parts import Fence
 from tests.harness.ports import REFUSING
 from tests.harness.stopwatch import Stopwatch, best_of

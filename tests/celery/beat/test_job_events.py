@@ -4,9 +4,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from jobguard.celery.beat.job_events import EVENTS, news
-from jobguard.observe.job_health import JobHealth
-from jobguard.observe.overdue import LATE
-from jobguard.runs.stored_records import FINE, JobEvent, Verdict
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.overdue import LATE
+from jobguard.runs.records.run import FINE, Verdict
+from jobguard.runs.webhook_events import JobEvent
 
 NIGHT = datetime(2026, 12, 24, 2, 30, tzinfo=UTC)
 

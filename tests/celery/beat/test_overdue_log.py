@@ -14,9 +14,11 @@ from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client
 from jobguard.jobs.message_times import timing_of
-from jobguard.observe.overdue import Lateness
+from jobguard.observe.health.overdue import Lateness
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.recovery import Workers
-from jobguard.runs.stored_records import Keys, StoredSchedule, encode
 from jobguard.settings import Settings
 from tests.celery.stage import START, Stage, job, operators
 from tests.harness.workers import Bench, until

@@ -23,23 +23,15 @@ from jobguard.jobs.times import At, Every
 from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
 from jobguard.runs import claim_endings, claims
+from jobguard.runs.call_limits import Completed
 from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.header import Header
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Attempt, Done, Open, Verdict
+from jobguard.runs.records.schedule import Control, Cursor, Identity
 from jobguard.runs.recovery import LEASE_EXPIRED, RESTORED, Workers
-from jobguard.runs.stored_records import (
-    Attempt,
-    Audit,
-    Completed,
-    Control,
-    Cursor,
-    Done,
-    Header,
-    Identity,
-    Occurrence,
-    Open,
-    Verdict,
-    decode,
-    encode,
-)
 from jobguard.runs.transaction_parts import TOGETHER, see
 from tests.celery.stage import START, Stage, finish, job, operators
 

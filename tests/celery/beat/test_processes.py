@@ -13,7 +13,9 @@ import pytest
 
 from jobguard import Client, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Done, Occurrence, Open, Verdict, decode, task_id
+from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Open, Verdict
 from tests.harness.beats import BeatProcess, Beats, beats
 from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.stores import etcd

@@ -9,7 +9,8 @@ import pytest
 
 from jobguard import Client, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Active, Occurrence
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Active
 from tests.harness.beats import Beats, beats
 from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.workers import Bench, until

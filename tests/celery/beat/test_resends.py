@@ -6,7 +6,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from jobguard.runs.stored_records import Open, Verdict, encode
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.run import Open, Verdict
 from tests.harness.beats import Beats, beats
 from tests.harness.workers import Bench, until
 

@@ -21,7 +21,9 @@ from redis.exceptions import ResponseError
 from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.scheduler import Scheduler, _Term
 from jobguard.errors import Unavailable
-from jobguard.runs.stored_records import Open, read_header, task_id
+from jobguard.runs.keys import task_id
+from jobguard.runs.records.header import read_header
+from jobguard.runs.records.run import Open
 from tests.harness.ports import REFUSING
 
 NOON = datetime(2026, 11, 24, 12, tzinfo=UTC)

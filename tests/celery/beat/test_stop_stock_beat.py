@@ -22,7 +22,8 @@ from jobguard.celery.beat.stop_stock_beat import (
     shared_entries,
 )
 from jobguard.client import Client
-from jobguard.runs.stored_records import Identity, encode
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.schedule import Identity
 from jobguard.settings import Settings
 from tests.harness.beats import beats
 from tests.harness.ports import refusing_port

@@ -12,10 +12,12 @@ from jobguard.celery.beat.summarise_jobs import Summaries
 from jobguard.errors import ServerError
 from jobguard.etcd.txn import put_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.observe.job_health import job_health
+from jobguard.observe.health.job_health import job_health
 from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import Day, JobDays, JobSummary, Pace, Summarised
-from jobguard.runs.stored_records import Done, Occurrence, Verdict, decode, encode
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Done, Verdict
 from tests.celery.stage import START, Stage
 from tests.harness.stores import eventually
 

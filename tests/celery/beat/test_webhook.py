@@ -16,7 +16,7 @@ from jobguard.celery.beat.send_as_leader import LeadershipEnded
 from jobguard.celery.beat.webhook import Webhook, signed
 from jobguard.errors import ConfigurationError
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 from tests.celery.stage import Stage, operators

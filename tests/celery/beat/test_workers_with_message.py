@@ -22,8 +22,10 @@ from jobguard.celery.beat.entries import Job
 from jobguard.celery.beat.workers_with_message import Fleet
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.header import HEADER
+from jobguard.runs.records.run import Open
 from jobguard.runs.recovery import Workers
-from jobguard.runs.stored_records import HEADER, Keys, Occurrence, Open
 from jobguard.runs.transaction_parts import Fence
 from tests.celery.stage import job
 from tests.harness.workers import Bench, until

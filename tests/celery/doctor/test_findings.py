@@ -27,7 +27,10 @@ from jobguard.cli import main
 from jobguard.client import Client
 from jobguard.doctor import Finding, check_store, clock_change, diagnosis
 from jobguard.jobs.times import cron
-from jobguard.runs.stored_records import Done, JobEvent, Verdict, Worker, decode, encode
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.worker import Worker
+from jobguard.runs.webhook_events import JobEvent
 from tests.harness.beats import beats
 from tests.harness.ports import refusing_port
 from tests.harness.stores import running

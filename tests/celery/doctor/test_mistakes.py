@@ -28,7 +28,8 @@ from jobguard.client import Client
 from jobguard.doctor import missing_urls
 from jobguard.etcd.wire import Member
 from jobguard.observe import Deploy
-from jobguard.runs.stored_records import RUN_TIME, Done, StoredSchedule, Verdict
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.schedule import RUN_TIME, StoredSchedule
 from jobguard.settings import Settings
 from tests.harness.ports import free_ports, refusing_port
 from tests.harness.workers import until

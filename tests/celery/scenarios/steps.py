@@ -13,7 +13,10 @@ from celery import Celery
 from jobguard import Client, observe, schedules
 from jobguard.operate.audited import Actor
 from jobguard.operate.release_holders import release
-from jobguard.runs.stored_records import HEADER, Active, Done, Keys, Occurrence, Open, decode, header, task_id
+from jobguard.runs.keys import Keys, Occurrence, task_id
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Active, Done, Open
 from tests.celery.scenarios.app import CARELESS
 from tests.harness.stores import eventually
 

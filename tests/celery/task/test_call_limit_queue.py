@@ -25,8 +25,9 @@ from jobguard.errors import Skipped, Unavailable
 from jobguard.etcd import wire
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import call_limits
-from jobguard.runs.call_limits import TurnQueue
-from jobguard.runs.stored_records import HEADER, Completed, Occurrence, Turn, header, task_id
+from jobguard.runs.call_limits import Completed, Turn, TurnQueue
+from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
 from tests.celery.stage import Stage

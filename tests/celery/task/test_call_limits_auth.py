@@ -11,7 +11,7 @@ from celery.exceptions import WorkerLostError
 
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 from tests.celery.task.test_call_limits_workers import PATIENCE_S, Fleet
 from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, add_user, as_, enable, token
 from tests.harness.certificates import Tls

@@ -7,7 +7,7 @@ import redis
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
 import jobguard
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 from tests.celery.task.test_call_limits_workers import PATIENCE_S, Fleet
 from tests.harness.stores import Node
 from tests.harness.workers import Bench, until

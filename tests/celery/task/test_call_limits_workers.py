@@ -18,7 +18,7 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 from tests.harness.stopwatch import Stopwatch
 from tests.harness.stores import etcd, nodes
 from tests.harness.workers import PATIENCE_S, Bench, WorkerProcess, until

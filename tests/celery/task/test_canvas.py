@@ -10,7 +10,7 @@ import pytest
 from celery import Celery, chain, chord, group
 from celery.exceptions import ChordError, TaskRevokedError, WorkerLostError
 
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 from tests.celery.worker.test_deaths import stopped
 from tests.harness.workers import PATIENCE_S, Bench, until
 

@@ -16,7 +16,9 @@ from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
-from jobguard.runs.stored_records import Occurrence, Verdict, header
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.header import header
+from jobguard.runs.records.run import Verdict
 from tests.harness.workers import Bench, until
 
 pytestmark = pytest.mark.covers("C15")

@@ -23,9 +23,12 @@ from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import LockLost, Unavailable
 from jobguard.host.boot_clock import boottime
-from jobguard.runs.call_limits import KEY_OF_RUN
+from jobguard.runs.call_limits import KEY_OF_RUN, Completed
 from jobguard.runs.claims import Claimed, Rejected, RejectionReason
-from jobguard.runs.stored_records import HEADER, Completed, Occurrence, Verdict, decode, header
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Verdict
 from tests.harness.workers import Bench, until
 
 

@@ -35,7 +35,9 @@ from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.jobs.policy import policy_of
 from jobguard.runs.claims import Rejected, RejectionReason
-from jobguard.runs.stored_records import HEADER, Attempt, Done, Keys, Occurrence, Open, Verdict, header
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Attempt, Done, Open, Verdict
 from jobguard.runs.transaction_parts import Seen
 from jobguard.settings import Settings
 from tests.celery.stage import START

@@ -28,7 +28,10 @@ from jobguard.host.boot_clock import boottime
 from jobguard.jobs.policy import policy_of
 from jobguard.jobs.polled import Polled
 from jobguard.runs import claims
-from jobguard.runs.stored_records import Done, Keys, Occurrence, Verdict, decode, header
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.header import header
+from jobguard.runs.records.run import Done, Verdict
 from jobguard.settings import Settings
 from tests.celery.beat.test_processes import assert_every_second_once, runs_per_occurrence
 from tests.celery.stage import START, Stage, finish, job, operators

@@ -12,7 +12,8 @@ from itertools import count
 import pytest
 from celery import Celery
 
-from jobguard.runs.stored_records import HEADER, Verdict, header
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Verdict
 from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.workers import PATIENCE_S, Bench, until
 

@@ -18,7 +18,11 @@ from jobguard.celery.worker.dead_pool_processes import Ending
 from jobguard.celery.worker.main_process import MainProcess, advertisement
 from jobguard.celery.worker.request import guarded_request
 from jobguard.runs import claims
-from jobguard.runs.stored_records import Attempt, Header, Occurrence, Open, Verdict, Worker, decode, header
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.header import Header, header
+from jobguard.runs.records.run import Attempt, Open, Verdict
+from jobguard.runs.records.worker import Worker
 from jobguard.settings import Settings
 from tests.harness.workers import Bench, until
 

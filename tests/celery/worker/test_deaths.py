@@ -17,7 +17,8 @@ from jobguard.celery.task.worker_directory import LeaseFile, WorkerDirectory
 from jobguard.client import Client
 from jobguard.fencing.sqlalchemy import advance, create_guards
 from jobguard.host.boot_clock import boottime
-from jobguard.runs.stored_records import Attempt, Done, Occurrence, Verdict
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Attempt, Done, Verdict
 from tests.harness.redis_broker import is_running
 from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.stores import Node

@@ -11,8 +11,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.masking import MASK
-from jobguard.runs.stored_records import Occurrence, Verdict
+from jobguard.runs.records.run import Verdict
 from tests.harness.ports import refusing_port
 from tests.harness.stores import PLUGINS_KINDS
 from tests.harness.workers import Bench, until

@@ -41,17 +41,9 @@ from jobguard.etcd.wire import LeaseTimeToLiveResponse, TxnRequest, encode, int6
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Claimed
-from jobguard.runs.stored_records import (
-    Attempt,
-    Done,
-    Header,
-    Occurrence,
-    Outcome,
-    Verdict,
-    header,
-    read_header,
-    task_id,
-)
+from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.records.header import Header, header, read_header
+from jobguard.runs.records.run import Attempt, Done, Outcome, Verdict
 from jobguard.runs.transaction_parts import see
 from jobguard.session import State
 from jobguard.settings import Settings

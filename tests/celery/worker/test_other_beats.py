@@ -15,16 +15,11 @@ from jobguard.celery.worker.dead_pool_processes import NamespaceStore
 from jobguard.celery.worker.other_beats import OtherBeatMessages
 from jobguard.client import Client
 from jobguard.doctor import check_store
-from jobguard.observe.other_beats import still_sending
-from jobguard.runs.stored_records import (
-    HEADER,
-    BeatMessage,
-    OtherBeats,
-    StoredSchedule,
-    call_digest,
-    decode,
-    encode,
-)
+from jobguard.observe.facts.other_beats import still_sending
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.header import HEADER
+from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 from jobguard.settings import Settings
 from tests.harness.workers import Bench, until
 

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from jobguard.runs.stored_records import Occurrence, Verdict
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Verdict
 from tests.celery.worker.test_deaths import ENDLESS
 from tests.harness.redis_broker import is_running
 from tests.harness.workers import Bench, WorkerProcess, until

@@ -18,7 +18,10 @@ from jobguard.celery.worker.dead_pool_processes import NamespaceStore
 from jobguard.celery.worker.rejected_deliveries import RejectedDeliveries
 from jobguard.observe import Refusal
 from jobguard.runs.claims import Rejected, RejectionReason
-from jobguard.runs.stored_records import Keys, Occurrence, RejectedDelivery, decode, encode, header
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.header import header
+from jobguard.runs.records.worker import RejectedDelivery
 from jobguard.settings import Settings
 from tests.harness.ports import refusing_port
 from tests.harness.sample_records import NOW

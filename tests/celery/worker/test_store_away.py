@@ -11,7 +11,8 @@ import pytest
 
 from jobguard import Client, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Occurrence, Verdict
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Verdict
 from tests.celery.worker.test_deaths import LONG_GRACE, renewed_a_while_ago, silent
 from tests.harness.beats import beats
 from tests.harness.redis_broker import is_running

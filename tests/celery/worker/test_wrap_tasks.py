@@ -24,7 +24,7 @@ from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.worker_directory import WorkerDirectory
 from jobguard.celery.worker.boot import GuardTasks
 from jobguard.celery.worker.request import GuardedRequest
-from jobguard.runs.stored_records import HEADER
+from jobguard.runs.records.header import HEADER
 
 HEADERS = {"v": 1, "job": "j", "nominal": "2026-11-24T02:00:00Z", "n": 1, "ns": "default"}
 

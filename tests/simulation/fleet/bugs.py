@@ -244,7 +244,7 @@ _BUGS = [
         "starts_a_backup_again",
         "The store is restored from a backup, and runs that had ended since start again.",
         "dd1329d End what a restored backup has open as missed, and start none of it again",
-        "jobguard.runs.stored_records",
+        "jobguard.runs.records.run",
         "is_from_backup",
         r"""
 -    return record.cluster not in ("", cluster)
@@ -383,7 +383,7 @@ _BUGS = [
         "forgets_the_end_of_a_pause",
         "An operator pauses a job for some seconds, and it never runs again.",
         "",
-        "jobguard.runs.stored_records",
+        "jobguard.runs.records.schedule",
         "Control.skips",
         r"""
 -        return self.paused if self.until is None else nominal < self.until

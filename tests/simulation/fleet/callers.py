@@ -19,7 +19,10 @@ from celery.result import GroupResult
 from celery.states import READY_STATES, SUCCESS
 from kombu.exceptions import OperationalError
 
-from jobguard.runs.stored_records import HEADER, Done, Occurrence, Verdict, decode, read_header
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.header import HEADER, read_header
+from jobguard.runs.records.run import Done, Verdict
 from tests.simulation.fleet.broker import Held
 from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.ledger import Broken

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from celery.schedules import crontab
 
-from jobguard.runs.stored_records import StoredSchedule, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.schedule import StoredSchedule
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS, records
 from tests.simulation.fleet.standard_library import EPOCH

@@ -9,7 +9,8 @@ import celery.beat
 from celery import Celery
 
 from jobguard.jobs.times import times_of
-from jobguard.runs.stored_records import Deploy, StoredSchedule, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.schedule import Deploy, StoredSchedule
 from tests.simulation.fleet.ledger import Broken, met_by
 from tests.simulation.fleet.processes import SimProcess
 from tests.simulation.fleet.project import PlannedJob

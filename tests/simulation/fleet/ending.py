@@ -8,22 +8,14 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
+from jobguard.runs.call_limits import Completed, Turn
+from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.header import HEADER, read_header
+from jobguard.runs.records.run import Done, Open
+from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
+from jobguard.runs.records.worker import UnguardedWorkers
 from jobguard.runs.recovery import PACE, RESTORED
-from jobguard.runs.stored_records import (
-    HEADER,
-    Completed,
-    Control,
-    Cursor,
-    Done,
-    Occurrence,
-    Open,
-    StoredSchedule,
-    Turn,
-    UnguardedWorkers,
-    decode,
-    read_header,
-    task_id,
-)
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.results import ChangeEvent, Record
 from tests.simulation.fleet.clock_changes import CLOCKS

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from jobguard.jobs.times import CLOCK_LIMIT_S
-from jobguard.runs.stored_records import Open, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Open
 from tests.simulation.fleet.backups import Backups
 from tests.simulation.fleet.kernel import Host
 from tests.simulation.fleet.operators import Operators

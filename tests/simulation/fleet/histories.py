@@ -30,7 +30,7 @@ from jobguard.celery.beat import recover_runs
 from jobguard.celery.task import rejected
 from jobguard.runs import claims, recovery
 from jobguard.runs.claims import Rejected, RejectionReason
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 from tests.simulation.fleet import bugs, fleet, standard_library
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.partings import family

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from jobguard.celery.current import Run
-from jobguard.runs.stored_records import Occurrence
+from jobguard.runs.keys import Occurrence
 from tests.simulation.fleet.processes import SimProcess
 
 CLAIM_TIMEOUT_S = 9.5  # after so long without an answer, a worker takes the store for gone

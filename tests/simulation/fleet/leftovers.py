@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from jobguard.runs.stored_records import Keys
+from jobguard.runs.keys import Keys
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS, STAGING, kind_of
 

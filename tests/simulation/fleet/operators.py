@@ -11,11 +11,14 @@ import msgspec
 from jobguard import observe, schedules
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
-from jobguard.observe.config import config_key
+from jobguard.observe.facts.config import config_key
 from jobguard.operate.audited import store_time
 from jobguard.operate.config import put_config
 from jobguard.operate.release_holders import HolderChanged, Then, release
-from jobguard.runs.stored_records import RUN_TIME, Cursor, Done, Occurrence, StoredSchedule, decode
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done
+from jobguard.runs.records.schedule import RUN_TIME, Cursor, StoredSchedule
 from tests.simulation.fleet import store
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS, records

@@ -1,6 +1,6 @@
 """Read jobguard's records from the state of the simulated store."""
 
-from jobguard.runs.stored_records import Keys
+from jobguard.runs.keys import Keys
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.results import Record
 

@@ -6,7 +6,7 @@ It is told how a run went, and says which promise was broken. All times are seco
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from jobguard.runs.stored_records import Done, Open
+from jobguard.runs.records.run import Done, Open
 from tests.simulation.fleet.ledger import Body
 from tests.simulation.fleet.project import SESSION_TTL_S, PlannedJob
 

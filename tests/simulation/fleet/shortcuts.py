@@ -11,8 +11,8 @@ from kombu.utils.objects import cached_property
 
 from jobguard.celery.task import worker_directory
 from jobguard.etcd import wire
-from jobguard.observe import schedules
-from jobguard.runs.stored_records import Keys
+from jobguard.observe.facts import schedules
+from jobguard.runs.keys import Keys
 
 
 def install() -> None:

@@ -3,7 +3,8 @@
 from typing import TYPE_CHECKING
 
 from jobguard.runs.job_summary import JobSummary, Summarised, summed_up
-from jobguard.runs.stored_records import Done, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS, records
 

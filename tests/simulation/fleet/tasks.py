@@ -18,7 +18,8 @@ import jobguard
 from jobguard.celery.install import STEPS
 from jobguard.celery.task.stopping import RunAborted
 from jobguard.errors import LockLost, NotGuarded
-from jobguard.runs.stored_records import HEADER, Occurrence, read_header
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.header import HEADER, read_header
 from tests.simulation.fleet import standard_library, store
 from tests.simulation.fleet.broker import Transport
 from tests.simulation.fleet.ledger import Body, Broken, Ledger, Work

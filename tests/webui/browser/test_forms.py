@@ -10,7 +10,8 @@ from playwright.sync_api import Browser, Page, expect
 
 from jobguard import Client, observe, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Keys, StoredSchedule
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.schedule import StoredSchedule
 from jobguard_webui import create_app
 from jobguard_webui.app import STORE_TIMEOUT_S
 from tests.harness.browser import overflow, violations

@@ -8,7 +8,9 @@ from playwright.sync_api import Page, expect
 
 from jobguard import Client, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.stored_records import Active, Keys, Open, Verdict, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Active, Open, Verdict
 from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
 from tests.harness.stores import eventually

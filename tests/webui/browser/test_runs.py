@@ -3,7 +3,7 @@
 from playwright.sync_api import Page, expect
 
 from jobguard import Client
-from jobguard.runs.stored_records import Verdict
+from jobguard.runs.records.run import Verdict
 from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import done, ended, run_of
 

@@ -7,7 +7,7 @@ from flask import Blueprint
 
 from jobguard import observe
 from jobguard.operate import release_holders
-from jobguard.runs.stored_records import Audit
+from jobguard.runs.records.operator import Audit
 from jobguard_webui.api.endpoint import Cursor, Id, IfMatch, Limit, Why, operation
 from jobguard_webui.auth import by_api
 from jobguard_webui.freshness import read, store

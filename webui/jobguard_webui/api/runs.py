@@ -10,7 +10,7 @@ from jobguard import observe
 from jobguard.operate import run_again
 from jobguard.operate.backfill import NotConfirmed
 from jobguard.operate.requests_once import KeyReused, Once
-from jobguard.runs.stored_records import Occurrence
+from jobguard.runs.keys import Occurrence
 from jobguard_webui.api.endpoint import Cursor, Id, JobName, Limit, RequestKey, operation
 from jobguard_webui.api.schedules import Reason, Started
 from jobguard_webui.auth import by_api, own_key

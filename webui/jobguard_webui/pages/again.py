@@ -6,7 +6,7 @@ from flask import Blueprint, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
-from jobguard.observe.job_health import JobHealth
+from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate.run_again import AT_ONCE, run_again
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.freshness import read, store

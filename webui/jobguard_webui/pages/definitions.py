@@ -15,7 +15,7 @@ from jobguard.jobs.preview import Fire, at_clock_changes, clock_changes, in_word
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, times_of
 from jobguard.operate.schedules import definition_at, preview_add, preview_change, with_masks
-from jobguard.runs.stored_records import HOSTS, RUN_TIME, StoredSchedule
+from jobguard.runs.records.schedule import HOSTS, RUN_TIME, StoredSchedule
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.formats import wall
 from jobguard_webui.freshness import read, store

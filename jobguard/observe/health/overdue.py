@@ -14,20 +14,14 @@ from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import times_of
 from jobguard.observe.consistent_reads import Page, under
-from jobguard.observe.locks import election_leaders
+from jobguard.observe.facts.locks import election_leaders
 from jobguard.observe.records_by_job import RecordsByJob, read_again
+from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceJob
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Active, Open
+from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import RERUN_PATIENCE, attempt_text
-from jobguard.runs.stored_records import (
-    Active,
-    Control,
-    Cursor,
-    Keys,
-    Occurrence,
-    Open,
-    StoredSchedule,
-    decode,
-)
 
 PATIENCE = timedelta(seconds=30)
 """How late a run may be.

@@ -14,7 +14,7 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError, NotPermitted
 from jobguard.etcd.wire import Member as WireMember
 from jobguard.etcd.wire import StatusResponse
-from jobguard.observe import real_etcd
+from jobguard.observe.facts import real_etcd
 
 PATIENCE_S = 1.0
 

@@ -10,11 +10,11 @@ import msgspec
 from msgspec.structs import asdict
 
 from jobguard.client import Client
-from jobguard.observe.attention import Concern
-from jobguard.observe.cluster import Cluster
-from jobguard.observe.overview import Overview, overview
-from jobguard.observe.runs import occurrence_of
-from jobguard.runs.stored_records import Verdict
+from jobguard.observe.facts.cluster import Cluster
+from jobguard.observe.facts.runs import occurrence_of
+from jobguard.observe.health.attention import Concern
+from jobguard.observe.views.overview import Overview, overview
+from jobguard.runs.records.run import Verdict
 
 _ENDED = frozenset(Verdict)
 _BY_STATE = {

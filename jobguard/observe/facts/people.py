@@ -6,7 +6,9 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.observe.consistent_reads import Page, read, under
-from jobguard.runs.stored_records import Keys, Person, Role, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Person, Role
 
 
 class KnownPerson(msgspec.Struct, frozen=True, kw_only=True):

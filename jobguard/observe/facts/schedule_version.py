@@ -8,9 +8,12 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.consistent_reads import NotFound, read
-from jobguard.observe.schedule_changes import latest
-from jobguard.runs.stored_records import Audit, Keys, StoredSchedule, decode
-from jobguard.runs.stored_records import Deploy as StoredDeploy
+from jobguard.observe.facts.schedule_changes import latest
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.schedule import Deploy as StoredDeploy
+from jobguard.runs.records.schedule import StoredSchedule
 
 _ENTRIES = 2000  # of the audit log, where each changed job has one
 

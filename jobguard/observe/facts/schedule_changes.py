@@ -10,7 +10,10 @@ from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest, int64
 from jobguard.observe.consistent_reads import Page, cursor_text, opaque, read
-from jobguard.runs.stored_records import Audit, Control, Keys, StoredSchedule, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.schedule import Control, StoredSchedule
 
 _TARGET = "schedule"
 _DEFINED = frozenset(("install", "withdraw", "add", "change", "remove"))

@@ -10,10 +10,10 @@ from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import int64
 from jobguard.jobs.preview import Fire
 from jobguard.observe.consistent_reads import Page, read, under
-from jobguard.observe.job_days import LastDays, last_days
-from jobguard.observe.runs import Run, clock, ended_run, open_ranges, open_runs, unended
-from jobguard.observe.schedules import Schedule, schedule, schedules, upcoming_fires
-from jobguard.runs.stored_records import Keys
+from jobguard.observe.facts.runs import Run, clock, ended_run, open_ranges, open_runs, unended
+from jobguard.observe.facts.schedules import Schedule, schedule, schedules, upcoming_fires
+from jobguard.observe.views.job_days import LastDays, last_days
+from jobguard.runs.keys import Keys
 
 LAST_RUNS = 30
 NEXT_TIMES = 20

@@ -20,8 +20,11 @@ from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.lock_queue import Contender
 from jobguard.observe.consistent_reads import NotFound, Page, cut, opaque, read, run_id, transparent, under
 from jobguard.runs.call_limits import KEY_OF_RUN
+from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceHolder
-from jobguard.runs.stored_records import HOSTS, Active, Keys, Occurrence, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Active
+from jobguard.runs.records.schedule import HOSTS
 
 Liveness = Literal["alive", "suspect", "gone", "waiting", "unknown"]
 

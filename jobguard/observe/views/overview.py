@@ -9,16 +9,16 @@ from typing import Generic, TypeVar
 import msgspec
 
 from jobguard.client import Client
-from jobguard.observe.attention import Concern, attention, headline
-from jobguard.observe.cluster import Cluster, cluster
 from jobguard.observe.consistent_reads import read, under
-from jobguard.observe.job_health import HealthCheck, JobHealth, need_beat
-from jobguard.observe.last_hours import LastHours, last_hours
-from jobguard.observe.locks import Leader, Lock, election_leaders, held_locks, with_leases
-from jobguard.observe.other_beats import other_beats
-from jobguard.observe.rejected_deliveries import Refusal, latest_refusals, read_refusals
-from jobguard.observe.runs import Run
-from jobguard.runs.stored_records import Keys
+from jobguard.observe.facts.cluster import Cluster, cluster
+from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_locks, with_leases
+from jobguard.observe.facts.other_beats import other_beats
+from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
+from jobguard.observe.facts.runs import Run
+from jobguard.observe.health.attention import Concern, attention, headline
+from jobguard.observe.health.job_health import HealthCheck, JobHealth, need_beat
+from jobguard.observe.views.last_hours import LastHours, last_hours
+from jobguard.runs.keys import Keys
 
 T = TypeVar("T")
 

@@ -22,24 +22,14 @@ from jobguard.observe.consistent_reads import (
     transparent,
     under,
 )
-from jobguard.observe.due_runs import EARLIEST, DueRuns, in_reach, names_in_history
-from jobguard.observe.locks import lock_id
-from jobguard.observe.rejected_deliveries import Refusal, latest_refusals, read_refusals
+from jobguard.observe.facts.due_runs import EARLIEST, DueRuns, in_reach, names_in_history
+from jobguard.observe.facts.locks import lock_id
+from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.runs.claims import run_in_the_way
+from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
-from jobguard.runs.stored_records import (
-    FINE,
-    NOT_STARTED,
-    Active,
-    Attempt,
-    Done,
-    Keys,
-    Occurrence,
-    Open,
-    Verdict,
-    decode,
-    moment,
-)
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import FINE, NOT_STARTED, Active, Attempt, Done, Open, Verdict
 
 UNENDED = ("running", "lapsed", "retrying", "waiting")
 VERDICTS = (*UNENDED, *(str(verdict) for verdict in Verdict))

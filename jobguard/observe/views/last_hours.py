@@ -9,10 +9,12 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.attention import Concern
 from jobguard.observe.consistent_reads import read
-from jobguard.observe.runs import Run, ended_run
-from jobguard.runs.stored_records import Audit, Keys, Occurrence, decode
+from jobguard.observe.facts.runs import Run, ended_run
+from jobguard.observe.health.attention import Concern
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
 
 BEFORE, AFTER = timedelta(hours=12), timedelta(hours=3)
 _LANES = 6

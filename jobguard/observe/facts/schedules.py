@@ -13,8 +13,10 @@ from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import times_of
 from jobguard.observe.consistent_reads import NotFound, Page, cut, opaque, read, transparent, under
+from jobguard.runs.keys import Keys
 from jobguard.runs.masking import masked
-from jobguard.runs.stored_records import Control, Keys, StoredSchedule, decode
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.schedule import Control, StoredSchedule
 from jobguard.runs.transaction_parts import Seen, see
 
 _JUST_BEFORE = timedelta(microseconds=1)  # a run that is due at the very end of a pause is planned

@@ -20,7 +20,9 @@ from jobguard.observe.consistent_reads import (
     transparent,
     under,
 )
-from jobguard.runs.stored_records import Done, Keys, decode, moment, stamp
+from jobguard.runs.keys import Keys, moment, stamp
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done
 
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)

@@ -6,8 +6,10 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.observe.consistent_reads import Page, read, under
-from jobguard.observe.locks import Lock, held_locks
-from jobguard.runs.stored_records import Keys, Worker, decode
+from jobguard.observe.facts.locks import Lock, held_locks
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.worker import Worker
 
 
 class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,14 +12,10 @@ import msgspec
 from jobguard.client import Client
 from jobguard.jobs.times import DAY, Every, times_of
 from jobguard.observe.consistent_reads import read, under
-from jobguard.runs.stored_records import (
-    BeatMessage,
-    Keys,
-    OtherBeats,
-    StoredSchedule,
-    call_digest,
-    decode_known,
-)
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 
 _MARGIN = timedelta(minutes=1)
 """A message may wait that long for a worker, and the worker tells the store some seconds later."""

@@ -11,7 +11,9 @@ from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.observe.consistent_reads import read
 from jobguard.observe.records_by_job import RecordsByJob
 from jobguard.runs.job_summary import JobSummary, Summarised, add, ended_after
-from jobguard.runs.stored_records import Done, Keys, decode
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done
 
 NEWER_MAX = 1000
 """How many later verdicts count. There are more only if no beat of this version has led for a long time."""

@@ -10,12 +10,12 @@ from datetime import datetime
 
 import msgspec
 
-from jobguard.observe.cluster import Cluster
-from jobguard.observe.job_health import JobHealth, need_beat
-from jobguard.observe.locks import Leader
-from jobguard.observe.other_beats import OtherBeat
-from jobguard.observe.overdue import LATE
-from jobguard.runs.stored_records import Verdict
+from jobguard.observe.facts.cluster import Cluster
+from jobguard.observe.facts.locks import Leader
+from jobguard.observe.facts.other_beats import OtherBeat
+from jobguard.observe.health.job_health import JobHealth, need_beat
+from jobguard.observe.health.overdue import LATE
+from jobguard.runs.records.run import Verdict
 
 _VARYING = re.compile(r"\b0x[0-9a-f]+\b|\d+", re.IGNORECASE)
 """Parts of an error that differ although the cause is the same: addresses, process ids, numbers of rows."""

@@ -9,10 +9,12 @@ import msgspec
 from jobguard.client import Client
 from jobguard.config import read_value
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.audit import shown_value
 from jobguard.observe.consistent_reads import NotFound, Page, cut, read, to_json, under
-from jobguard.observe.schedule_changes import latest
-from jobguard.runs.stored_records import Audit, Keys, RefusedConfig, decode, decode_known
+from jobguard.observe.facts.audit import shown_value
+from jobguard.observe.facts.schedule_changes import latest
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode, decode_known
+from jobguard.runs.records.operator import Audit, RefusedConfig
 
 
 class ConfigRefusal(msgspec.Struct, frozen=True, kw_only=True):

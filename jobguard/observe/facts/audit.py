@@ -7,9 +7,9 @@ import msgspec
 from jobguard.client import Client
 from jobguard.config import editable_text, read_value
 from jobguard.observe.consistent_reads import Page
-from jobguard.observe.schedule_changes import latest, what
+from jobguard.observe.facts.schedule_changes import latest, what
 from jobguard.runs.masking import masked
-from jobguard.runs.stored_records import Audit
+from jobguard.runs.records.operator import Audit
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):

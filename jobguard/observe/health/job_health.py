@@ -10,12 +10,14 @@ from jobguard.client import Client
 from jobguard.jobs.times import times_of
 from jobguard.observe.consistent_reads import Page, run_id, under
 from jobguard.observe.duration_text import duration
-from jobguard.observe.job_summaries import JobSummaries
-from jobguard.observe.overdue import Late, Lateness
+from jobguard.observe.facts.job_summaries import JobSummaries
+from jobguard.observe.facts.runs import Run, ending, open_ranges, open_runs
+from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.observe.records_by_job import RecordsByJob, read_again
-from jobguard.observe.runs import Run, ending, open_ranges, open_runs
 from jobguard.runs.job_summary import JobSummary, Pace, usual
-from jobguard.runs.stored_records import FINE, URGENT, Control, Keys, Occurrence, StoredSchedule
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.run import FINE, URGENT
+from jobguard.runs.records.schedule import Control, StoredSchedule
 
 KNOWN_MIN = 3
 """From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""

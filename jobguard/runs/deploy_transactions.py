@@ -1,0 +1,90 @@
+"""Build the transactions by which the leading beat activates the schedule in its code."""
+
+from jobguard.etcd.txn import (
+    compare_mod,
+    delete_op,
+    put_op,
+)
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.schedule import Cursor, Deploy, Identity, StoredSchedule
+from jobguard.runs.transaction_parts import (
+    Fence,
+    Led,
+    Transaction,
+    only_if,
+    put_as_leader,
+)
+
+
+def register(
+    keys: Keys, fence: Fence, deploy: Deploy, deploy_mod: int, identity: Identity, identity_mod: int
+) -> Transaction[Led]:
+    """Record that the schedule of this version of the app is in force from now on.
+
+    `deploy` names the version, and `identity` the app. After this, `install` writes the schedule of each job.
+    `deploy_mod` and `identity_mod` are the mod_revisions that the beat read. If either record has changed
+    since, nothing is written.
+    """
+    seen = [compare_mod(keys.deploy(), deploy_mod), compare_mod(keys.identity(), identity_mod)]
+    return put_as_leader(fence, keys.deploy(), deploy, seen, [put_op(keys.identity(), encode(identity))])
+
+
+def identify(keys: Keys, fence: Fence, identity: Identity, identity_mod: int) -> Transaction[Led]:
+    """Update the record that names the app and its broker."""
+    return put_as_leader(fence, keys.identity(), identity, [compare_mod(keys.identity(), identity_mod)])
+
+
+def install(
+    keys: Keys,
+    fence: Fence,
+    schedule: StoredSchedule,
+    schedule_mod: int,
+    cursor: Cursor,
+    cursor_mod: int,
+    *,
+    deploy_mod: int,
+    audit: Audit,
+    nonce: str,
+) -> Transaction[Led]:
+    """Put the schedule of one job in force.
+
+    `cursor` records the time up to which the job's runs are planned. If the job's times have changed, this is
+    the time of the change, so that no runs are planned for the past.
+
+    The parameters that end in `_mod` are the mod_revisions that the beat read. If the schedule, the cursor or
+    the deployed version has changed since, nothing is written. So a beat cannot install a version that an
+    operator has just rolled back from.
+    """
+    return put_as_leader(
+        fence,
+        keys.cursor(schedule.job),
+        cursor,
+        [
+            compare_mod(keys.schedule(schedule.job), schedule_mod),
+            compare_mod(keys.cursor(schedule.job), cursor_mod),
+            compare_mod(keys.deploy(), deploy_mod),
+        ],
+        [
+            put_op(keys.schedule(schedule.job), encode(schedule)),
+            put_op(keys.audit(audit.at, nonce), encode(audit)),
+        ],
+    )
+
+
+def withdraw(
+    keys: Keys, fence: Fence, job: str, schedule_mod: int, *, deploy_mod: int, audit: Audit, nonce: str
+) -> Transaction[bool]:
+    """Stop planning a job, by deleting its schedule."""
+    return only_if(
+        (
+            fence.holds(),
+            compare_mod(keys.schedule(job), schedule_mod),
+            compare_mod(keys.deploy(), deploy_mod),
+        ),
+        delete_op(keys.schedule(job)),  # but not the cursor, because the job may come back
+        # An older schedule that an operator removed. A beat would use it for the runs that are still open.
+        delete_op(keys.removed(job)),
+        put_op(keys.audit(audit.at, nonce), encode(audit)),
+    )

@@ -1,0 +1,81 @@
+"""Build the transactions by which the leading beat summarises and trims the history."""
+
+from collections.abc import Mapping, Sequence
+
+from jobguard.etcd.txn import (
+    compare_mod,
+    compare_none,
+    delete_op,
+    delete_prefix_op,
+    prefix_end,
+    put_op,
+)
+from jobguard.etcd.wire import KeyValue, RequestOp, TxnRequest
+from jobguard.runs.call_limits import Completed
+from jobguard.runs.job_summary import JobDays, JobSummary, Summarised
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.transaction_parts import (
+    Fence,
+    Led,
+    Seen,
+    Transaction,
+    only_if,
+    put_as_leader,
+)
+
+
+def trim(
+    keys: Keys, fence: Fence, occurrences: Sequence[Occurrence], *, forget_job: bool = False
+) -> Transaction[bool]:
+    """Delete the records of up to 60 ended runs of one job, and its summary if the job is to be forgotten.
+
+    If a message of such a run comes late, it is still rejected, because workers start only open runs.
+    """
+    job = occurrences[0].job
+    opened = keys.prefix("open", job)
+    nothing_open = compare_none(opened, prefix_end(opened))
+    # When an operator removes a schedule, a copy stays under removed/<job> for the runs that are still open.
+    unused = TxnRequest(compare=(nothing_open,), success=(delete_op(keys.removed(job)),))
+    return only_if(
+        (fence.holds(),),
+        *(delete_op(keys.done(each)) for each in occurrences),
+        *(delete_prefix_op(keys.attempts(each)) for each in occurrences),
+        *((delete_op(keys.summary(job)), delete_op(keys.days(job))) if forget_job else ()),
+        RequestOp(request_txn=unused),
+    )
+
+
+def summarise(
+    keys: Keys,
+    fence: Fence,
+    seen: Seen[Summarised],
+    newest: KeyValue,
+    summaries: Mapping[str, JobSummary],
+    days: Mapping[str, JobDays],
+) -> Transaction[Led]:
+    """Replace the summaries of up to 60 jobs, which now count all verdicts up to the `newest`.
+
+    If that verdict is gone, the store was restored from an older backup, and nothing is written.
+    """
+    return put_as_leader(
+        fence,
+        keys.summarised(),
+        Summarised(revision=int(newest.mod_revision)),
+        [compare_mod(keys.summarised(), seen.mod_revision), compare_mod(newest.key, newest.mod_revision)],
+        [
+            *(put_op(keys.summary(job), encode(each)) for job, each in summaries.items()),
+            *(put_op(keys.days(job), encode(each)) for job, each in days.items()),
+        ],
+    )
+
+
+def forget(fence: Fence, entries: Sequence[bytes]) -> Transaction[bool]:
+    """Delete up to 120 entries of the audit log."""
+    return only_if((fence.holds(),), *(delete_op(each) for each in entries))
+
+
+def forget_call(keys: Keys, fence: Fence, seen: Seen[Completed]) -> Transaction[bool]:
+    """Delete the record of a completed call, unless another call with the same lock name completed since."""
+    key = keys.completed(seen.record.name)
+    return only_if((fence.holds(), compare_mod(key, seen.mod_revision)), delete_op(key))

@@ -1,0 +1,186 @@
+"""Name the keys of the Celery plugin in the store, and the runs that they belong to.
+
+Invariant: older and newer code use the same keys, so their formats never change. Names in keys are
+percent-encoded, so a job may have any name. Times are in UTC.
+"""
+
+import uuid
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import lru_cache
+
+from jobguard.etcd import txn
+
+_TASK_IDS = uuid.UUID("6ba6d1f5-6d9f-5b0e-9a4f-0f2b5d8f4c11")
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Occurrence:
+    """The identity of a run: its job and the time at which it was due, even if it starts later."""
+
+    job: str
+    nominal: datetime
+
+    @property
+    def stamp(self) -> str:
+        return stamp(self.nominal)
+
+
+@lru_cache(maxsize=256)  # keys ask for the same one again and again
+def stamp(moment: datetime) -> str:
+    """Format a time as keys contain it: in UTC, with microseconds only if there are any."""
+    return f"{moment.astimezone(UTC).replace(tzinfo=None).isoformat()}Z"
+
+
+@lru_cache(maxsize=4096)  # the leading beat reads those of all open runs once a second
+def moment(text: str) -> datetime:
+    """Parse a time that `stamp` has formatted. Raises ValueError for any other text."""
+    found = datetime.fromisoformat(text)
+    if stamp(found) != text:
+        raise ValueError(f"{text!r} is not a time as jobguard writes it")
+    return found
+
+
+def task_id(namespace: str, occurrence: Occurrence, n: int) -> str:
+    """Return the Celery task id for the n-th attempt of a run. All beats derive the same id.
+
+    Workers remember revoked ids. If all attempts had the same id, revoking the first would drop the rerun,
+    too.
+    """
+    return str(uuid.uuid5(_TASK_IDS, "\n".join((namespace, occurrence.job, occurrence.stamp, str(n)))))
+
+
+def cluster_name(cluster_id: int) -> str:
+    return f"{cluster_id:x}"
+
+
+@dataclass(frozen=True, slots=True)
+class Keys:
+    """The keys of the Celery plugin in one namespace of the store."""
+
+    namespace: str = "default"
+
+    def key(self, *parts: str) -> bytes:
+        return txn.namespaced_key(self.namespace, *parts).encode()
+
+    def prefix(self, *parts: str) -> bytes:
+        return self.key(*parts) + b"/"
+
+    def schedule(self, job: str) -> bytes:
+        return self.key("schedules", job)
+
+    def imported(self, scheduler: str, job: str) -> bytes:
+        return self.key("imported", scheduler, job)
+
+    def removed(self, job: str) -> bytes:
+        """Return the key that keeps a removed job's schedule while runs of the job are open."""
+        return self.key("removed", job)
+
+    def once(self, job: str) -> bytes:
+        """Return the key of a job that hosts start themselves. See runs/once.py."""
+        return self.key("once", job)
+
+    def control(self, job: str) -> bytes:
+        return self.key("controls", job)
+
+    def deploy(self) -> bytes:
+        return self.key("deploy")
+
+    def identity(self) -> bytes:
+        return self.key("identity")
+
+    def cursor(self, job: str) -> bytes:
+        return self.key("cursors", job)
+
+    def open(self, occurrence: Occurrence) -> bytes:
+        return self.key("open", occurrence.job, occurrence.stamp)
+
+    def running(self, occurrence: Occurrence) -> bytes:
+        return self.key("running", occurrence.job, occurrence.stamp)
+
+    def active(self, occurrence: Occurrence) -> bytes:
+        return self.key("active", occurrence.job, occurrence.stamp)
+
+    def done(self, occurrence: Occurrence) -> bytes:
+        return self.key("done", occurrence.job, occurrence.stamp)
+
+    def attempt(self, occurrence: Occurrence, n: int, r: int = 0) -> bytes:
+        return self.key("attempts", occurrence.job, occurrence.stamp, f"{n}.{r}" if r else str(n))
+
+    def unanswered(self, task_id: str) -> bytes:
+        return self.key("unanswered", task_id)
+
+    def attempts(self, occurrence: Occurrence) -> bytes:
+        return self.prefix("attempts", occurrence.job, occurrence.stamp)
+
+    def child(self, lease: int, child: str) -> bytes:
+        """Return the key of a pool process, which exists for as long as that process may claim runs."""
+        return self.key("children", f"{lease:x}", child)
+
+    def children(self, lease: int) -> bytes:
+        return self.prefix("children", f"{lease:x}")
+
+    def worker(self, nodename: str) -> bytes:
+        return self.key("workers", nodename)
+
+    def consumer(self, broker: str, nodename: str, lease: int) -> bytes:
+        """Return the key which says that a worker takes messages from this broker."""
+        return self.key("consumers", broker, nodename, f"{lease:x}")
+
+    def refusal(self, nodename: str, slot: int) -> bytes:
+        return self.key("refusals", nodename, str(slot))
+
+    def unguarded(self) -> bytes:
+        return self.key("unguarded")
+
+    def other_beats(self, nodename: str) -> bytes:
+        return self.key("other-beats", nodename)
+
+    def turns(self, name: str) -> bytes:
+        return self.prefix("locks", name)
+
+    def turn(self, name: str, lease: int, nonce: str) -> bytes:
+        return self.key("locks", name, f"{lease:x}", nonce)
+
+    def completed(self, name: str) -> bytes:
+        return self.key("completed", name)
+
+    def summary(self, job: str) -> bytes:
+        return self.key("summaries", job)
+
+    def days(self, job: str) -> bytes:
+        return self.key("days", job)
+
+    def summarised(self) -> bytes:
+        return self.key("summarised")
+
+    def event(self, id: str) -> bytes:
+        return self.key("events", id)
+
+    def told(self, job: str) -> bytes:
+        return self.key("told", job)
+
+    def asked(self, digest: str) -> bytes:
+        return self.key("asked", digest)
+
+    def person(self, name: str) -> bytes:
+        return self.key("people", name)
+
+    def audit(self, at: datetime, nonce: str) -> bytes:
+        return self.key("audit", f"{at.astimezone(UTC):%Y-%m-%dT%H:%M:%S.%fZ}-{nonce}")
+
+    def refused_config(self, lease: int) -> bytes:
+        return self.key("refused-config", f"{lease:x}")
+
+    def parts(self, key: bytes) -> tuple[str, ...]:
+        """Return the parts of a key, such as ("open", job, stamp). Raises ValueError for other namespaces."""
+        root = self.key().decode() + "/"
+        text = key.decode()
+        if not text.startswith(root):
+            raise ValueError(f"{text} is not in namespace {self.namespace}")
+        return tuple(map(txn.name_of, text[len(root) :].split("/")))
+
+    def occurrence(self, key: bytes) -> Occurrence:
+        """Return the run to which a key under open/, running/, active/, done/ or attempts/ belongs."""
+        _, job, nominal, *_ = self.parts(key)
+        return Occurrence(job, moment(nominal))

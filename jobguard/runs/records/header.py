@@ -1,0 +1,76 @@
+"""Build and read the header by which a message names its run."""
+
+from typing import Any
+
+import msgspec
+
+from jobguard.host.struct_types import structs_in, study
+from jobguard.runs.keys import Occurrence, moment
+from jobguard.runs.records.encoding import Record
+
+HEADER = "jobguard"
+"""The one message header of jobguard. Celery merges it with its own."""
+
+
+class Header(Record, frozen=True, kw_only=True):
+    """The message header `jobguard`, which names the run and the attempt that a message belongs to."""
+
+    job: str
+    nominal: str
+    n: int
+    ns: str = "default"
+    overlap: str = "skip"  # if another run of the job is going on: skip this one, let it wait, or allow both
+    replaces: int = -1  # the retry whose message was used up by a process that died
+    deaths: int = 0  # of processes, one after the other, before they began that retry
+    own_call: bool = False  # as in Open: no beat can send this call again, so its worker does
+    identity: str = ""  # the id in the namespace's Identity; empty in messages of older code
+    passed_on: int = 0  # how many workers of another store or namespace have sent it on
+    published: int = 0  # as in Open, before this message was sent
+    without_store: bool = False  # sent while the store was away, so perhaps no beat will send it again
+
+    @property
+    def occurrence(self) -> Occurrence:
+        return Occurrence(self.job, moment(self.nominal))
+
+    def text(self, r: int, task_id: str) -> str:
+        """Return the text that names this delivery in a worker's log."""
+        return f"{self.job} {self.nominal} attempt {self.n}.{r} [{task_id}]"
+
+
+def header(
+    namespace: str,
+    occurrence: Occurrence,
+    n: int,
+    overlap: str = "skip",
+    identity: str = "",
+    published: int = 0,
+    *,
+    without_store: bool = False,
+) -> dict[str, Any]:
+    """Build the message header `jobguard` for attempt `n` of a run, in types that all serializers know."""
+    built: dict[str, Any] = msgspec.to_builtins(
+        Header(
+            job=occurrence.job,
+            nominal=occurrence.stamp,
+            n=n,
+            ns=namespace,
+            overlap=overlap,
+            identity=identity,
+            published=published,
+            without_store=without_store,
+        )
+    )
+    return built
+
+
+def read_header(value: object) -> Header | None:
+    """Read the message header `jobguard`. Return None if it is missing, or of an unknown version."""
+    try:
+        read = msgspec.convert(value, Header)
+        read.occurrence  # noqa: B018 - raises ValueError if the header names no time
+    except (msgspec.ValidationError, ValueError):
+        return None
+    return read
+
+
+study(*structs_in(globals()))

@@ -1,0 +1,55 @@
+"""Define the records of operators: who they are, and what they have changed."""
+
+from datetime import datetime
+from typing import Literal
+
+from jobguard.host.struct_types import structs_in, study
+from jobguard.runs.records.encoding import Record
+
+Role = Literal["viewer", "operator", "admin"]
+
+
+class Person(Record, frozen=True, kw_only=True):
+    """A person or a program that may use the web UI and the REST API, stored under people/<name>."""
+
+    name: str
+    role: Role
+    digest: str = ""  # of the token; empty if the person signs in through a proxy
+    since: datetime
+    by: str = ""
+
+
+class Asked(Record, frozen=True, kw_only=True):
+    """A request that may be sent again, stored for a day under asked/<digest of its key>."""
+
+    request: str  # a digest of what was asked for
+    runs: list[str]  # the ids of the runs that it was about
+
+
+class Audit(Record, frozen=True, kw_only=True):
+    """A change that an operator or a deploy made, with its reason, as the audit log keeps it."""
+
+    # Under audit/<time>-<nonce>, written in the same transaction as the change itself.
+    at: datetime
+    by: str
+    action: str
+    target: str
+    reason: str
+    via: str = ""
+    before: str = ""
+    after: str = ""
+
+
+class RefusedConfig(Record, frozen=True, kw_only=True):
+    """A process keeps the last good values below `prefix`, because the present ones do not fit its type."""
+
+    # Under refused-config/<lease>, for as long as the process refuses them.
+    prefix: str
+    type: str
+    why: str
+    host: str
+    pid: int
+    since: datetime
+
+
+study(*structs_in(globals()))

@@ -1,0 +1,174 @@
+"""Define the records of a run, from its planning to its verdict."""
+
+from datetime import datetime
+from enum import StrEnum
+from typing import Any
+
+from jobguard.host.struct_types import structs_in, study
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import Record
+from jobguard.runs.records.schedule import Cursor, Identity
+
+
+class Open(Record, frozen=True, kw_only=True):
+    """A run that has no verdict yet, stored under open/<job>/<nominal>."""
+
+    # `n` and `r` stay the first fields, because a claim compares only the bytes of `v`, `n` and `r`. So a
+    # worker need not read the record first, and the leading beat may change other fields at the same time.
+    n: int  # the number of the attempt, from 1
+    r: int  # Celery's request.retries within this attempt
+    job: str
+    nominal: datetime
+    task: str
+    trigger: str = "schedule"  # schedule, catch-up, manual, backfill
+    overlap: str = "skip"  # as in Header
+    reruns: int = 0  # how many lost attempts may be followed by a rerun
+    lost: int = 0  # lost attempts so far
+    deadline: datetime | None = None  # the latest start of the first attempt
+    not_before: datetime | None = None  # the leading beat publishes attempt n no earlier, to slow down reruns
+    retry_at: datetime | None = None  # when retry r is due; the attempt that asked for it has set this
+    published: int = 0  # how often attempt n was published; 0 also if a beat was about to, and died
+    published_at: datetime | None = None  # the last time
+    planner: str = ""  # the nonce of the leading beat that is about to publish attempt n, or did
+    unguarded: str = ""  # workers without a guard that may have run this attempt or retry
+    own_call: bool = False  # it has another task or other arguments than planned, in its message alone
+    cluster: str = ""  # where the run was planned, or where an operator had it started again
+    eta: datetime | None = None  # the message tells workers to wait until then
+    expires: datetime | None = None  # when the first message of attempt n expires; later ones expire with it
+
+    @property
+    def occurrence(self) -> Occurrence:
+        return Occurrence(self.job, self.nominal)
+
+    @property
+    def claimed(self) -> bool:
+        """Whether a worker has claimed an earlier attempt or retry of this run."""
+        return self.n > 1 or self.r > 0
+
+    def ended(self, verdict: "Verdict", **how: Any) -> "Done":
+        """Return the record of this run with a verdict. `how` has the further fields of `Done`."""
+        known = ("job", "nominal", "task", "trigger", "n", "r", "lost")
+        return Done(verdict=verdict, **{name: getattr(self, name) for name in known}, **how)
+
+
+def is_from_backup(record: Cursor | Open | Identity, cluster: str) -> bool:
+    """Whether a record comes from a backup. `cluster` is the id of the store's present cluster.
+
+    A restored store is a new cluster, but its records still name the old one. Records by older code name
+    none, and do not count as from a backup.
+    """
+    return record.cluster not in ("", cluster)
+
+
+class Active(Record, frozen=True, kw_only=True):
+    """A worker's claim on a run, stored under active/<job>/<nominal> and running/<job>/<nominal>.
+
+    The key under active/ is attached to the worker's lease, and its create_revision is the fencing token. The
+    key under running/ has no lease, so it stays while the run waits for a retry or a rerun.
+    """
+
+    n: int
+    r: int
+    host: str
+    pid: int
+    nonce: str  # of this delivery
+    since: datetime
+    worker: str = ""  # Celery's node name
+    child: str = ""  # the pool process, as its key under children/<lease>/ names it
+    task_id: str = ""
+
+    @property
+    def holder(self) -> str:
+        return f"{self.host} pid {self.pid}"
+
+
+class Outcome(StrEnum):
+    """How an attempt ended, if its task had not finished by then."""
+
+    LOST = "lost"  # its process died, or its lease expired; the leading beat decides what follows
+    RETRY = "retry"  # the task asked for a retry; this is no loss, and no verdict either
+    RELEASED = "released"  # an operator took the run from its worker
+
+
+class Attempt(Active, frozen=True, kw_only=True):
+    """One attempt or retry of a run, stored under attempts/<job>/<nominal>/<n>.<r>.
+
+    The key has no lease. So it proves that a worker has claimed the attempt, even if that worker is gone.
+    """
+
+    outcome: str = ""  # an Outcome; empty while it runs, and if the run's verdict says how it ended
+    ended: datetime | None = None
+    error: str = ""
+    traceback: str = ""  # of the error by which the run has failed
+
+    def as_active(self) -> Active:
+        return Active(**{name: getattr(self, name) for name in Active.__struct_fields__})
+
+
+class Unanswered(Record, frozen=True, kw_only=True):
+    """An attempt that a beat or an operator has given up, so that perhaps no worker stores its result.
+
+    It is stored under unanswered/<task id>, until the leading beat has told the callers of that task.
+    """
+
+    task: str
+    reason: str
+    at: datetime
+
+
+class Verdict(StrEnum):
+    """How a run ended. Every planned run gets exactly one verdict."""
+
+    RAN = "ran"
+    FAILED = "failed"
+    SKIPPED = "skipped"  # another run of the job was going on, or the job was paused
+    MISSED = "missed"  # no beat led when it was due, and catch_up did not include it; or it is from a backup
+    LATE = "late"  # no worker started it before its latest start
+    EXPIRED = "expired"  # its message expired, or was revoked, before a worker started it
+    LOST = "lost"  # an attempt was lost, and on_lost allows no further rerun; see the head of recovery.py
+    RELEASED = "released"  # an operator took it from its worker
+    UNCLAIMED = "unclaimed"  # it was published, but a worker without a guard may have run it
+    UNRECORDED = "unrecorded"  # the body finished, but its claim was gone by then
+
+
+FINE = frozenset((Verdict.RAN, Verdict.SKIPPED, Verdict.RELEASED))
+"""Verdicts that nobody needs to look into."""
+
+URGENT = frozenset((Verdict.FAILED, Verdict.LOST))
+"""Verdicts that an operator should look into at once."""
+
+NOT_STARTED = frozenset((Verdict.SKIPPED, Verdict.MISSED, Verdict.LATE, Verdict.EXPIRED, Verdict.UNCLAIMED))
+"""Verdicts of runs that no guarded worker has started."""
+
+
+class Done(Record, frozen=True, kw_only=True):
+    """A run that has ended, with its verdict, stored under done/<job>/<nominal>."""
+
+    job: str
+    nominal: datetime
+    verdict: Verdict
+    nonce: str  # of the process that wrote it
+    finished: datetime
+    reason: str = ""
+    task: str = ""
+    trigger: str = "schedule"  # as in Open; or host, if the hosts start the job themselves
+    n: int = 0
+    r: int = 0
+    lost: int = 0
+    token: int = 0
+    host: str = ""
+    pid: int = 0
+    worker: str = ""
+    started: datetime | None = None
+    error: str = ""
+    result: str | None = None  # the return value as JSON, if another delivery may have to pass it on
+    output: str = ""  # the last lines that a command has printed
+    count: int = 1  # one record may stand for many missed runs, up to `until`
+    until: datetime | None = None
+
+    @property
+    def occurrence(self) -> Occurrence:
+        return Occurrence(self.job, self.nominal)
+
+
+study(*structs_in(globals()))

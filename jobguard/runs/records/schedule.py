@@ -1,0 +1,128 @@
+"""Define the records of the active schedule: its jobs, their pauses, and how far they are planned."""
+
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from jobguard.host.struct_types import structs_in, study
+from jobguard.runs.records.encoding import Record
+
+CODE, RUN_TIME, HOSTS = "code", "run time", "hosts"
+"""Where a schedule comes from. No deploy changes or removes one that was made at run time.
+
+Hosts have their own, such as lines in their crontabs, and start the job themselves.
+"""
+
+MESSAGE_FIELDS = ("args", "kwargs", "options")
+"""What a schedule hands to Celery. There may be secrets in it."""
+
+
+class StoredSchedule(Record, frozen=True, kw_only=True):
+    """The schedule of a job that is in force, stored under schedules/<job>."""
+
+    job: str
+    task: str
+    text: str  # for people: "30 2 * * * Europe/Berlin", "every 5 s"
+    fingerprint: str  # equal fingerprints give equal nominal times
+    version: int = 0  # of the code that installed it
+    zone: str = "UTC"
+    since: datetime  # no run is owed for the time before
+    policy: dict[str, Any] = {}  # see Policy.stored
+    source: str = CODE
+    by: str = ""  # who made or changed it last: an operator, or the host of the beat that installed it
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    options: dict[str, Any] = {}
+    portable: bool = False  # whether any beat can send its message, as these three fields are all of it
+
+    @property
+    def made_at_run_time(self) -> bool:
+        return self.source == RUN_TIME
+
+    def says_the_same(self, other: "StoredSchedule") -> bool:
+        """Whether two schedules differ at most in who installed them and with which version."""
+        return msgspec.structs.replace(self, version=other.version, by=other.by) == other
+
+    def changes_from(self, before: "StoredSchedule") -> str:
+        """Describe what has changed since `before`. Arguments may be secret, so their values are left out."""
+        old, new = (
+            {"times": each.text, "task": each.task, "version": each.version, **each.policy}
+            for each in (before, self)
+        )
+        facts = [
+            f"{fact} from {old.get(fact)} to {value}" for fact, value in new.items() if old.get(fact) != value
+        ]
+        said = [name for name in MESSAGE_FIELDS if getattr(before, name) != getattr(self, name)]
+        return ", ".join([*facts, *(f"other {name}" for name in said)])
+
+
+class Imported(Record, frozen=True, kw_only=True):
+    """How another scheduler had a job when it was imported, stored under imported/<scheduler>/<job>.
+
+    If the job's schedule has the same revision, nobody has changed it here since.
+    """
+
+    digest: str
+
+
+class Deploy(Record, frozen=True, kw_only=True):
+    """The version of the project's code whose schedule is in force, stored under the key deploy."""
+
+    version: int = 0
+    registered: datetime  # when its beat started, by the store's clock; decides if there are no versions
+    by: str = ""
+    over: int = 0  # versions up to this one stay out, because an operator rolled back from it
+
+    def is_of(self, version: int, registered: datetime) -> bool:
+        """Whether a beat runs this deploy's code. Without a version, the beat's start time decides."""
+        return version == self.version and (version > 0 or registered == self.registered)
+
+    def gives_way_to(self, version: int, registered: datetime) -> bool:
+        """Whether a beat of this version, which started at `registered`, may put its schedule in force."""
+        if version == self.version:
+            return registered > self.registered
+        return version > max(self.version, self.over)
+
+
+class Identity(Record, frozen=True, kw_only=True):
+    """The id of a namespace, and the app whose schedule is in force there, stored under the key identity."""
+
+    # Stays the first field, because a claim compares only the first bytes of this record.
+    id: str  # drawn once; it tells apart two stores that both have a namespace "default"
+    since: datetime
+    app: str = ""  # the name of the Celery app, if it has one
+    broker: str = ""  # this app's address for its broker; other apps may have another for the same one
+    cluster: str = ""  # where a beat led last; in another cluster this record comes from a backup
+    handed_over: bool = False  # by an operator: the app's schedule comes into force whatever its version
+    former: str = ""  # the cluster that the store's backup came from, where all went on until `since`
+
+
+class Control(Record, frozen=True, kw_only=True):
+    """An operator's pause of a job, stored under controls/<job>. No deploy changes it."""
+
+    paused: bool = False
+    by: str = ""
+    why: str = ""
+    until: datetime | None = None  # when the pause ends; once the job is resumed, when it ended
+
+    def pauses(self, now: datetime) -> bool:
+        return self.paused and self.skips(now)
+
+    def skips(self, nominal: datetime) -> bool:
+        """Whether the pause covers a run that was due at `nominal`, even if the run is planned only later."""
+        return self.paused if self.until is None else nominal < self.until
+
+
+class Cursor(Record, frozen=True, kw_only=True):
+    """The time up to which all runs of a job are planned, stored under cursors/<job>.
+
+    It is never deleted, so that no run is planned again after its own records were deleted.
+    """
+
+    nominal: datetime
+    nonce: str  # of the transaction that wrote it, so that its sender recognises it after a lost answer
+    cluster: str = ""  # where it was written; in another cluster it comes from a backup
+
+
+study(*structs_in(globals()))

@@ -1,0 +1,91 @@
+"""Define the records that describe workers, and the messages that they have noticed."""
+
+import hashlib
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from jobguard.host.struct_types import structs_in, study
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import Record
+
+
+class Worker(Record, frozen=True, kw_only=True):
+    """A worker that guards its tasks, stored under workers/<node name> on that worker's lease."""
+
+    worker: str  # Celery's node name, as `ping` answers it
+    host: str
+    pid: int
+    since: datetime
+    version: str = ""
+    pool: str = ""
+    concurrency: int = 0
+    turns: bool = False  # whether it heeds the option `jobguard` of a task
+    answers: tuple[str, ...] = ()  # the remote-control commands of jobguard that it knows
+    escaping: tuple[str, ...] = ()  # tasks whose bodies were seen to run past the guard there
+    broker: str = ""  # as in Identity; empty if it answers no questions there
+
+
+class UnguardedWorkers(Record, frozen=True, kw_only=True):
+    """The workers without jobguard that the leading beat has met lately, stored under the key unguarded.
+
+    They may have taken messages, and may be gone when the next beat begins to lead.
+    """
+
+    queues: dict[str, tuple[str, ...]] = {}  # by node name: from which the worker takes messages
+
+
+class RejectedDelivery(Record, frozen=True, kw_only=True):
+    """A delivery that a worker has dropped, stored under refusals/<node name>/<slot> on that worker's lease.
+
+    Each worker has a fixed number of slots, and overwrites the oldest one.
+    """
+
+    job: str
+    nominal: datetime
+    n: int
+    r: int = 0
+    task_id: str = ""
+    reason: str  # a claims.RejectionReason
+    text: str  # the reason, for people
+    at: datetime
+    worker: str  # which dropped it
+    host: str
+    pid: int
+    token: int = 0  # of the process that has the run or completed it; 0 if there is none
+    holder_host: str = ""
+    holder_pid: int = 0
+    holder_worker: str = ""
+
+    @property
+    def occurrence(self) -> Occurrence:
+        return Occurrence(self.job, self.nominal)
+
+
+class BeatMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The latest message that a beat without jobguard has sent for one task and one set of arguments."""
+
+    task: str
+    call: str  # the digest of its arguments; empty if JSON cannot hold them
+    origin: str  # the process that sent it, as Celery names it: gen4121@host
+    at: datetime
+
+
+class OtherBeats(Record, frozen=True, kw_only=True):
+    """Messages that a worker got from beats without jobguard, stored under other-beats/<node name>."""
+
+    worker: str
+    messages: tuple[BeatMessage, ...]
+
+
+def call_digest(args: Any, kwargs: Any) -> str:
+    """Return a digest of a call's arguments, which may be secret and so are not stored themselves."""
+    try:
+        said = msgspec.json.encode([list(args or ()), kwargs or {}], order="deterministic")
+    except (TypeError, ValueError, msgspec.MsgspecError):
+        return ""
+    return hashlib.sha256(said).hexdigest()[:16]
+
+
+study(*structs_in(globals()))
