@@ -8,7 +8,6 @@ import pytest
 from jobguard.runs.records.run import Active, Attempt, Open, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
-    RESTORED,
     AskWorkers,
     End,
     NoteUnguarded,
@@ -20,6 +19,7 @@ from jobguard.runs.recovery import (
     Workers,
     decide,
 )
+from jobguard.runs.restore import RESTORED
 
 DUE = datetime(2026, 11, 24, 2, tzinfo=UTC)
 

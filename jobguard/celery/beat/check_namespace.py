@@ -24,8 +24,8 @@ from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import is_from_backup
 from jobguard.runs.records.schedule import Identity, StoredSchedule
+from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import see
 from jobguard.settings import Settings
 

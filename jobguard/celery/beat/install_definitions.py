@@ -21,14 +21,13 @@ from jobguard.celery.beat.send_as_leader import LONG_AGO, NamespaceTaken, Stale,
 from jobguard.client import Client
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.operate.audited import store_time
 from jobguard.runs import deploy_transactions
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import is_from_backup
 from jobguard.runs.records.schedule import Control, Cursor, Deploy, Identity, StoredSchedule
+from jobguard.runs.restore import first_cursor, is_from_backup, start_of_new_times
 from jobguard.runs.transaction_parts import Fence, Led, Seen, Transaction, Written, first, see
 
 logger = get_logger("jobguard.beat")
@@ -223,18 +222,10 @@ class Definitions:
         """Plan a job by its stored definition `old`, from the time when that came into force."""
         if job is None:
             return
-        start = cursor.record if cursor else self._unplanned(old.record)
+        start = cursor.record if cursor else first_cursor(old.record, self._owner)
         start = msgspec.structs.replace(start, nominal=max(start.nominal, old.record.since))
         self.jobs[job.name], self.revisions[job.name] = job, old.mod_revision
         self.cursors[job.name] = Seen(start, cursor.mod_revision if cursor else 0)
-
-    def _unplanned(self, schedule: StoredSchedule) -> Cursor:
-        """Return the cursor of a job that no beat has planned here yet."""
-        # A backup may have a new schedule and no cursor. The job may have run in the former cluster since.
-        moved = self._owner is not None and schedule.since < self._owner.since
-        return Cursor(
-            nominal=schedule.since, nonce="", cluster=self._owner.former if self._owner and moved else ""
-        )
 
     def _job_of_other_code(self, own: Job | None, record: StoredSchedule) -> Job | None:
         """Return the job for a definition from other code; None if this beat cannot make its message.
@@ -266,7 +257,7 @@ class Definitions:
                 return None
             start, written_in = cursor.record.nominal, cursor.record.cluster
         else:
-            since = self._after_restore(now)
+            since = start_of_new_times(self._owner, now)
             new = job.definition(since, self.version, self.host)
             start, written_in = max(cursor.record.nominal, since) if cursor else since, self.cluster
         following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=written_in)
@@ -281,17 +272,6 @@ class Definitions:
         )
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
         return Installation(job, following, step, f"task {job.task}{changes}")
-
-    def _after_restore(self, now: datetime) -> datetime:
-        """Return from when on new times are planned: `now`, unless the store was restored after that.
-
-        This host's clock is behind then, and its next run may have started in the old store.
-        """
-        if self._owner is None or not self._owner.former:
-            return now
-        # A beat that is further behind does not lead. A larger gap comes from a wrong clock at the restore.
-        behind_s = (self._owner.since - now).total_seconds()
-        return self._owner.since if 0 < behind_s <= CLOCK_LIMIT_S + 1 else now
 
     def install(self, installations: Sequence[Installation]) -> None:
         """Write up to TOGETHER definitions in one transaction. Raises Stale if the store has changed."""

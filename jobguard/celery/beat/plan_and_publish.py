@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from enum import Enum, auto
 from typing import TypeVar
 
@@ -34,9 +34,9 @@ from jobguard.jobs.times import Due, next_look
 from jobguard.runs import beat_transactions
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Done, Open, Verdict, is_from_backup
+from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor
-from jobguard.runs.recovery import RESTORED
+from jobguard.runs.restore import RESTORED, is_from_backup, may_have_run_until
 from jobguard.runs.transaction_parts import TOGETHER, Fence, Led, Seen, Transaction, Written
 
 logger = get_logger("jobguard.beat")
@@ -231,18 +231,22 @@ class Leader:
             return None
         # Ask only once. If the client finds a restored store before this plan is written, the runs in it must
         # still count as from the old one, because they may have happened there.
-        cluster = definitions.cluster
+        cluster, client = definitions.cluster, self.client
         older = is_from_backup(cursor.record, cluster)
-        until = self._at_the_latest(now) if older else now
+        elsewhere = may_have_run_until(
+            cursor.record,
+            cluster,
+            replaced_at=client.store_replaced_at,
+            clock_offset=client.clock_offset(),
+            now=now,
+        )
+        until = elsewhere if older and elsewhere else now
         found = job.due(cursor.record.nominal, self._plan_until(name, cursor.record.nominal, until))
         if found.upto is None and not older:
             return None
         reached = found.upto or cursor.record.nominal
-        # What was due before this beat came to a restored store may have run already.
-        if older:
-            found = found.not_started(RESTORED, until)
-        elif arrived := self.client.store_replaced_at:
-            found = found.not_started(RESTORED, self._at_the_latest(datetime.fromtimestamp(arrived, UTC)))
+        if elsewhere:
+            found = found.not_started(RESTORED, elsewhere)
         control = definitions.controls[name]
         opens, dones = self._open_or_end(job, found, control.record if control else Control(), now, planner)
         opens = [msgspec.structs.replace(each, cluster=cluster) for each in opens]
@@ -259,10 +263,6 @@ class Leader:
             control_mod=control.mod_revision if control else 0,
         )
         return Plan(name, following, opens, dones, step)
-
-    def _at_the_latest(self, moment: datetime) -> datetime:
-        """Return a time of this host's clock by the store's clock, if that is later."""
-        return moment + timedelta(seconds=max(self.client.clock_offset() or 0.0, 0.0))
 
     def _plan_until(self, name: str, cursor: datetime, now: datetime) -> datetime:
         # Each run that was sent while the store was away gets a record of its own, and a transaction writes

@@ -28,7 +28,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.runs import beat_transactions
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import Record
-from jobguard.runs.records.run import Active, Attempt, Open, Outcome, Verdict, is_from_backup
+from jobguard.runs.records.run import Active, Attempt, Open, Outcome, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     PACE,
@@ -44,6 +44,7 @@ from jobguard.runs.recovery import (
     attempt_text,
     decide,
 )
+from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import Seen, Written, first, kvs, see
 
 logger = get_logger("jobguard.beat")

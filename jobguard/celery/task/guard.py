@@ -49,8 +49,9 @@ from jobguard.runs import claim_endings
 from jobguard.runs.keys import cluster_name
 from jobguard.runs.masking import error_text, kept_text, traceback_text
 from jobguard.runs.records.header import HEADER
-from jobguard.runs.records.run import Done, Outcome, Verdict, is_from_backup
-from jobguard.runs.recovery import DEADLINE_GRACE, RESTORED
+from jobguard.runs.records.run import Done, Outcome, Verdict
+from jobguard.runs.recovery import DEADLINE_GRACE
+from jobguard.runs.restore import RESTORED, is_from_backup
 from jobguard.runs.transaction_parts import Transaction, Written, kvs
 from jobguard.settings import Settings
 

@@ -40,6 +40,7 @@ from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.records.worker import RejectedDelivery
+from jobguard.runs.restore import is_of_former_store
 from jobguard.runs.transaction_parts import Seen, first
 
 logger = get_logger(__name__)
@@ -171,11 +172,8 @@ def _send_on(process: PoolProcess, delivery: Delivery, namespace_began: datetime
     message.
     """
     header, nominal = delivery.header, delivery.occurrence.nominal
-    # A process that began after its store was replaced by ours does not know that. But if the run is older
-    # than our namespace, and no other worker has taken it for minutes, its store is gone.
-    is_older = namespace_began is not None and nominal <= namespace_began
-    store_is_gone = header.passed_on >= _PASSED_ON_OLDER and is_older
-    if store_is_gone or nominal.timestamp() <= process.client.store_replaced_at:
+    replaced_at, stray = process.client.store_replaced_at, header.passed_on >= _PASSED_ON_OLDER
+    if is_of_former_store(nominal, replaced_at=replaced_at, began=namespace_began, stray=stray):
         # If its store comes back, its beat sends the run again.
         drop(delivery, "it was planned in the store that was here before", revoke=True)
     logger.log(

@@ -7,7 +7,6 @@ from typing import Any
 from jobguard.host.struct_types import structs_in, study
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import Record
-from jobguard.runs.records.schedule import Cursor, Identity
 
 
 class Open(Record, frozen=True, kw_only=True):
@@ -49,15 +48,6 @@ class Open(Record, frozen=True, kw_only=True):
         """Return the record of this run with a verdict. `how` has the further fields of `Done`."""
         known = ("job", "nominal", "task", "trigger", "n", "r", "lost")
         return Done(verdict=verdict, **{name: getattr(self, name) for name in known}, **how)
-
-
-def is_from_backup(record: Cursor | Open | Identity, cluster: str) -> bool:
-    """Whether a record comes from a backup. `cluster` is the id of the store's present cluster.
-
-    A restored store is a new cluster, but its records still name the old one. Records by older code name
-    none, and do not count as from a backup.
-    """
-    return record.cluster not in ("", cluster)
 
 
 class Active(Record, frozen=True, kw_only=True):

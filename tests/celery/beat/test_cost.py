@@ -45,6 +45,9 @@ class Store:
     def cluster_id(self) -> int:
         return 1
 
+    def clock_offset(self) -> float:
+        return 0.0
+
     def prefix(self, prefix: bytes) -> RangeResponse:
         kvs: tuple[KeyValue, ...] = ()
         if prefix == KEYS.prefix("schedules"):

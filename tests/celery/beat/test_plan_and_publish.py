@@ -31,7 +31,8 @@ from jobguard.runs.records.header import Header
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt, Done, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor, Identity
-from jobguard.runs.recovery import LEASE_EXPIRED, RESTORED, Workers
+from jobguard.runs.recovery import LEASE_EXPIRED, Workers
+from jobguard.runs.restore import RESTORED
 from jobguard.runs.transaction_parts import TOGETHER, see
 from tests.celery.stage import START, Stage, finish, job, operators
 

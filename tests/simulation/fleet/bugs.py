@@ -244,7 +244,7 @@ _BUGS = [
         "starts_a_backup_again",
         "The store is restored from a backup, and runs that had ended since start again.",
         "dd1329d End what a restored backup has open as missed, and start none of it again",
-        "jobguard.runs.records.run",
+        "jobguard.runs.restore",
         "is_from_backup",
         r"""
 -    return record.cluster not in ("", cluster)

@@ -15,7 +15,8 @@ from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.records.worker import UnguardedWorkers
-from jobguard.runs.recovery import PACE, RESTORED
+from jobguard.runs.recovery import PACE
+from jobguard.runs.restore import RESTORED
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.results import ChangeEvent, Record
 from tests.simulation.fleet.clock_changes import CLOCKS

@@ -1,0 +1,63 @@
+"""Decide whether a run may have started in another store, before this one was restored from a backup.
+
+A backup knows nothing of what happened after it was taken. So such a run ends as missed, and never starts.
+A restored store is a new cluster, and there are three signs of that:
+
+    a record names another cluster      it was written before the backup, and no beat has updated it yet
+    `replaced_at`, from the client      this process saw another store begin to answer at the same URLs
+    `Identity.former` and `.since`      a beat noted which cluster the backup came from, and when it noticed
+
+Invariant: nothing here reads a clock or the store, so the callers pass in what they know.
+"""
+
+from datetime import UTC, datetime, timedelta
+
+from jobguard.jobs.times import CLOCK_LIMIT_S
+from jobguard.runs.records.run import Open
+from jobguard.runs.records.schedule import Cursor, Identity, StoredSchedule
+
+RESTORED = "the store was restored to an older state, so it may have run"
+
+
+def is_from_backup(record: Cursor | Open | Identity, cluster: str) -> bool:
+    """Whether a record was written in another cluster than the present one. Older code names no cluster."""
+    return record.cluster not in ("", cluster)
+
+
+def may_have_run_until(
+    cursor: Cursor, cluster: str, *, replaced_at: float, clock_offset: float | None, now: datetime
+) -> datetime | None:
+    """Return the time up to which a job's unplanned runs may have started elsewhere, or None if none has.
+
+    `now` and `replaced_at` are by this host's clock. If the store's clock is ahead, that one counts.
+    """
+    ahead = timedelta(seconds=max(clock_offset or 0.0, 0.0))
+    if is_from_backup(cursor, cluster):
+        return now + ahead
+    return datetime.fromtimestamp(replaced_at, UTC) + ahead if replaced_at else None
+
+
+def first_cursor(schedule: StoredSchedule, identity: Identity | None) -> Cursor:
+    """Return the cursor of a job that has none. If its schedule is from a backup, so is the cursor."""
+    former = identity.former if identity and schedule.since < identity.since else ""
+    return Cursor(nominal=schedule.since, nonce="", cluster=former)
+
+
+def start_of_new_times(identity: Identity | None, now: datetime) -> datetime:
+    """Return from when on a job's new times are planned: `now`, unless the store was restored after that.
+
+    This host's clock is behind then, and its next run may have started in the old store.
+    """
+    if identity is None or not identity.former:
+        return now
+    # A beat that is further behind does not lead. A larger gap comes from a wrong clock at the restore.
+    return identity.since if 0 < (identity.since - now).total_seconds() <= CLOCK_LIMIT_S + 1 else now
+
+
+def is_of_former_store(nominal: datetime, *, replaced_at: float, began: datetime | None, stray: bool) -> bool:
+    """Whether a run that another store has planned belongs to the store that was here before this one.
+
+    A process that started after the restore did not see it. It goes by when its namespace `began`, but only
+    if the message is a `stray`, which no other worker has taken for minutes.
+    """
+    return nominal.timestamp() <= replaced_at or (stray and began is not None and nominal <= began)
