@@ -431,4 +431,4 @@ class Once:
                 self.client.txn((), [delete_op(kv.key) for kv in oldest.kvs])
 
     def _do(self, step: Transaction[T]) -> T:
-        return step.read(self.client.txn_until_known(step.compare, step.success, step.failure))
+        return step.send(self.client)

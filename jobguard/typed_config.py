@@ -213,7 +213,7 @@ class TypedConfig(Generic[T]):
             [compare_mod(self._key(name), kv.mod_revision if kv else 0) for name, kv in seen.items()],
             [put_op(self._key(name), wanted[name]) for name in changed],
         )
-        return step.read(self._client.txn_until_known(step.compare, step.success, step.failure)) or None
+        return step.send(self._client) or None
 
     def _key(self, name: str) -> bytes:
         return (self._root + segment(name)).encode()

@@ -65,8 +65,7 @@ def commit_all(
 ) -> bool:
     """Write several changes and the audit entry of each, as `commit` does."""
     step = audited_change(Keys(client.namespace), audits, secrets.token_hex(8), seen, writes)
-    answer = client.txn_until_known(step.compare, step.success, step.failure, timeout=PATIENCE_S)
-    made = step.read(answer) > 0
+    made = step.send(client, PATIENCE_S) > 0
     if made:
         _made.set(_made.get() + len(audits))
     return made

@@ -5,7 +5,7 @@ may have other locks and runs on it. Only a run that a host has started itself h
 """
 
 import secrets
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 import msgspec
@@ -132,8 +132,7 @@ def _take_run(client: Client, lock: observe.Lock, audit: Audit, then: Then) -> b
             attempt=None if tried is None else _released(tried.record, audit),
         )
         success = (*step.success, *(_free_key(client, keys, tried.record.nonce) if tried else ()))
-        answer = step.read(client.txn_until_known(step.compare, success, step.failure, timeout=PATIENCE_S))
-        if answer:
+        if replace(step, success=success).send(client, PATIENCE_S):
             return True
         if observe.lock(client, lock.id).revision != lock.revision:
             return False

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Generic, Never, TypeVar, overload
+from typing import TYPE_CHECKING, Generic, Never, TypeVar, overload
 
 import msgspec
 
@@ -12,6 +12,9 @@ from jobguard.etcd.wire import Compare, KeyValue, RequestOp, TxnRequest, TxnResp
 from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.run import Attempt, Done, Open, Unanswered
+
+if TYPE_CHECKING:
+    from jobguard.etcd.client import EtcdClient
 
 T = TypeVar("T")
 R = TypeVar("R", bound=Record)
@@ -25,6 +28,10 @@ class Transaction(Generic[T]):
     success: tuple[RequestOp, ...]
     failure: tuple[RequestOp, ...]
     read: Callable[[TxnResponse], T]
+
+    def send(self, client: "EtcdClient", timeout: float | None = None) -> T:
+        """Send this until the store answers. Raises Unavailable or OutcomeUnknown after `timeout` seconds."""
+        return self.read(client.txn_until_known(self.compare, self.success, self.failure, timeout=timeout))
 
 
 def only_if(compare: Sequence[Compare], *writes: RequestOp) -> Transaction[bool]:

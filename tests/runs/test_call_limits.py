@@ -22,7 +22,7 @@ NOW = datetime(2026, 11, 24, tzinfo=UTC)
 
 
 def send(client: Client, step: Transaction[T]) -> T:
-    return step.read(client.txn_until_known(step.compare, step.success, step.failure))
+    return step.send(client)
 
 
 def turn(nonce: str, most: int = 1) -> Turn:

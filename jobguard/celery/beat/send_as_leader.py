@@ -47,7 +47,7 @@ def isolated(what: str) -> Iterator[None]:
 
 def send(client: Client, step: Transaction[T]) -> T:
     """Carry out a transaction and return its outcome. Raises LeadershipEnded, Unavailable, OutcomeUnknown."""
-    outcome = step.read(client.txn_until_known(step.compare, step.success, step.failure))
+    outcome = step.send(client)
     if isinstance(outcome, Deposed):
         raise LeadershipEnded
     return outcome
@@ -57,8 +57,7 @@ def send_all(client: Client, steps: Sequence[Transaction[T]]) -> list[T]:
     """Carry out independent transactions as one. Raises LeadershipEnded, Unavailable, OutcomeUnknown."""
     if len(steps) == 1:
         return [send(client, steps[0])]
-    step = together(steps)
-    outcomes = step.read(client.txn_until_known(step.compare, step.success, step.failure))
+    outcomes = together(steps).send(client)
     if any(isinstance(outcome, Deposed) for outcome in outcomes):
         raise LeadershipEnded
     return outcomes

@@ -219,10 +219,7 @@ class PoolProcess:
 
     def send(self, step: Transaction[T], give_up_at: float) -> T:
         """Send a transaction until it is answered. At `give_up_at` raises Unavailable or OutcomeUnknown."""
-        answer = self.client.txn_until_known(
-            step.compare, step.success, step.failure, timeout=_left(give_up_at)
-        )
-        return step.read(answer)
+        return step.send(self.client, _left(give_up_at))
 
     def send_or_leave(self, nonce: str, step: Transaction[T], lease: WorkerLease) -> T | None:
         """Send a transaction. If that takes over a second, have the worker's main process send it, too.

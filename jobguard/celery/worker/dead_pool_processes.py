@@ -69,7 +69,7 @@ class NamespaceStore:
     keys: Keys
 
     def send(self, step: Transaction[T]) -> T:
-        return step.read(self.client.txn_until_known(step.compare, step.success, step.failure))
+        return step.send(self.client)
 
 
 def end_process_group(pid: int) -> None:

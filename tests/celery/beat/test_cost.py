@@ -66,7 +66,9 @@ class Store:
         kvs = [KeyValue(value=encode(record), mod_revision=1) for record in found]
         return TxnResponse(responses=tuple(ResponseOp(response_range=RangeResponse(kvs=(kv,))) for kv in kvs))
 
-    def txn_until_known(self, compare: Any, success: tuple[RequestOp, ...], failure: Any) -> TxnResponse:
+    def txn_until_known(
+        self, compare: Any, success: tuple[RequestOp, ...], failure: Any, **_: Any
+    ) -> TxnResponse:
         self.asked += 1
         yes = TxnResponse(succeeded=True)
         return TxnResponse(

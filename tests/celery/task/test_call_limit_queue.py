@@ -76,7 +76,7 @@ def stands(stage: Stage, task_id: str, ttl: float) -> call_limits.QueuedTurn:
 
 
 def send(client: Client, step: Transaction[TurnQueue]) -> TurnQueue:
-    return step.read(client.txn_until_known(step.compare, step.success, step.failure))
+    return step.send(client)
 
 
 @pytest.mark.parametrize("option", [{"lock": ["customer"]}, {"lock": ["customer"], "wait": 0.1}])
