@@ -20,7 +20,6 @@ import msgspec
 
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, put_op
-from jobguard.jobs.run_time_schedule import Definition
 from jobguard.observe import schedules as list
 from jobguard.observe.consistent_reads import run_id
 from jobguard.observe.facts.runs import occurrence_of
@@ -29,6 +28,7 @@ from jobguard.observe.facts.schedules import schedule as read_schedule
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.backfill import NotConfirmed, Window, backfill
 from jobguard.operate.backfill import preview as preview_backfill
+from jobguard.operate.definition import Definition
 from jobguard.operate.manual_run import started_by_hand
 from jobguard.operate.requests_once import Once
 from jobguard.operate.schedules import (

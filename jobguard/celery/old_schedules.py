@@ -24,10 +24,10 @@ from jobguard.client import Client
 from jobguard.doctor import named
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import Policy
-from jobguard.jobs.run_time_schedule import Definition
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron
 from jobguard.observe.facts.other_beats import OtherBeat, other_beats
+from jobguard.operate.definition import Definition
 from jobguard.operate.import_schedules import OldSchedule
 from jobguard.runs.records.schedule import StoredSchedule
 

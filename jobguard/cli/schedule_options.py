@@ -10,7 +10,7 @@ import msgspec
 
 from jobguard.cli.command import REASON, Invocation, command
 from jobguard.jobs.host_times import seconds_in
-from jobguard.jobs.run_time_schedule import Definition
+from jobguard.operate.definition import Definition
 
 JSON = "JSON"
 TIMES = ("cron", "every_seconds", "at")

@@ -26,8 +26,8 @@ from jobguard.cli.schedule_options import definition_command, read_end, read_mom
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.crontab_file import converted, names_users
 from jobguard.jobs.preview import Fire
-from jobguard.jobs.run_time_schedule import Definition
 from jobguard.jobs.time_zones import zone_name
+from jobguard.operate.definition import Definition
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import with_masks
 from jobguard.settings import Settings

@@ -15,20 +15,19 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, prefix_end, put_op
 from jobguard.etcd.wire import RequestOp, TxnRequest, int64
-from jobguard.jobs.policy import STORED_POLICIES, Policy, chosen
-from jobguard.jobs.run_time_schedule import Definition
-from jobguard.jobs.time_zones import zone_name
+from jobguard.jobs.policy import STORED_POLICIES
 from jobguard.jobs.times import At, Cron, Every, times_of
 from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.schedules import defined
 from jobguard.operate.audited import Actor, commit, store_time
+from jobguard.operate.definition import Definition
 from jobguard.runs.keys import Keys
-from jobguard.runs.masking import MASK, is_masked, masked, restored
+from jobguard.runs.masking import masked, restored
 from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.records.schedule import MESSAGE_FIELDS, RUN_TIME, Deploy, Identity, StoredSchedule
+from jobguard.runs.records.schedule import MESSAGE_FIELDS, Deploy, Identity, StoredSchedule
 from jobguard.runs.transaction_parts import Seen, see
 
 _BEFORE_ALL = datetime(1970, 1, 1, tzinfo=UTC)
@@ -263,7 +262,7 @@ def _added(
         raise ConfigurationError(f"a job's name may have {NAME_BYTES_MAX} bytes at most")
     now = store_time(client)
     since = since or now
-    record = _stored(job, definition, by=actor.by, since=since)
+    record = definition.record(job, by=actor.by, since=since)
     _must_come(definition, since)
     return record
 
@@ -279,7 +278,7 @@ def _changed(
     old = seen.record
     before = _definition_of(old)
     definition = _unmasked(changing if isinstance(changing, Definition) else changing(before), before)
-    new = _stored(job, definition, by=actor.by, since=now)
+    new = definition.record(job, by=actor.by, since=now)
     if new.fingerprint == old.fingerprint:
         return seen, msgspec.structs.replace(new, since=old.since)
     _must_come(definition, now)
@@ -322,44 +321,6 @@ def _text(record: StoredSchedule) -> str:
 
 
 # --- between a definition and its record ----------------------------------------------------------
-
-
-def _stored(job: str, definition: Definition, *, by: str, since: datetime) -> StoredSchedule:
-    if not job.strip() or not definition.task.strip():
-        raise ConfigurationError("a schedule needs a name, and the name of a task")
-    if foreign := definition.policy.keys() - set(STORED_POLICIES) & Policy.__dataclass_fields__.keys():
-        raise ConfigurationError(
-            f"{', '.join(sorted(foreign))}: cannot be chosen at run time; {', '.join(STORED_POLICIES)} can"
-        )
-    try:
-        if is_masked([definition.args, definition.kwargs, definition.options]):
-            raise ConfigurationError(
-                f"{MASK} stands for a secret, but none is stored there: write the value out"
-            )
-    except RecursionError:
-        raise ConfigurationError("the arguments are nested too deeply to be shown") from None
-    times, policy = definition.times(), chosen(definition.policy, Policy(), "policy")
-    said = {"dst": definition.dst} if definition.dst and isinstance(times, Cron) else {}
-    record = StoredSchedule(
-        job=job,
-        task=definition.task,
-        text=times.text,
-        fingerprint=times.fingerprint,
-        zone=zone_name(times.zone) if isinstance(times, Cron) else "UTC",
-        since=since,
-        policy=policy.stored(policy.on_lost or 0) | said,
-        source=RUN_TIME,
-        by=by,
-        args=definition.args,
-        kwargs=definition.kwargs,
-        options=definition.options,
-        portable=True,
-    )
-    try:
-        msgspec.json.encode(record)
-    except (TypeError, ValueError) as error:
-        raise ConfigurationError(f"args, kwargs and options must be plain JSON: {error}") from None
-    return record
 
 
 def _definition_of(record: StoredSchedule) -> Definition:

@@ -20,10 +20,10 @@ from redbeat import RedBeatSchedulerEntry
 from jobguard.celery.doctor.app import changed_since_import
 from jobguard.celery.old_schedules import old_schedules
 from jobguard.client import Client
-from jobguard.jobs.run_time_schedule import Definition
 from jobguard.observe.facts.schedules import schedule as observed
 from jobguard.observe.facts.schedules import upcoming_fires
 from jobguard.operate.audited import Actor
+from jobguard.operate.definition import Definition
 from jobguard.operate.import_schedules import OldSchedule, import_schedules
 from jobguard.operate.schedules import change, get
 from jobguard.runs.keys import Keys

@@ -10,9 +10,9 @@ from werkzeug.datastructures import MultiDict
 
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.host_times import period_text, seconds_in
-from jobguard.jobs.run_time_schedule import Definition
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.jobs.times import At, Cron, Every, cron
+from jobguard.operate.definition import Definition
 from jobguard_webui.formats import here
 from jobguard_webui.viewer_zone import viewer_zone
 

@@ -9,7 +9,7 @@ from werkzeug.exceptions import BadRequest
 
 from jobguard import observe, schedules
 from jobguard.jobs.preview import Fire
-from jobguard.jobs.run_time_schedule import Definition
+from jobguard.operate.definition import Definition
 from jobguard.operate.requests_once import KeyReused
 from jobguard.operate.schedules import with_masks
 from jobguard_webui.api.endpoint import (

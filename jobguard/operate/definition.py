@@ -6,8 +6,11 @@ from typing import Any
 import msgspec
 
 from jobguard.errors import ConfigurationError
-from jobguard.jobs.policy import Policy, chosen
-from jobguard.jobs.times import At, Every, Times, cron
+from jobguard.jobs.policy import STORED_POLICIES, Policy, chosen
+from jobguard.jobs.time_zones import zone_name
+from jobguard.jobs.times import At, Cron, Every, Times, cron
+from jobguard.runs.masking import MASK, is_masked
+from jobguard.runs.records.schedule import RUN_TIME, StoredSchedule
 
 
 class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -48,6 +51,45 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
             raise ConfigurationError(f"the times cannot be used: {error}") from None
         assert self.at is not None
         raise ConfigurationError(f"at {self.at.isoformat()} needs an offset: Z for UTC")
+
+    def record(self, job: str, *, by: str, since: datetime) -> StoredSchedule:
+        """Return the record that the store keeps for this schedule. Raises ConfigurationError."""
+        if not job.strip() or not self.task.strip():
+            raise ConfigurationError("a schedule needs a name, and the name of a task")
+        if foreign := self.policy.keys() - set(STORED_POLICIES) & Policy.__dataclass_fields__.keys():
+            raise ConfigurationError(
+                f"{', '.join(sorted(foreign))}: cannot be chosen at run time; "
+                f"{', '.join(STORED_POLICIES)} can"
+            )
+        try:
+            if is_masked([self.args, self.kwargs, self.options]):
+                raise ConfigurationError(
+                    f"{MASK} stands for a secret, but none is stored there: write the value out"
+                )
+        except RecursionError:
+            raise ConfigurationError("the arguments are nested too deeply to be shown") from None
+        times, policy = self.times(), chosen(self.policy, Policy(), "policy")
+        said = {"dst": self.dst} if self.dst and isinstance(times, Cron) else {}
+        record = StoredSchedule(
+            job=job,
+            task=self.task,
+            text=times.text,
+            fingerprint=times.fingerprint,
+            zone=zone_name(times.zone) if isinstance(times, Cron) else "UTC",
+            since=since,
+            policy=policy.stored(policy.on_lost or 0) | said,
+            source=RUN_TIME,
+            by=by,
+            args=self.args,
+            kwargs=self.kwargs,
+            options=self.options,
+            portable=True,
+        )
+        try:
+            msgspec.json.encode(record)
+        except (TypeError, ValueError) as error:
+            raise ConfigurationError(f"args, kwargs and options must be plain JSON: {error}") from None
+        return record
 
 
 def _period(name: str, seconds: float) -> timedelta:
