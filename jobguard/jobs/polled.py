@@ -16,7 +16,9 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from urllib.parse import quote
 
-_SECOND = timedelta(seconds=1)
+from jobguard.jobs.window import ALWAYS, Window
+
+_SECOND, _MICROSECOND = timedelta(seconds=1), timedelta(microseconds=1)
 _LOOKS = 5000  # questions about the past in a row without a nominal time; after these, ask about the present
 _LOOKS_IN_ALL = 100_000  # questions that a beat may need if none led for weeks; they take some seconds
 _REMEMBERED = 10_000  # nominal times, for a beat that goes on while the store is away
@@ -54,20 +56,27 @@ class Polled:
     ask about the same moments. The nominal times are those at which the schedule was due.
     """
 
-    text: str
+    described: str
     identity: str  # what tells it from other schedules
     ask: Ask = field(compare=False)
+    window: Window = ALWAYS
     _answers: _Answers = field(default_factory=_Answers, compare=False, repr=False)
+
+    @property
+    def text(self) -> str:
+        return self.described + self.window.text
 
     @property
     def fingerprint(self) -> str:
         """A text that schedules share only if their nominal times are equal. It does not tell these times."""
-        return f"asked {quote(self.identity)}"
+        return f"asked {quote(self.identity)}{self.window.fingerprint}"
 
     def after(self, moment: datetime) -> Iterator[datetime]:
         """Yield nominal times later than `moment`. Ends if the schedule answers only about the present."""
-        last = at = moment
+        last = at = self._not_before_start(moment)
         for _ in range(_LOOKS):
+            if self.window.has_ended(at):
+                return
             answer = self.ask(last, at)
             if answer.timeless:
                 return
@@ -78,20 +87,24 @@ class Polled:
 
     def until(self, moment: datetime, now: datetime) -> list[datetime]:
         """Return the nominal times later than `moment`, up to `now`."""
+        moment = self._not_before_start(moment)
         found = self._since(moment)
         looks = in_vain = 0
-        while found.next <= now:
+        while found.next <= now and not self.window.has_ended(found.next):
             looks, in_vain = looks + 1, in_vain + 1
             too_many = in_vain > _LOOKS or looks > _LOOKS_IN_ALL
             if self._look(now.replace(microsecond=0) if too_many else found.next, now):
                 in_vain = 0
-        return found.times[bisect_right(found.times, moment) : bisect_right(found.times, now)]
+        times = found.times[bisect_right(found.times, moment) : bisect_right(found.times, now)]
+        return [each for each in times if each in self.window]
 
-    def look(self, last: datetime) -> datetime:
-        """Return the nominal time after `last` if it is known, or else when to ask again."""
+    def look(self, last: datetime) -> datetime | None:
+        """Return the nominal time after `last` if it is known, or else when to ask again. None at the end."""
+        last = self._not_before_start(last)
         found = self._since(last)
         known = found.times[bisect_right(found.times, last) :]
-        return known[0] if known else found.next
+        following = known[0] if known else found.next
+        return None if self.window.has_ended(following) else following
 
     def period(self, nominal: datetime) -> timedelta | None:
         """Return the time from `nominal` to the next nominal time, or to the next question if unknown."""
@@ -103,6 +116,11 @@ class Polled:
             return found.next - nominal
         following = next(self.after(nominal), None)
         return following - nominal if following else None
+
+    def _not_before_start(self, last: datetime) -> datetime:
+        """Return `last`, or the last whole second before the start date if that is later."""
+        start = self.window.start
+        return (start - _MICROSECOND).replace(microsecond=0) if start and start > last else last
 
     def _since(self, nominal: datetime) -> _Answers:
         found = self._answers
@@ -133,4 +151,4 @@ class Polled:
 def _following(at: datetime, answer: PollAnswer) -> datetime:
     moment = at + max(timedelta(seconds=answer.wait), _SECOND)
     # Round up, because two hosts may compute the sun's times a fraction of a second apart.
-    return (moment + (_SECOND - timedelta(microseconds=1))).replace(microsecond=0)
+    return (moment + (_SECOND - _MICROSECOND)).replace(microsecond=0)

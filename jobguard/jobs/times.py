@@ -11,11 +11,13 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import islice, takewhile
+from typing import TypeVar
 
 from cronsim import CronSim, CronSimError
 
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.time_zones import zone_called, zone_name
+from jobguard.jobs.window import ALWAYS, Window, split_window, utc_text
 
 _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)  # fixed, so every beat counts the same intervals
 _MICROSECOND = timedelta(microseconds=1)
@@ -48,6 +50,7 @@ class Every:
 
     period: timedelta
     offset: timedelta = timedelta()
+    window: Window = ALWAYS
 
     def __post_init__(self) -> None:
         if self.period < timedelta(milliseconds=100):
@@ -60,15 +63,18 @@ class Every:
     @property
     def text(self) -> str:
         moved = f", {self.offset.total_seconds():g} s later" if self.offset else ""
-        return f"every {self.period.total_seconds():g} s{moved}"
+        return f"every {self.period.total_seconds():g} s{moved}{self.window.text}"
 
     @property
     def fingerprint(self) -> str:
         # Versions that know no offsets cannot read the longer form, and leave such a job to newer ones.
         moved = f" from {self.offset // _MICROSECOND} us" if self.offset else ""
-        return f"every {self.period // _MICROSECOND} us{moved}"
+        return f"every {self.period // _MICROSECOND} us{moved}{self.window.fingerprint}"
 
     def after(self, moment: datetime) -> Iterator[datetime]:
+        return self.window.select(self._after, moment)
+
+    def _after(self, moment: datetime) -> Iterator[datetime]:
         anchor = _ANCHOR + self.offset
         count = (moment - anchor) // self.period
         while True:
@@ -89,25 +95,27 @@ class Cron:
     dst: str = "once"  # for an hour that the clocks skip or repeat: skip, once, both
     wildcard: bool = False  # whether minute or hour began with a star
     spelled: str = field(default="", compare=False)
+    window: Window = ALWAYS
 
     @property
     def text(self) -> str:
-        return f"{self.spelled or self._expression()} {zone_name(self.zone)}" + (
-            f" dst={self.dst}" if self._by_wall_clock else ""
-        )
+        dst = f" dst={self.dst}" if self._by_wall_clock else ""
+        return f"{self.spelled or self._expression()} {zone_name(self.zone)}{dst}{self.window.text}"
 
     @property
     def fingerprint(self) -> str:
-        return f"cron {self._expression()} {zone_name(self.zone)} " + (
-            self.dst if self._by_wall_clock else "elapsed"
-        )
+        dst = self.dst if self._by_wall_clock else "elapsed"
+        return f"cron {self._expression()} {zone_name(self.zone)} {dst}{self.window.fingerprint}"
 
     @property
     def _by_wall_clock(self) -> bool:
         return not self.wildcard and self.zone is not UTC
 
     def after(self, moment: datetime) -> Iterator[datetime]:
-        """Yield all nominal times later than `moment`. Ends only if none comes for 50 years."""
+        """Yield all nominal times later than `moment`. Ends with the window, or after 50 empty years."""
+        return self.window.select(self._after, moment)
+
+    def _after(self, moment: datetime) -> Iterator[datetime]:
         last = moment
         for each in self._times(moment):
             if each > last:  # all hours that one change of the clocks skips give the same instant
@@ -124,7 +132,11 @@ class Cron:
             if wall > end:
                 break
             first, second = _readings(wall, self.zone)
-            if first > second and after < _after_gap(wall, self.zone) <= upto:
+            if (
+                first > second
+                and after < (instead := _after_gap(wall, self.zone)) <= upto
+                and instead in self.window
+            ):
                 found.append(wall)
         return found
 
@@ -181,21 +193,28 @@ class Cron:
 @dataclass(frozen=True, slots=True)
 class At:
     moment: datetime
+    window: Window = ALWAYS
 
     @property
     def text(self) -> str:
-        return f"once, {self.moment.astimezone(UTC).isoformat().replace('+00:00', 'Z')}"
+        return f"once, {utc_text(self.moment)}{self.window.text}"
 
     @property
     def fingerprint(self) -> str:
-        return f"at {(self.moment - _ANCHOR) // _MICROSECOND} us"
+        return f"at {(self.moment - _ANCHOR) // _MICROSECOND} us{self.window.fingerprint}"
 
     def after(self, moment: datetime) -> Iterator[datetime]:
-        if self.moment > moment:
+        if self.moment > moment and self.moment in self.window:
             yield self.moment.astimezone(UTC)
 
 
 Times = Every | Cron | At | Polled
+T = TypeVar("T", bound=Times)
+
+
+def within(times: T, start: datetime | None, until: datetime | None) -> T:
+    """Return the same times, but only those from `start` on, and before `until`. Raises ValueError."""
+    return replace(times, window=times.window.narrowed(start, until))
 
 
 def next_look(times: Times, cursor: datetime) -> datetime | None:
@@ -250,13 +269,14 @@ def times_of(fingerprint: str) -> Times:
 
     Raises ValueError if the fingerprint does not tell the times.
     """
-    match fingerprint.split():
+    words, window = split_window(fingerprint)
+    match words:
         case ["every", count, "us"]:
-            return Every(int(count) * _MICROSECOND)
+            return Every(int(count) * _MICROSECOND, window=window)
         case ["every", count, "us", "from", offset, "us"]:
-            return Every(int(count) * _MICROSECOND, int(offset) * _MICROSECOND)
+            return Every(int(count) * _MICROSECOND, int(offset) * _MICROSECOND, window)
         case ["at", count, "us"]:
-            return At(_ANCHOR + int(count) * _MICROSECOND)
+            return At(_ANCHOR + int(count) * _MICROSECOND, window)
         case ["cron", minutes, hours, days, months, weekdays, zone, dst]:
             return Cron(
                 minutes=_values(minutes, range(60)),
@@ -267,6 +287,7 @@ def times_of(fingerprint: str) -> Times:
                 zone=zone_called(zone),
                 dst="once" if dst == "elapsed" else dst,
                 wildcard=dst == "elapsed",
+                window=window,
             )
     raise ValueError(f"its times are not known in advance: {fingerprint}")
 
@@ -372,6 +393,7 @@ def _newest(times: Times, cursor: datetime, now: datetime, want: int) -> tuple[l
     """
     if isinstance(times, Polled):  # each time depends on the one before, so begin at the cursor
         return times.until(cursor, now), True
+    now = min(now, times.window.until or now)
     step = timedelta(minutes=1)  # grows, so the search is fast even if the cursor is years ago
     while True:
         start = max(cursor, now - step)
@@ -382,6 +404,7 @@ def _newest(times: Times, cursor: datetime, now: datetime, want: int) -> tuple[l
 
 
 def period_after(times: Times, nominal: datetime) -> timedelta:
+    times = replace(times, window=ALWAYS)  # the last run before an end date has the period of all others
     if isinstance(times, Polled):
         return times.period(nominal) or timedelta.max
     following = next(times.after(nominal), None)

@@ -322,7 +322,7 @@ def _polled(schedule: Any, text: str = "") -> Polled:
         return PollAnswer(bool(due), wait, timeless=not looked)
 
     identity = f"{kind.__module__}.{kind.__qualname__} {text}"
-    return Polled(text=f"as {kind.__qualname__} says: {text}", identity=identity, ask=ask)
+    return Polled(described=f"as {kind.__qualname__} says: {text}", identity=identity, ask=ask)
 
 
 def _interval(name: str, schedule: Any, policy: Policy) -> Times:
