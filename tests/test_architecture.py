@@ -83,6 +83,7 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard.demo", {"jobguard.demo.app"}, set()),  # users' workers load that app by its name
     ("jobguard.jobs", CLOCKS_AND_IO | {"urllib3"}, set()),
     ("jobguard.runs", CLOCKS_AND_IO | {"urllib3"}, set()),
+    ("jobguard.celery.task.message_fate", CLOCKS_AND_IO | {"celery", "jobguard.client"}, set()),
     ("jobguard.etcd.wire", {"urllib3"}, set()),  # as all that the store takes from the library
     ("jobguard.etcd.tls", {"urllib3"}, set()),
     ("jobguard_store", {"jobguard_webui", "celery", "flask", "urllib3"}, set()),

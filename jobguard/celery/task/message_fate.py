@@ -1,0 +1,196 @@
+"""Decide what happens to a message that did not run, and to the callers who wait for its result.
+
+Find the message's `Event` or `Death`, and then the first row for it that fits. `carry_out` in resend.py does
+what the row says, in a pool process and in the main process alike.
+
+The leading beat sends an open run again, so a worker can usually just drop a message. But a beat knows only
+the calls in the schedule. It cannot send a retry with other arguments or a replacement (`own_call`), and it
+may never hear of a message that was sent without the store (`without_store`).
+
+Invariant: if no beat can send a message that may still have to run, it is resent, requeued or given up as
+lost. And a message has at most one successor. test_message_fate.py lists the exceptions.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from msgspec.structs import replace
+
+from jobguard.runs.records.header import Header
+
+LATER_S = 30.0  # before the next try of a run that cannot start now; a beat waits as long
+_PASS_ON_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, LATER_S)  # the pause before each time
+_PASSES_BRIEFLY = 10  # two minutes
+_PASSES_MAX = 3000  # about a day, after which the beat that planned the run has ended it
+_DEATHS_MAX = 4  # `on_lost: rerun` allows as many attempts
+
+
+class Event(Enum):
+    """Why a pool process does not run a message."""
+
+    # Its claim got no answer.
+    CANNOT_CLAIM = auto()  # the store is unreachable, the lease has ended, or the process was given up
+    SOFT_LIMIT = auto()
+    HARD_LIMIT = auto()  # of gevent; in the prefork pool it kills the process
+    # The run is not in this worker's store.
+    OTHER_NAMESPACE = auto()
+    OTHER_STORE = auto()
+    OLDER_STORE = auto()  # another store, and the run was due before our namespace began
+    REPLACED_STORE = auto()  # this process has seen our store take the place of that one
+    NOT_PLANNED = auto()  # or its history is trimmed
+    # The store rejected the claim.
+    IN_USE = auto()  # a copy has claimed this attempt, or the retry before it has not ended
+    MUST_WAIT = auto()  # another run of the job is running, and the policy `overlap` says to wait
+    ANSWERED = auto()  # a copy has run, and Celery has its result, or a retry of it follows
+    RESULT_MISSING = auto()  # a copy has run, and only our store has its result
+    OVER = auto()  # no delivery will give this task id a result: skipped, late, lost, released, superseded
+    # The body has begun.
+    HANDED_BACK = auto()  # it raised `Reject(requeue=True)`
+
+
+class Death(Enum):
+    """When the pool process died that had a message, as the main process finds out."""
+
+    BEFORE_BODY = auto()
+    FOUND_LATE = auto()  # before the body, but Celery has reported a failure: a hard limit, or no store
+    NOT_NEEDED = auto()  # a copy has the claim, or the body ran without the store and a beat repeats it
+    AFTER_VERDICT = auto()  # and before Celery stored the result
+    OTHERWISE = auto()  # in the body, after the result was stored, or by a revoke or a shutdown
+
+
+class Action(Enum):
+    DROP = auto()  # acknowledge it; if its run is open, the leading beat sends it again
+    RESEND = auto()  # publish a copy
+    REQUEUE = auto()  # the broker delivers it again
+    RETURN_TO_BEAT = auto()  # the leading beat publishes the run when its job is free
+    GIVE_UP = auto()  # record the attempt as lost, so that the policy `on_lost` decides
+
+
+class Callers(Enum):
+    WAIT = auto()  # the result belongs to another delivery
+    REVOKE = auto()  # mark the task as revoked, so that they do not wait forever
+    REPLAY = auto()  # return the recorded result, so that links and chains continue
+    ERROR = auto()  # Celery handles the error as it would without jobguard
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    header: Header
+    r: int  # Celery's `retries`
+    unacknowledged: bool  # by `acks_late`, the broker still has it
+    redelivered: bool  # as the broker says
+    celery_requeues: bool = False  # when it handles the error
+
+    @property
+    def is_redelivery(self) -> bool:
+        """Whether this message replaces an earlier one whose pool process may have died."""
+        return (self.unacknowledged and self.redelivered) or self.header.replaces == self.r
+
+    @property
+    def copy(self) -> Header:
+        """The header for a copy of this message, which stays a redelivery."""
+        return replace(self.header, replaces=self.r) if self.is_redelivery else self.header
+
+
+@dataclass(frozen=True, slots=True)
+class Fate:
+    action: Action
+    callers: Callers = Callers.WAIT
+    header: Header | None = None  # of the copy to publish
+    after_s: float = 0.0
+    if_unsent: "Fate | None" = None  # if the broker does not take the copy; else the message is dropped
+    why: str = "{}"  # for the log and the callers, around the text that describes the event
+
+
+_FAIL = Fate(Action.DROP, Callers.ERROR)
+
+
+def decide(event: Event | Death, message: Message) -> Fate:
+    """Return a message's fate. No message is resent forever, because its event changes when its run ends."""
+    header, own_call = message.header, message.header.own_call
+    unknown_to_beats = own_call or header.without_store
+    few_passes = header.passed_on < _PASSES_BRIEFLY
+    match event:
+        case Death():
+            return _after_death(event, message)
+
+        # No beat sends a redelivery if its run has ended without a result, or if it is an old worker's retry.
+        case Event.CANNOT_CLAIM if unknown_to_beats or message.is_redelivery:
+            return Fate(Action.RESEND, Callers.WAIT, message.copy, LATER_S)
+        # A message that was sent without the store would never get to its body, and pile up.
+        case Event.SOFT_LIMIT if own_call or message.is_redelivery:
+            return Fate(Action.RESEND, Callers.WAIT, message.copy, LATER_S, if_unsent=_FAIL)
+        case Event.HARD_LIMIT if message.celery_requeues:
+            return Fate(Action.REQUEUE, Callers.ERROR)
+        case Event.HARD_LIMIT if own_call:
+            return Fate(Action.RESEND, Callers.ERROR, header, LATER_S)
+        case Event.SOFT_LIMIT | Event.HARD_LIMIT:
+            return _FAIL
+
+        # A redelivery may have to give a recorded result. It goes round briefly: its namespace may be gone.
+        case Event.OTHER_NAMESPACE if unknown_to_beats or (message.is_redelivery and few_passes):
+            return _pass_on(message)
+        case Event.OTHER_STORE:
+            return _pass_on(message)
+        # A process that began after its store was replaced does not know that. But if no other worker takes
+        # an older run for minutes, its store is gone. If it comes back, its beat sends the run again.
+        case Event.OLDER_STORE if few_passes:
+            return _pass_on(message)
+        case Event.OLDER_STORE | Event.REPLACED_STORE:
+            return Fate(Action.DROP, Callers.REVOKE, why="it was planned in the store that was here before")
+        case Event.NOT_PLANNED if header.without_store and few_passes:
+            return _pass_on(message, "it was sent without the store, and no beat has planned it yet")
+
+        case Event.HANDED_BACK if message.unacknowledged:
+            return Fate(Action.REQUEUE)
+        # Also if a copy has the claim, because that claim may be about to be taken back.
+        case Event.IN_USE | Event.MUST_WAIT | Event.HANDED_BACK if own_call:
+            return Fate(Action.RESEND, Callers.WAIT, header, LATER_S)
+        case Event.MUST_WAIT:
+            return Fate(Action.RETURN_TO_BEAT)
+        case Event.RESULT_MISSING:
+            return Fate(Action.DROP, Callers.REPLAY)
+
+        case Event.NOT_PLANNED | Event.OVER:
+            return Fate(Action.DROP, Callers.REVOKE)
+        case Event.CANNOT_CLAIM | Event.OTHER_NAMESPACE | Event.IN_USE | Event.ANSWERED | Event.HANDED_BACK:
+            return Fate(Action.DROP)
+
+
+def _after_death(death: Death, message: Message) -> Fate:
+    header, is_first = message.header, message.header.replaces != message.r
+    copy = replace(header, replaces=message.r, deaths=1 if is_first else header.deaths + 1)
+    match death:
+        # The next delivery returns the recorded result, and Celery calls the task's links.
+        case Death.AFTER_VERDICT if message.unacknowledged:
+            return Fate(Action.REQUEUE)
+        case Death.AFTER_VERDICT:
+            return Fate(Action.RESEND, Callers.WAIT, copy, if_unsent=_FAIL)
+        case _ if message.celery_requeues:
+            return Fate(Action.REQUEUE, Callers.ERROR)
+
+        # The message may itself kill each process that takes it. So only its first replacement is sent at
+        # once. The leading beat sends later ones after a pause, and so does the worker if no beat can.
+        case Death.BEFORE_BODY | Death.FOUND_LATE if header.own_call and copy.deaths >= _DEATHS_MAX:
+            return Fate(Action.GIVE_UP, Callers.ERROR)
+        case Death.BEFORE_BODY if is_first:
+            return Fate(Action.RESEND, Callers.WAIT, copy)
+        case Death.BEFORE_BODY if header.own_call:
+            return Fate(Action.RESEND, Callers.WAIT, copy, LATER_S)
+        case Death.FOUND_LATE if header.own_call:
+            return Fate(Action.RESEND, Callers.ERROR, copy, LATER_S)
+
+        case Death.BEFORE_BODY | Death.NOT_NEEDED:
+            return Fate(Action.DROP)
+        case Death.FOUND_LATE | Death.OTHERWISE:
+            return _FAIL
+
+
+def _pass_on(message: Message, why: str = "{}") -> Fate:
+    """Publish the message again, so that sooner or later a worker gets it that finds its run."""
+    passes = message.header.passed_on + 1
+    if passes > _PASSES_MAX:
+        return Fate(Action.DROP, Callers.REVOKE, why="{}, and no worker there took it")
+    header, pause = replace(message.copy, passed_on=passes), _PASS_ON_S[min(passes, len(_PASS_ON_S)) - 1]
+    if_unsent = Fate(Action.REQUEUE) if message.unacknowledged else None
+    return Fate(Action.RESEND, Callers.WAIT, header, pause, if_unsent, f"{why}, so it is sent on")
