@@ -21,7 +21,7 @@ from celery.exceptions import Reject
 from celery.signals import task_postrun
 
 import jobguard
-from jobguard.celery.task import resend
+from jobguard.celery.task import message_fate
 from jobguard.celery.task.pool_process import PoolProcess
 
 
@@ -109,7 +109,7 @@ def tarry(**_: Any) -> None:
 
 
 if "TEST_LATER_S" in os.environ:
-    resend.LATER_S = float(os.environ["TEST_LATER_S"])
+    message_fate.LATER_S = float(os.environ["TEST_LATER_S"])
 
 
 if "TEST_SLOW_FINISH" in os.environ:

@@ -1,19 +1,20 @@
 """Claim an attempt of a scheduled run, before the task's body may start.
 
-If the store rejects the claim, rejected.py decides what happens to the delivery.
+If there is no claim, message_fate.py decides what happens to the message.
 """
 
+import logging
 import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import NoReturn
 
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
-from celery.utils.log import get_logger
 
 from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.message_fate import Callers, Event
 from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.rejected import Recorded, reject, reject_other_namespace
 from jobguard.celery.task.stopping import GREEN_LIMIT, StoppableBody
@@ -25,8 +26,6 @@ from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.run import Attempt, Open
 from jobguard.runs.transaction_parts import Seen
-
-logger = get_logger(__name__)
 
 # Reasons that may be gone a moment later. A process's incarnation ends with the worker's lease, and another
 # lease has taken its place by then.
@@ -85,20 +84,16 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Recorded | Unguar
             time.sleep(pause)
             pause = min(2 * pause, _PAUSE_MAX_S)
     except SoftTimeLimitExceeded as limit:
-        # What was sent without the store would never get to its body, and pile up. It is left to the beats.
-        if (claiming.header.own_call or claiming.is_redelivery) and resend.send_unclaimed(claiming):
+        if resend.carry_out(claiming, claiming.fate(Event.SOFT_LIMIT)).callers is Callers.WAIT:
             raise Ignore("left unclaimed at its soft time limit") from limit  # the next one gives the result
         raise
     except BaseException as error:
         # The main process sees to the hard limit of a pool process.
-        if type(error).__name__ == GREEN_LIMIT and not _is_requeued_at_limit(delivery):
-            resend.send_own_call(claiming)
+        if type(error).__name__ == GREEN_LIMIT:
+            # Before 5.7, Celery never returns the message to the broker at gevent's limit.
+            requeues = delivery.task.acks_late and getattr(delivery.task, "acks_on_timeout", None) is False
+            resend.carry_out(claiming, claiming.fate(Event.HARD_LIMIT, celery_requeues=requeues))
         raise
-
-
-def _is_requeued_at_limit(delivery: Delivery) -> bool:
-    """Whether Celery returns the message to the broker at gevent's hard limit. Before 5.7 it never does."""
-    return bool(delivery.task.acks_late and getattr(delivery.task, "acks_on_timeout", None) is False)
 
 
 def _send_claim(
@@ -198,6 +193,5 @@ def _store_answers(process: PoolProcess) -> bool:
 
 def _leave_unclaimed(delivery: Delivery, error: Exception) -> NoReturn:
     """Raise Ignore and leave the run open. Its message is published again, by a beat or else from here."""
-    logger.warning("%s not run: left unclaimed, to be published again: %s", delivery, error)
-    resend.send_unclaimed(delivery)
-    raise Ignore(f"left unclaimed: {error}")
+    why = f"left unclaimed, to be published again: {error}"
+    resend.drop(delivery, delivery.fate(Event.CANNOT_CLAIM), why, level=logging.WARNING)

@@ -11,6 +11,7 @@ from celery.app.task import Context
 from celery.exceptions import Ignore
 from celery.utils.log import get_logger
 
+from jobguard.celery.task.message_fate import Death, Event, Fate, Message, decide
 from jobguard.celery.task.pool_process import HOST
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.header import HEADER, Header, read_header
@@ -41,12 +42,13 @@ class Delivery:
         return int(self.request.retries or 0)
 
     @property
-    def is_redelivery(self) -> bool:
-        """Whether this message replaces an earlier one whose pool process may have died."""
-        # The broker marks a message as redelivered if it was not acknowledged. If it was, its worker
-        # published this one, and says so in the header.
-        not_acknowledged = self.task.acks_late and (self.request.delivery_info or {}).get("redelivered")
-        return bool(not_acknowledged) or self.header.replaces == self.r
+    def message(self) -> Message:
+        redelivered = (self.request.delivery_info or {}).get("redelivered")
+        return Message(self.header, self.r, bool(self.task.acks_late), bool(redelivered))
+
+    def fate(self, event: Event | Death, **facts: Any) -> Fate:
+        """Look up what happens to this message. `facts` are those of a Message that only the caller knows."""
+        return decide(event, replace(self.message, **facts))
 
     def with_header(self, **changes: Any) -> "Delivery":
         return replace(self, header=msgspec.structs.replace(self.header, **changes))
@@ -56,15 +58,6 @@ class Delivery:
         ours = self.with_header(own_call=True)
         setattr(self.request, HEADER, msgspec.to_builtins(ours.header))
         return ours
-
-    def to_send_again(self) -> "Delivery":
-        """Return the same delivery with a header for its next message, which stays a redelivery."""
-        return self.with_header(replaces=self.r) if self.is_redelivery else self
-
-    @property
-    def is_unknown_to_beats(self) -> bool:
-        """Whether perhaps no beat can send this message again, so that a worker must not just drop it."""
-        return self.header.own_call or self.header.without_store
 
     def done_without_claim(self, verdict: Verdict, reason: str, **fields: Any) -> Done:
         fields |= {"task": self.task.name, "nonce": self.nonce, "worker": self.request.hostname or ""}
@@ -86,3 +79,13 @@ def done_without_claim(header: Header, retry: int, verdict: Verdict, reason: str
         host=HOST,
         **fields,
     )
+
+
+def is_the_same_call(request: Context, retry: Any) -> bool:
+    if retry is None:
+        return True
+    asked = tuple(request.args or ()), dict(request.kwargs or {})
+    try:
+        return bool((tuple(retry.args), dict(retry.kwargs)) == asked)
+    except Exception:  # noqa: BLE001 - an array's == gives an array
+        return False

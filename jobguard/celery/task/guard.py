@@ -37,9 +37,10 @@ from jobguard.celery.task import call_limit, resend, run_without_store, saved_re
 from jobguard.celery.task.call_limit import CLAIM, REPLACED, RETRIED, SKIPPED
 from jobguard.celery.task.call_limit_option import TurnOption
 from jobguard.celery.task.claiming import Claim, Unguarded, claim
-from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.delivered_message import Delivery, is_the_same_call
+from jobguard.celery.task.message_fate import Event
 from jobguard.celery.task.pool_process import HOST, PoolProcess
-from jobguard.celery.task.rejected import Recorded, drop
+from jobguard.celery.task.rejected import Recorded
 from jobguard.celery.task.stopping import CLAIM_TAKEN, GREEN_KILL, GREEN_LIMIT, RunAborted, raised_by_celery
 from jobguard.celery.task.worker_directory import ActivityReport, WorkerDirectory
 from jobguard.errors import JobguardError, LockLost, NotGuarded, OutcomeUnknown, ServerError, Unavailable
@@ -135,7 +136,7 @@ class Guard:
     def on_retry(self, request: Context, retry: Retry) -> None:
         """Note that Celery has published a retry, so the run does not end with this body."""
         setattr(request, RETRIED, _due(retry.when))
-        if not resend.is_the_same_call(request, retry.sig):
+        if not is_the_same_call(request, retry.sig):
             setattr(request, _OWN_CALL, True)
 
     def own_process(self) -> PoolProcess:
@@ -231,7 +232,7 @@ class ClaimedRun:
     def _end_unstarted(self, verdict: Verdict, reason: str) -> NoReturn:
         with self.process.recording():
             self._close(self._done(verdict, reason=reason))
-        drop(self.delivery, reason, revoke=True)
+        resend.drop(self.delivery, self.delivery.fate(Event.OVER), reason)
 
     def ensure_claim(self, held: Mapping[bytes, int] | None) -> None:
         """Raise RunAborted if the claim is gone. `held` is the result of `held_tokens`."""
@@ -337,7 +338,7 @@ class ClaimedRun:
             )
             self._send(step)
             self._log_end(datetime.now(UTC), "given back", "its message comes again")
-            resend.send_handed_back(self.delivery)
+            resend.carry_out(self.delivery, self.delivery.fate(Event.HANDED_BACK))
         else:
             self._finish(Verdict.FAILED, error=kept_text(f"rejected: {reject.reason}"))
 

@@ -20,7 +20,7 @@ from jobguard.runs.records.header import Header
 
 LATER_S = 30.0  # before the next try of a run that cannot start now; a beat waits as long
 _PASS_ON_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, LATER_S)  # the pause before each time
-_PASSES_BRIEFLY = 10  # two minutes
+_PASSES_OF_STRAY = 10  # two minutes
 _PASSES_MAX = 3000  # about a day, after which the beat that planned the run has ended it
 _DEATHS_MAX = 4  # `on_lost: rerun` allows as many attempts
 
@@ -35,8 +35,7 @@ class Event(Enum):
     # The run is not in this worker's store.
     OTHER_NAMESPACE = auto()
     OTHER_STORE = auto()
-    OLDER_STORE = auto()  # another store, and the run was due before our namespace began
-    REPLACED_STORE = auto()  # this process has seen our store take the place of that one
+    FORMER_STORE = auto()  # ours has taken its place: see runs/restore.py
     NOT_PLANNED = auto()  # or its history is trimmed
     # The store rejected the claim.
     IN_USE = auto()  # a copy has claimed this attempt, or the retry before it has not ended
@@ -87,6 +86,11 @@ class Message:
         return (self.unacknowledged and self.redelivered) or self.header.replaces == self.r
 
     @property
+    def is_stray(self) -> bool:
+        """Whether workers have passed this message on for minutes, and none has found its run."""
+        return self.header.passed_on >= _PASSES_OF_STRAY
+
+    @property
     def copy(self) -> Header:
         """The header for a copy of this message, which stays a redelivery."""
         return replace(self.header, replaces=self.r) if self.is_redelivery else self.header
@@ -98,7 +102,7 @@ class Fate:
     callers: Callers = Callers.WAIT
     header: Header | None = None  # of the copy to publish
     after_s: float = 0.0
-    if_unsent: "Fate | None" = None  # if the broker does not take the copy; else the message is dropped
+    if_unsent: "Fate | None" = None  # if the broker does not take the copy; None to just drop the message
     why: str = "{}"  # for the log and the callers, around the text that describes the event
 
 
@@ -109,7 +113,6 @@ def decide(event: Event | Death, message: Message) -> Fate:
     """Return a message's fate. No message is resent forever, because its event changes when its run ends."""
     header, own_call = message.header, message.header.own_call
     unknown_to_beats = own_call or header.without_store
-    few_passes = header.passed_on < _PASSES_BRIEFLY
     match event:
         case Death():
             return _after_death(event, message)
@@ -128,17 +131,11 @@ def decide(event: Event | Death, message: Message) -> Fate:
             return _FAIL
 
         # A redelivery may have to give a recorded result. It goes round briefly: its namespace may be gone.
-        case Event.OTHER_NAMESPACE if unknown_to_beats or (message.is_redelivery and few_passes):
+        case Event.OTHER_NAMESPACE if unknown_to_beats or (message.is_redelivery and not message.is_stray):
             return _pass_on(message)
         case Event.OTHER_STORE:
             return _pass_on(message)
-        # A process that began after its store was replaced does not know that. But if no other worker takes
-        # an older run for minutes, its store is gone. If it comes back, its beat sends the run again.
-        case Event.OLDER_STORE if few_passes:
-            return _pass_on(message)
-        case Event.OLDER_STORE | Event.REPLACED_STORE:
-            return Fate(Action.DROP, Callers.REVOKE, why="it was planned in the store that was here before")
-        case Event.NOT_PLANNED if header.without_store and few_passes:
+        case Event.NOT_PLANNED if header.without_store and not message.is_stray:
             return _pass_on(message, "it was sent without the store, and no beat has planned it yet")
 
         case Event.HANDED_BACK if message.unacknowledged:
@@ -151,7 +148,8 @@ def decide(event: Event | Death, message: Message) -> Fate:
         case Event.RESULT_MISSING:
             return Fate(Action.DROP, Callers.REPLAY)
 
-        case Event.NOT_PLANNED | Event.OVER:
+        # If a former store comes back, its beat sends the run again.
+        case Event.NOT_PLANNED | Event.FORMER_STORE | Event.OVER:
             return Fate(Action.DROP, Callers.REVOKE)
         case Event.CANNOT_CLAIM | Event.OTHER_NAMESPACE | Event.IN_USE | Event.ANSWERED | Event.HANDED_BACK:
             return Fate(Action.DROP)

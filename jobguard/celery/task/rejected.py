@@ -1,37 +1,26 @@
-"""Decide what happens to a delivery whose claim was rejected, and to the Celery result that callers wait for.
+"""Find out what a rejected claim means for its message, and record the rejection for operators.
 
-Celery acknowledges the message when we raise `Ignore`, and stores no result. What we do before that depends
-on whether another delivery will give this task id a result:
-
-    another delivery runs it, or will      only Ignore: the result belongs to that delivery
-    this attempt has completed             only Ignore, if Celery has stored its result; otherwise return
-                                           the result from our store, so that links and chains go on
-    no delivery will give it a result      mark the task as revoked, so that callers do not wait for ever
-      (skipped, late, lost, superseded)
-    another store's beat planned the run   send the message on, for a worker that uses that store
-    no beat has planned the run yet        send the message on, if it was sent without the store
-    it is of another namespace             only Ignore, because that namespace's beat sends it again; but send
-                                           it on if perhaps no beat will
+What then happens to the message, and to the callers who wait for its result, is in message_fate.py.
 """
 
 import logging
 import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import cache, partial
 from typing import Any, NoReturn
 
-from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
 
 from jobguard.celery.task import resend
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.message_fate import Action, Callers, Event
 from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.saved_results import (
     awaits_retry,
     decode_result,
     is_readable,
     is_settled,
-    store_revoked,
 )
 from jobguard.errors import JobguardError, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd.txn import get_op
@@ -49,10 +38,18 @@ _SETTLES_S = 3.0
 """How long after our verdict Celery may take to store the result, if the process lives."""
 _PAUSE_FIRST_S = 0.005
 _PAUSE_MAX_S = 0.25
-_PASSED_ON_MAX = 3000  # about a day, at one in half a minute
-_PASSED_ON_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, resend.LATER_S)  # the pause before each time
-_PASSED_ON_OLDER = 10  # two minutes
-_NOTHING_FOLLOWS = (Outcome.LOST, Outcome.RELEASED)  # after RETRY the same task id comes again
+_BY_REASON = {
+    RejectionReason.CHILD: Event.CANNOT_CLAIM,
+    RejectionReason.ELSEWHERE: Event.OTHER_STORE,
+    RejectionReason.UNKNOWN: Event.NOT_PLANNED,
+    RejectionReason.PREDECESSOR: Event.IN_USE,
+    RejectionReason.OVERLAP: Event.MUST_WAIT,
+}
+_BY_OUTCOME: dict[str, Event] = {
+    Outcome.RETRY: Event.ANSWERED,  # the same task id comes again
+    Outcome.LOST: Event.OVER,
+    Outcome.RELEASED: Event.OVER,
+}
 
 
 class RunFailed(JobguardError):
@@ -81,12 +78,8 @@ def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
     )
     logger.error("%s[%s] not run: %s", delivery.task.name, delivery.request.id, text)
     _report(process, delivery, Rejected(RejectionReason.NAMESPACE, text))
-    reason = f"it belongs to jobguard namespace {theirs!r}"
-    # A redelivery may have to give a recorded result. It goes round only briefly: its namespace may be gone.
-    may_give_result = delivery.is_redelivery and delivery.header.passed_on < _PASSED_ON_OLDER
-    if delivery.is_unknown_to_beats or may_give_result:
-        _pass_on(delivery, reason)
-    raise Ignore(reason)
+    why = f"it belongs to jobguard namespace {theirs!r}"
+    resend.drop(delivery, delivery.fate(Event.OTHER_NAMESPACE), why)
 
 
 def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Recorded:
@@ -95,51 +88,48 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Recor
     If the attempt has completed, but Celery has not stored its result, this returns the recorded outcome
     instead.
     """
-    done, holder, text, revoke = refused.done, refused.holder, refused.text, False
-    header = delivery.header
     # If the message was sent without the store, another beat may have planned the run to wait for its turn.
-    overlap = refused.waiting.record.overlap if refused.waiting else header.overlap
-    skips = refused.reason is RejectionReason.OVERLAP and overlap == "skip"
-    if not skips:  # a skipped run gets a verdict of its own, with the reason
-        _report(process, delivery, refused)
+    overlap = refused.waiting.record.overlap if refused.waiting else delivery.header.overlap
+    if refused.reason is RejectionReason.OVERLAP and overlap == "skip":
+        _skip(process, delivery, refused)  # its verdict has the reason, so it needs no report
+    _report(process, delivery, refused)
+    if refused.reason is RejectionReason.CHILD:
+        process.take_new_incarnation()
+    event, why = _event(process, delivery, refused)
+    fate = delivery.fate(event)
+    if fate.callers is Callers.REPLAY and refused.done:
+        logger.info("%s not run: %s; giving the recorded outcome", delivery, why)
+        return Recorded(refused.done)
+    if refused.reason is RejectionReason.ELSEWHERE and fate.action is Action.RESEND:
+        logger.log(
+            logging.INFO if delivery.header.passed_on else logging.WARNING,
+            "%s was planned in another store than %s, and is sent on: "
+            "set jobguard_endpoints to one store for all beats and workers",
+            *(delivery, ", ".join(process.settings.endpoints)),
+        )
+    wait = partial(_wait_for_turn, process, delivery, refused.waiting)
+    return resend.drop(delivery, fate, why, tell_beat=wait)
+
+
+def _event(process: PoolProcess, delivery: Delivery, refused: Rejected) -> tuple[Event, str]:
+    """Return the event that a rejection is, with a text for the log and the callers."""
+    holder, text, nominal = refused.holder, refused.text, delivery.occurrence.nominal
     match refused.reason:
-        case RejectionReason.DONE if done is not None and done.n == header.n:
-            return _complete(delivery, done)
-        case RejectionReason.OVERLAP if skips:
-            text = _running_instead(process, refused)
-            _log_first_skip(header.job)
-            _skip(process, delivery, text, refused.waiting)
-            text, revoke = f"skipped: {text}", True
-        case RejectionReason.OVERLAP if not header.own_call:
-            _wait_for_turn(process, delivery, refused.waiting)
+        case RejectionReason.DONE if refused.done is not None and refused.done.n == delivery.header.n:
+            return _completed(delivery, refused.done)
+        case RejectionReason.DONE | RejectionReason.SUPERSEDED:
+            return Event.OVER, text
         case RejectionReason.RUNNING:
-            text, revoke = f"second delivery, {text}", holder is None or holder.task_id != delivery.request.id
+            is_copy = holder is not None and holder.task_id == delivery.request.id
+            return Event.IN_USE if is_copy else Event.OVER, f"second delivery, {text}"
         case RejectionReason.CLAIMED:
-            ended = isinstance(holder, Attempt) and holder.outcome in _NOTHING_FOLLOWS
-            text, revoke = f"second delivery, {text}", ended
-        case RejectionReason.UNKNOWN if header.without_store and header.passed_on < _PASSED_ON_OLDER:
-            logger.info("%s not run yet: it was sent without the store, and no beat has planned it", delivery)
-            _pass_on(delivery, "no beat has planned it yet")
-        case RejectionReason.SUPERSEDED | RejectionReason.DONE | RejectionReason.UNKNOWN:
-            revoke = True
-        case RejectionReason.CHILD:
-            process.take_new_incarnation()
-            resend.send_unclaimed(delivery)
-            drop(delivery, text, revoke=False)
+            outcome = holder.outcome if isinstance(holder, Attempt) else ""
+            return _BY_OUTCOME.get(outcome, Event.IN_USE), f"second delivery, {text}"
         case RejectionReason.ELSEWHERE:
-            _send_on(process, delivery, refused.since)
-    if not revoke and getattr(holder, "outcome", "") != Outcome.RETRY:
-        # Also if the attempt is claimed, because that claim may be about to be taken back.
-        resend.send_own_call(delivery)
-    return drop(delivery, text, revoke=revoke)
-
-
-def drop(delivery: Delivery, reason: str, *, revoke: bool) -> NoReturn:
-    """Raise Ignore. With `revoke`, first mark the task as revoked, so that callers do not wait for ever."""
-    logger.info("%s not run: %s", delivery, reason)
-    if revoke:
-        store_revoked(delivery.task, delivery.request, reason)
-    raise Ignore(reason)
+            replaced_at, stray = process.client.store_replaced_at, delivery.message.is_stray
+            if is_of_former_store(nominal, replaced_at=replaced_at, began=refused.since, stray=stray):
+                return Event.FORMER_STORE, "it was planned in the store that was here before"
+    return _BY_REASON[refused.reason], text
 
 
 def _report(process: PoolProcess, delivery: Delivery, refused: Rejected) -> None:
@@ -165,60 +155,22 @@ def _report(process: PoolProcess, delivery: Delivery, refused: Rejected) -> None
     process.directory.leave_rejected(delivery.nonce, encode(record))
 
 
-def _send_on(process: PoolProcess, delivery: Delivery, namespace_began: datetime | None) -> NoReturn:
-    """Publish a message again, because the beat that sent it uses another store than this worker.
-
-    Workers of both stores consume this queue. So sooner or later a worker of the beat's store gets the
-    message.
-    """
-    header, nominal = delivery.header, delivery.occurrence.nominal
-    replaced_at, stray = process.client.store_replaced_at, header.passed_on >= _PASSED_ON_OLDER
-    if is_of_former_store(nominal, replaced_at=replaced_at, began=namespace_began, stray=stray):
-        # If its store comes back, its beat sends the run again.
-        drop(delivery, "it was planned in the store that was here before", revoke=True)
-    logger.log(
-        logging.INFO if header.passed_on else logging.WARNING,
-        "%s was planned in another store than %s, and is sent on: "
-        "set jobguard_endpoints to one store for all beats and workers",
-        *(delivery, ", ".join(process.settings.endpoints)),
-    )
-    _pass_on(delivery, "it was planned in another store")
-
-
-def _pass_on(delivery: Delivery, reason: str) -> NoReturn:
-    """Publish a message again that only a worker of another store or namespace can run."""
-    passed_on = delivery.header.passed_on + 1
-    # After a day, the beat that planned the run has ended it.
-    if passed_on > _PASSED_ON_MAX:
-        drop(delivery, f"{reason}, and no worker there took it", revoke=True)
-    header = delivery.to_send_again().with_header(passed_on=passed_on).header
-    pause = _PASSED_ON_S[min(passed_on, len(_PASSED_ON_S)) - 1]
-    sent = resend.send(
-        delivery.task, delivery.request, header, after_s=pause, patience_s=resend.BROKER_PATIENCE_S
-    )
-    if not sent and delivery.task.acks_late:
-        raise Reject(reason, requeue=True)
-    raise Ignore(f"{reason}, and sent on")
-
-
-def _complete(delivery: Delivery, done: Done) -> Recorded:
-    """Drop the delivery of a completed attempt. If Celery lacks the result, return the recorded outcome."""
-    reason = f"this attempt {done.verdict} already"
+def _completed(delivery: Delivery, done: Done) -> tuple[Event, str]:
     if done.verdict not in (Verdict.RAN, Verdict.FAILED):
-        drop(delivery, f"{done.verdict}: {done.reason}", revoke=True)
+        return Event.OVER, f"{done.verdict}: {done.reason}"
+    why = f"this attempt {done.verdict} already"
     if _is_settled_soon(delivery, done):
-        drop(delivery, reason, revoke=False)
+        return Event.ANSWERED, why
     if done.verdict is Verdict.RAN and done.result is None:
-        drop(delivery, f"{reason}, and its result was not kept", revoke=True)
-    logger.info("%s not run: %s; giving the recorded outcome", delivery, reason)
-    return Recorded(done)
+        return Event.OVER, f"{why}, and its result was not kept"
+    return Event.RESULT_MISSING, why
 
 
 def _is_settled_soon(delivery: Delivery, done: Done) -> bool:
     """Wait until Celery has stored the result of a completed attempt. Returns False if it does not."""
     # A result can be missing only if a process died, and then this is a redelivery. Any other copy of the
     # message may arrive after the stored result has expired, and must not call the task's links again.
-    if not delivery.is_redelivery:
+    if not delivery.message.is_redelivery:
         # Unless a worker without jobguard has run a copy, asked for this retry, and overwritten the result.
         return delivery.r <= done.r or not awaits_retry(delivery.task, delivery.request)
     if not is_readable(delivery.task, delivery.request):
@@ -253,18 +205,13 @@ def _running_instead(process: PoolProcess, refused: Rejected) -> str:
     return refused.text + (f", renewed {lease.grantedTTL - lease.TTL} s ago" if lease.TTL >= 0 else "")
 
 
-_skipped: set[str] = set()
-"""Jobs for which this process has logged that `overlap` skips runs."""
-
-
+@cache  # once for each job
 def _log_first_skip(job: str) -> None:
-    if job not in _skipped:
-        _skipped.add(job)
-        logger.warning(
-            "jobguard: a run of %s is skipped, because the one before has not ended. Celery's own beat would "
-            "start both; here the policy `overlap` decides",
-            job,
-        )
+    logger.warning(
+        "jobguard: a run of %s is skipped, because the one before has not ended. Celery's own beat would "
+        "start both; here the policy `overlap` decides",
+        job,
+    )
 
 
 def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] | None) -> None:
@@ -286,12 +233,14 @@ def _is_last_message(delivery: Delivery, record: Open) -> bool:
     return same and record.published <= delivery.header.published + 1
 
 
-def _skip(process: PoolProcess, delivery: Delivery, reason: str, opened: Seen[Open] | None) -> None:
+def _skip(process: PoolProcess, delivery: Delivery, refused: Rejected) -> NoReturn:
+    header, reason = delivery.header, _running_instead(process, refused)
+    _log_first_skip(header.job)
     done = delivery.done_without_claim(Verdict.SKIPPED, reason)
-    header = delivery.header
-    at = claims.retry_to_settle(opened, header.n, delivery.r)
+    at = claims.retry_to_settle(refused.waiting, header.n, delivery.r)
     step = claims.settle(process.keys, delivery.occurrence, header.n, at, done, identity=header.identity)
     try:
         process.send(step, time.monotonic() + process.settings.timeout)
     except (Unavailable, OutcomeUnknown, ServerError):
         process.leave_unsent(delivery.nonce, step)
+    resend.drop(delivery, delivery.fate(Event.OVER), f"skipped: {reason}")

@@ -1,23 +1,25 @@
-"""Publish a task's message again, because a worker took it from the queue and did not complete the task."""
+"""Carry out the fate of a message that a worker took from the queue and did not run: see message_fate.py."""
 
+import logging
 import threading
+from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any
+from typing import NoReturn
 
 import msgspec
-from celery.app.task import Context
+from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
 
 from jobguard.celery.message_header import header_kept
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.message_fate import Action, Callers, Fate
+from jobguard.celery.task.saved_results import store_revoked
 from jobguard.celery.task.stopping import without_soft_limit
 from jobguard.runs.records.header import HEADER, Header
 
 logger = get_logger(__name__)
 
-LATER_S = 30.0
-"""How long to wait before the next try of a run that cannot start now. A beat waits as long."""
-BROKER_PATIENCE_S = 600.0
+_BROKER_PATIENCE_S = 600.0
 """How long to wait for a broker. A host that cannot reach the store may not reach the broker either, and then
 the process has nothing else to do.
 """
@@ -25,13 +27,50 @@ _CONFIRM_S = 3.0
 """How long to wait for RabbitMQ to confirm. The main process waits in its event loop, so it must be short."""
 
 
-def send(
-    task: Any, request: Context, header: Header, *, after_s: float = 0.0, patience_s: float = 0.0
-) -> bool:
-    """Publish a request's message again, with a new jobguard header. Returns whether that succeeded.
+def carry_out(
+    delivery: Delivery,
+    fate: Fate,
+    why: str = "",
+    *,
+    tell_beat: Callable[[], None] | None = None,
+    patience_s: float = _BROKER_PATIENCE_S,
+) -> Fate:
+    """Do what `fate` says, and return the fate that the message has met. The caller then answers Celery.
+
+    `tell_beat` writes to the store that the run is returned to the leading beat, or given up.
+    """
+    if fate.action in (Action.RETURN_TO_BEAT, Action.GIVE_UP):
+        assert tell_beat is not None, "its event can lead to this"
+        tell_beat()
+    elif fate.header is not None and not send(delivery, fate.header, fate.after_s, patience_s):
+        fate = fate.if_unsent or Fate(Action.DROP, fate.callers)
+    if fate.callers is Callers.REVOKE:
+        store_revoked(delivery.task, delivery.request, why)
+    return fate
+
+
+def drop(
+    delivery: Delivery,
+    fate: Fate,
+    why: str,
+    *,
+    level: int = logging.INFO,
+    tell_beat: Callable[[], None] | None = None,
+) -> NoReturn:
+    """End a delivery in a pool process. After `Ignore`, Celery acknowledges it, and stores no result."""
+    why = fate.why.format(why)
+    logger.log(level, "%s not run: %s", delivery, why)
+    if carry_out(delivery, fate, why, tell_beat=tell_beat).action is Action.REQUEUE:
+        raise Reject(why, requeue=True)
+    raise Ignore(why)
+
+
+def send(delivery: Delivery, header: Header, after_s: float = 0.0, patience_s: float = 0.0) -> bool:
+    """Publish a message again, with a new jobguard header. Returns whether that succeeded.
 
     `patience_s` is the time to wait for an unreachable broker. Only a process that runs tasks has any.
     """
+    task, request = delivery.task, delivery.request
     again = task.signature_from_request(request)
     again.set(headers={**(again.options.get("headers") or {}), HEADER: msgspec.to_builtins(header)})
     # A soft time limit would lose the message, or leave it open whether the broker has it.
@@ -46,47 +85,6 @@ def send(
             with header_kept(request.id, lambda: again.options["headers"][HEADER]):
                 again.apply_async(countdown=after_s, confirm_timeout=_CONFIRM_S)
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
-        what = header.text(int(request.retries or 0), request.id)
-        logger.warning("%s: cannot be sent again by its worker: %s", what, error)
+        logger.warning("%s: cannot be sent again by its worker: %s", delivery, error)
         return False
     return True
-
-
-def send_own_call(delivery: Delivery) -> None:
-    """Publish the message again later if its arguments come from a retry or a replacement.
-
-    The leading beat sends other messages again, but it knows only the arguments in the schedule.
-    """
-    if delivery.header.own_call:
-        _send_later(delivery)
-
-
-def send_handed_back(delivery: Delivery) -> None:
-    """See to it that a message comes again whose body has raised `Reject(requeue=True)`."""
-    if not delivery.task.acks_late:  # Celery has acknowledged it, so the broker does not deliver it again
-        send_own_call(delivery)
-
-
-def send_unclaimed(delivery: Delivery) -> bool:
-    """Publish a message again later that could not be claimed, unless a beat does. Returns whether it was."""
-    # No beat sends a redelivery if its run has ended without a result, or if it is an old worker's retry.
-    if delivery.is_unknown_to_beats or delivery.is_redelivery:
-        return _send_later(delivery.to_send_again())
-    return False
-
-
-def _send_later(delivery: Delivery) -> bool:
-    # This does not go on for ever. When the run has ended, the store rejects the claim, and the message
-    # is not published again.
-    message = delivery.task, delivery.request, delivery.header
-    return send(*message, after_s=LATER_S, patience_s=BROKER_PATIENCE_S)
-
-
-def is_the_same_call(request: Context, retry: Any) -> bool:
-    if retry is None:
-        return True
-    asked = tuple(request.args or ()), dict(request.kwargs or {})
-    try:
-        return bool((tuple(retry.args), dict(retry.kwargs)) == asked)
-    except Exception:  # noqa: BLE001 - an array's == gives an array
-        return False

@@ -16,6 +16,7 @@ from jobguard.celery import current
 from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit import REPLACED, RETRIED
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.message_fate import Event
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.stopping import GREEN_LIMIT
 from jobguard.celery.task.worker_directory import Activity
@@ -65,7 +66,7 @@ def run(process: PoolProcess, delivery: Delivery, store_error: str, body: Callab
         raise
     except Reject as reject:
         if reject.requeue:
-            resend.send_handed_back(delivery)
+            resend.carry_out(delivery, delivery.fate(Event.HANDED_BACK))
         else:
             leave_verdict(Verdict.FAILED, kept_text(f"rejected: {reject.reason}"))
         raise

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
-import msgspec
 from billiard.einfo import ExceptionWithTraceback
 from celery.exceptions import Reject, Retry, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.log import get_logger
@@ -19,6 +18,8 @@ from celery.worker.state import task_ready
 
 from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit_option import OPTION
+from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.message_fate import Action, Callers, Death, Fate
 from jobguard.celery.task.saved_results import is_settled
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.dead_pool_processes import Ending, Unstarted
@@ -30,8 +31,6 @@ logger = get_logger(__name__)
 
 _HANGS_S = 60.0
 """After so long, a process that has a message and has not claimed its run probably hangs."""
-_DEATHS_MAX = 4
-"""After so many, a call that no beat can send counts as lost. `on_lost: rerun` allows as many attempts."""
 
 
 class GuardedRequest:
@@ -94,10 +93,10 @@ class GuardedRequest:
             self._main.process_of_call_ended(self, lambda _: proceed(exc_info, send_failed_event, return_ok))
             return None
         # After a time limit or a revoke, Celery need not wait, because the run has failed in any case.
-        resend_later = partial(self._resend_own_call, header)
+        found_late = partial(self._found_late, header)
         if isinstance(exc, TimeLimitExceeded) and not self._repeats_after_limit():
             reason = f"hard time limit: {exc}"
-            self._main.process_ended(header, self, Ending.STOPPED, reason, late=resend_later)
+            self._main.process_ended(header, self, Ending.STOPPED, reason, late=found_late)
             return proceed(exc_info, send_failed_event, return_ok)
         # Terminated alone is no proof of a revoke. Billiard raises it for any death of a process that was
         # ever sent that signal.
@@ -107,17 +106,14 @@ class GuardedRequest:
             return proceed(exc_info, send_failed_event, return_ok)
 
         def then(left: Done | Unstarted | None) -> None:
-            match left:
-                case Done(n=header.n) if self._deliver_recorded(header, left):
-                    return
-                case Unstarted() if self._leave_to_others(exc, left.header(header), left):
-                    return
+            if self._leave_to_others(exc, header, left):
+                return
             proceed(exc_info, send_failed_event, return_ok)
             if not isinstance(left, Unstarted):
                 self._fail_cancelled(exc)
 
         reason = f"{type(exc).__name__}: {exc}"
-        self._main.process_ended(header, self, Ending.LOST, reason, then, resend_later)
+        self._main.process_ended(header, self, Ending.LOST, reason, then, found_late)
         return None
 
     def _repeats_after_limit(self) -> bool:
@@ -156,85 +152,49 @@ class GuardedRequest:
             store = self.store_errors
             self.task.backend.mark_as_failure(self.id, lost, request=self._context, store_result=store)
 
-    def _leave_to_others(self: Any, exc: BaseException, header: Header, left: Unstarted) -> bool:
-        """Let another delivery run a task whose body had not begun, and keep Celery from storing a failure.
-
-        Sends the message again if there is no other delivery. Returns False if Celery must handle the
-        failure, because the task was revoked or cancelled, or because Celery returns the message to the
-        broker.
-        """
-        task = self.task
-        ended_by_us = isinstance(exc, Terminated) or self._already_cancelled or self._already_revoked
-        if ended_by_us or self._goes_back or (task.acks_late and task.reject_on_worker_lost):
-            return False
-        if left.resend and header.own_call and self._is_hopeless(header):
-            self._main.give_up(header, self)
-            return False
+    def _leave_to_others(
+        self: Any, exc: BaseException, header: Header, left: Done | Unstarted | None
+    ) -> bool:
+        """Let another delivery give the result, if one can. Returns False if Celery must handle `exc`."""
+        task, death = self.task, Death.OTHERWISE
+        match left:
+            case Done(n=header.n, verdict=Verdict.RAN | Verdict.FAILED) if not is_settled(
+                task, self._context
+            ):
+                death = Death.AFTER_VERDICT
+                logger.warning("%s: outcome was recorded before its process died; delivering it again", self)
+            case Unstarted() if not (isinstance(exc, Terminated) or self._is_withdrawn()):
+                death, header = Death.BEFORE_BODY if left.resend else Death.NOT_NEEDED, left.header(header)
         task_ready(self)
-        sent = left.resend and self._resend(header)
-        follows = "sent again" if sent else "left to the next delivery"
-        logger.warning("%s: its process died before a guarded body began; %s", self, follows)
-        if task.acks_late and not self.acknowledged:
+        fate = self._carry_out(
+            death, header, self._goes_back or (task.acks_late and task.reject_on_worker_lost)
+        )
+        if fate.callers is Callers.ERROR:
+            return False
+        if isinstance(left, Unstarted):
+            follows = "sent again" if fate.action is Action.RESEND else "left to the next delivery"
+            logger.warning("%s: its process died before a guarded body began; %s", self, follows)
+        if fate.action is Action.REQUEUE:
+            self.reject(requeue=True)
+        elif task.acks_late and not self.acknowledged:
             self.acknowledge()
         return True
 
-    def _resend(self: Any, header: Header) -> bool:
-        """Send a message again whose process died before the task began. Returns whether it was sent.
+    def _found_late(self: Any, header: Header, left: Done | Unstarted | None) -> None:
+        """Look after a message whose run is still open, although Celery has reported the call as failed."""
+        if isinstance(left, Unstarted) and left.resend and not self._is_withdrawn():
+            self._carry_out(Death.FOUND_LATE, left.header(header), self._goes_back)
 
-        The message may itself kill each process that takes it. So only the first replacement is sent at once.
-        After that, the leading beat sends the run again, each time after a pause. If no beat knows the
-        arguments of this call, this worker sends the message, after such a pause.
-        """
-        if header.replaces != (self._context.retries or 0):
-            return _replace(self, header)
-        return header.own_call and _replace(self, header, resend.LATER_S)
+    def _is_withdrawn(self: Any) -> bool:
+        return bool(self._already_cancelled or self._already_revoked)
 
-    def _is_hopeless(self: Any, header: Header) -> bool:
-        """Whether the message has killed so many processes that it probably kills each of them."""
-        return _deaths(self, header) >= _DEATHS_MAX
-
-    def _resend_own_call(self: Any, header: Header, left: Done | Unstarted | None) -> None:
-        """Send the message again later if the task had not begun and no beat knows this call's arguments.
-
-        Celery has already reported the call as failed, because it reached a hard time limit, or the store was
-        away for too long. But its run is still open.
-        """
-        gone = self._goes_back or self._already_cancelled or self._already_revoked
-        if gone or not (isinstance(left, Unstarted) and left.resend):
-            return
-        header = left.header(header)
-        if not header.own_call:
-            return
-        if self._is_hopeless(header):
-            self._main.give_up(header, self)
-        else:
-            _replace(self, header, resend.LATER_S)
-
-    def _deliver_recorded(self: Any, header: Header, done: Done) -> bool:
-        """Deliver the message again if the run's outcome is in the store, but not in the result backend.
-
-        The process died in between. The next delivery returns the recorded result, and Celery calls the
-        task's links.
-        """
-        if done.verdict not in (Verdict.RAN, Verdict.FAILED) or is_settled(self.task, self._context):
-            return False
-        logger.warning("%s: outcome was recorded before its process died; delivering it again", self)
-        task_ready(self)
-        if self.task.acks_late and not self.acknowledged:
-            self.reject(requeue=True)
-            return True
-        return _replace(self, header)
-
-
-def _deaths(request: Any, header: Header) -> int:
-    """Return how many processes have died with this message and those that it replaces."""
-    return header.deaths + 1 if header.replaces == (request._context.retries or 0) else 1
-
-
-def _replace(request: Any, header: Header, after_s: float = 0.0) -> bool:
-    retries, deaths = request._context.retries or 0, _deaths(request, header)
-    ours = msgspec.structs.replace(header, replaces=retries, deaths=deaths)
-    return resend.send(request.task, request._context, ours, after_s=after_s)
+    def _carry_out(self: Any, death: Death, header: Header, celery_requeues: bool) -> Fate:
+        delivery = Delivery(self.task, self._context, header, header.occurrence)
+        unacknowledged = self.task.acks_late and not self.acknowledged
+        fate = delivery.fate(death, unacknowledged=unacknowledged, celery_requeues=celery_requeues)
+        return resend.carry_out(
+            delivery, fate, tell_beat=partial(self._main.give_up, header, self), patience_s=0
+        )
 
 
 def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:

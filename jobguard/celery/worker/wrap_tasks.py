@@ -23,8 +23,8 @@ from celery.utils.imports import symbol_by_name
 from jobguard.celery.message_header import header_kept
 from jobguard.celery.task import celery_aio_pool, celery_batches
 from jobguard.celery.task.call_limit_option import read_option
+from jobguard.celery.task.delivered_message import is_the_same_call
 from jobguard.celery.task.guard import Guard
-from jobguard.celery.task.resend import is_the_same_call
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import ConfigurationError, JobguardError

@@ -149,7 +149,7 @@ def test_all_messages_that_follow_the_retry_of_an_old_worker_say_that_no_beat_se
         raise Reject(requeue=True)
 
     sent = []
-    monkeypatch.setattr(resend, "send", lambda _task, _request, header, **_: sent.append(header))
+    monkeypatch.setattr(resend, "send", lambda _, header, *__: sent.append(header))
     ours = header(bench.namespace, bench.plan("old", "t"), 1)
     task.request.update({"retries": 1, HEADER: ours})
     with pytest.raises(Reject):
@@ -162,7 +162,7 @@ def test_the_retry_of_an_old_worker_is_sent_again_if_its_claim_is_taken_back(
 ) -> None:
     """Its claim has told the beats that only this message has the arguments, so they do not send it."""
     sent = []
-    monkeypatch.setattr(resend, "send", lambda _task, _request, header, **_: sent.append(header))
+    monkeypatch.setattr(resend, "send", lambda _, header, *__: sent.append(header))
     task.request.retries = 1
     with claims_answered_late(ended), pytest.raises(Ignore, match="left unclaimed"):
         Guard(app).run(task, task.request, header(bench.namespace, bench.plan("old", "t"), 1), lambda: None)

@@ -65,9 +65,7 @@ DROPPED_ON_PURPOSE: dict[str, Callable[[Event | Death, Header], bool]] = {
     "after a day, the beat that planned the run has ended it": lambda event, header: (
         event in ELSEWHERE and header.passed_on >= 3000
     ),
-    "its store is gone": lambda event, header: (
-        event is Event.REPLACED_STORE or (event is Event.OLDER_STORE and header.passed_on >= 10)
-    ),
+    "its store is gone": lambda event, _: event is Event.FORMER_STORE,
     "the run is not open, and no beat is about to plan it": lambda event, header: (
         event is Event.NOT_PLANNED and (not header.without_store or header.passed_on >= 10)
     ),
@@ -143,9 +141,7 @@ class Worker:
     did: list[object] = field(default_factory=list)
     callers: Callers = Callers.WAIT
 
-    def send(
-        self, _task: object, _request: object, header: Header, *, after_s: float = 0, **_: float
-    ) -> bool:
+    def send(self, _: Delivery, header: Header, after_s: float, _patience_s: float) -> bool:
         self.did.append((header, after_s))
         return self.broker_is_up
 
@@ -283,9 +279,8 @@ SITUATIONS: dict[str, tuple[Event | Death, Callable[[Worker], None]]] = {
     "hard limit": (Event.HARD_LIMIT, lambda worker: worker.claims(gevent.Timeout())),
     "namespace": (Event.OTHER_NAMESPACE, lambda worker: worker.claims(AssertionError(), namespace="other")),
     "other store": (Event.OTHER_STORE, claims(RejectionReason.ELSEWHERE)),
-    "older store": (Event.OLDER_STORE, claims(RejectionReason.ELSEWHERE, since=START)),
     "replaced store": (
-        Event.REPLACED_STORE,
+        Event.FORMER_STORE,
         lambda worker: worker.claims(OF_ANOTHER_STORE, replaced_at=START.timestamp()),
     ),
     "not planned": (Event.NOT_PLANNED, claims(RejectionReason.UNKNOWN)),

@@ -27,6 +27,7 @@ from jobguard.celery.task import claiming, rejected, resend, run_without_store
 from jobguard.celery.task.claiming import Claim, Unguarded
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import Guard, after_delivery, keep_receivers_in_one_list
+from jobguard.celery.task.message_fate import Action, Event
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.worker_directory import WorkerLease
 from jobguard.celery.worker.dead_pool_processes import Ending, Unstarted
@@ -107,7 +108,8 @@ def test_a_message_keeps_our_header_though_its_task_replaces_the_headers(
             with pytest.raises(Ignore):
                 task.replace(task.s(8))
         else:
-            assert resend.send(task, request, Delivery.read(task, request, OWN).header)
+            delivery = Delivery.read(task, request, OWN)
+            assert resend.send(delivery, delivery.header)
     (message,) = sent
     assert (message["tenant"], message[HEADER].get("own_call", False)) == ("a", how != "retried")
 
@@ -269,7 +271,8 @@ def test_a_soft_limit_loses_no_message_that_is_being_sent_again(
     monkeypatch.setattr(owner, step, take_slowly)
     before = signal.signal(signal.SIGUSR1, exceed)
     try:
-        assert resend.send_unclaimed(Delivery.read(task, delivered(OWN), OWN))
+        delivery = Delivery.read(task, delivered(OWN), OWN)
+        assert resend.carry_out(delivery, delivery.fate(Event.CANNOT_CLAIM)).action is Action.RESEND
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert_later(sent)

@@ -105,7 +105,7 @@ def test_a_run_that_needs_its_turn_or_whose_process_was_suspended_is_left_unclai
         keys=Keys("default"),
         settings=Settings(),
     )
-    task, request = SimpleNamespace(name="t", acks_late=False), SimpleNamespace(id="1", retries=0)
+    task, request = SimpleNamespace(name="t", acks_late=False), Context(id="1", retries=0)
 
     def without_store() -> object:
         ours = header("default", Occurrence("work", START), 1, without_store=True)
@@ -135,7 +135,7 @@ def test_a_retry_of_a_body_that_ran_unguarded_runs_at_once(stage: Stage, directo
     leader.plan_due()
 
     def deliver(retries: int) -> object:
-        request: Any = SimpleNamespace(id="1", retries=retries, hostname="w1@test")
+        request = Context(id="1", retries=retries, hostname="w1@test")
         told = header(keys.namespace, Occurrence("work", stage.now), 1)
         task = SimpleNamespace(name="t", acks_late=False)
         return claiming.claim(process, Delivery.read(task, request, told))
@@ -180,7 +180,7 @@ def test_a_body_that_ran_unguarded_has_no_verdict_if_celery_has_published_its_re
     told = header(stage.keys.namespace, Occurrence("work", START), 1)
 
     def verdicts(body: Callable[[Any], None]) -> int:
-        request: Any = SimpleNamespace(id="1", retries=0, hostname="w1@test")
+        request = Context(id="1", retries=0, hostname="w1@test")
         delivery = Delivery.read(SimpleNamespace(name="t"), request, told)
         before = len(directory.unsent())
         with suppress(Retry):
@@ -222,7 +222,7 @@ def test_a_body_that_ran_unguarded_has_a_verdict_unless_another_message_follows(
         report=lambda *_: None,
         leave_unsent=lambda _, done: left.append(done),
     )
-    request: Any = SimpleNamespace(id="1", retries=1, hostname="w1@test", **notes)
+    request = Context(id="1", retries=1, hostname="w1@test", **notes)
     task = SimpleNamespace(name="t", acks_late=False)
     delivery = Delivery.read(task, request, header("default", Occurrence("work", START), 1))
 
@@ -241,7 +241,7 @@ def test_each_run_of_a_batch_that_ran_unguarded_has_its_verdict(
     process = PoolProcess(Settings(endpoints=stage.client.urls, namespace=stage.keys.namespace), directory)
     for number in range(2):
         told = header(stage.keys.namespace, Occurrence("work", START + timedelta(minutes=number)), 1)
-        request: Any = SimpleNamespace(id=str(number), retries=0, hostname="w1@test")
+        request = Context(id=str(number), retries=0, hostname="w1@test")
         delivery = replace(Delivery.read(SimpleNamespace(name="t"), request, told), nonce="batch")
         run_without_store.run(process, delivery, "it is away", lambda: None)
     process.client.close()

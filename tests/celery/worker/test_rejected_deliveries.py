@@ -10,7 +10,7 @@ from celery.app.task import Context
 from celery.exceptions import Ignore
 
 from jobguard import Client, observe
-from jobguard.celery.task import rejected
+from jobguard.celery.task import rejected, resend
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.worker_directory import REJECTED_MAX, WorkerDirectory
@@ -112,7 +112,7 @@ def record(text: str) -> bytes:
 def test_a_message_of_another_namespace_is_rejected(directory: WorkerDirectory) -> None:
     settings = Settings(endpoints=(f"http://127.0.0.1:{refusing_port()}",), namespace="ours")
     process = PoolProcess(settings, directory)
-    request: Any = SimpleNamespace(id="1", retries=0, hostname="w1@test")
+    request = Context(id="1", retries=0, hostname="w1@test")
     task = SimpleNamespace(name="t", acks_late=False)
     theirs = header("theirs", Occurrence("digest", NOW), 1)
     with pytest.raises(Ignore, match="theirs"):
@@ -136,15 +136,15 @@ def test_a_message_that_no_beat_may_send_again_goes_on_to_a_worker_of_its_namesp
     skipped the run.
     """
     sent: list[Any] = []
-    monkeypatch.setattr(rejected.resend, "send", lambda *message, **_: sent.append(message) or True)
-    monkeypatch.setattr(rejected, "store_revoked", lambda *_: None)
+    monkeypatch.setattr(resend, "send", lambda *message, **_: sent.append(message) or True)
+    monkeypatch.setattr(resend, "store_revoked", lambda *_: None)
     process: Any = SimpleNamespace(settings=Settings(namespace="ours"), directory=directory, pid=1)
     theirs = header("theirs", Occurrence("digest", NOW), 1) | {why: True, "passed_on": passed_on}
     request = Context(id="1", retries=1, hostname="w1@test")
     task = Celery(set_as_current=False).task(header, name="t")
     with pytest.raises(Ignore, match="theirs"):
         rejected.reject_other_namespace(process, Delivery.read(task, request, theirs))
-    assert [message[2].passed_on for message in sent] == [passed_on + 1] * goes_on
+    assert [message[1].passed_on for message in sent] == [passed_on + 1] * goes_on
 
 
 @pytest.mark.parametrize(
@@ -156,15 +156,16 @@ def test_a_run_of_a_store_that_is_gone_does_not_go_round_all_day(
 ) -> None:
     """These processes began after our store had replaced the other, so they know nothing of it."""
     sent: list[Any] = []
-    monkeypatch.setattr(rejected.resend, "send", lambda *message, **_: sent.append(message) or True)
-    monkeypatch.setattr(rejected, "is_settled", lambda *_: True)
+    monkeypatch.setattr(resend, "send", lambda *message, **_: sent.append(message) or True)
+    monkeypatch.setattr(rejected, "_report", lambda *_: None)
     said = header("ours", Occurrence("digest", due), 1, identity="gone") | {"passed_on": passed_on}
     request = Context(id="1", retries=0, hostname="w1@test")
     task = Celery(set_as_current=False).task(header, name="t")
     delivery = Delivery.read(task, request, said)
     process: Any = SimpleNamespace(client=SimpleNamespace(store_replaced_at=0.0), settings=Settings())
+    refused = Rejected(RejectionReason.ELSEWHERE, "elsewhere", since=NOW + timedelta(seconds=1))
     with pytest.raises(Ignore):
-        rejected._send_on(process, delivery, NOW + timedelta(seconds=1))
+        rejected.reject(process, delivery, refused)
     assert bool(sent) is goes_on
 
 
@@ -181,8 +182,8 @@ def test_a_run_that_was_sent_without_the_store_waits_until_a_beat_has_planned_it
     """It began half a minute late or not at all, and its callers were told that it had been revoked."""
     sent: list[Any] = []
     revoked: list[Any] = []
-    monkeypatch.setattr(rejected.resend, "send", lambda *message, **_: sent.append(message) or True)
-    monkeypatch.setattr(rejected, "store_revoked", lambda *told: revoked.append(told))
+    monkeypatch.setattr(resend, "send", lambda *message, **_: sent.append(message) or True)
+    monkeypatch.setattr(resend, "store_revoked", lambda *told: revoked.append(told))
     said = header("ours", Occurrence("digest", NOW), 1, without_store=without_store) | {
         "passed_on": passed_on
     }

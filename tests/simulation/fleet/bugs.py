@@ -157,12 +157,11 @@ _BUGS = [
         "drops_a_retry_that_no_beat_can_send",
         "A worker without the store drops a retry with other arguments, which no beat can send again.",
         "04b0829 Send a message again that no beat could, each time a worker has used it up",
-        "jobguard.celery.task.resend",
-        "send_unclaimed",
+        "jobguard.celery.task.message_fate",
+        "decide",
         r"""
--    if delivery.is_unknown_to_beats or delivery.is_redelivery:
-+    if delivery.is_redelivery:
-         return _send_later(delivery.to_send_again())
+-        case Event.CANNOT_CLAIM if unknown_to_beats or message.is_redelivery:
++        case Event.CANNOT_CLAIM if message.is_redelivery:
 """,
         Temper(faults=("cut_off_from_store",), pause_s=5, habits=("retries",), every_s=10),
     ),
