@@ -21,6 +21,7 @@ from jobguard.runs.keys import Keys, Occurrence, moment, stamp
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
 from jobguard.runs.records.schedule import Identity
+from jobguard.runs.state import Standing, reads, state_of
 from jobguard.runs.transaction_parts import (
     Seen,
     Transaction,
@@ -118,10 +119,7 @@ def claim(
             get_op(keys.open(occurrence)),
         ),
         failure=(
-            get_op(keys.open(occurrence)),
-            get_op(own),
-            get_op(keys.active(occurrence)),
-            get_op(keys.done(occurrence)),
+            *reads(keys, occurrence, n, r),
             get_prefix_op(keys.prefix("running", occurrence.job), limit=8),
             get_op(keys.child(lease, attempt.child)) if attempt.child else get_op(own),
             get_op(keys.identity()),
@@ -156,40 +154,41 @@ def _read_claim(
         seen = see(first(answer, -1), Open)
         assert seen is not None, "the claim compared it"
         return Claimed(answer.revision, seen)
-    opened, own = see(first(answer, 0), Open), see(first(answer, 1), Attempt)
-    active, done = see(first(answer, 2), Active), see(first(answer, 3), Done)
+    state = state_of(answer)
+    opened, own, active = state.open, state.attempt, state.active
     mine = attempt.nonce
     if own and own.record.nonce == mine and active and active.record.nonce == mine and opened:
         return Claimed(active.create_revision, opened)  # an earlier sending of this claim had succeeded
     holder, token = (active.record, active.create_revision) if active else (None, 0)
-    whose = see(first(answer, 6), Identity)
+    whose = see(first(answer, -1), Identity)
     if identity and (whose is None or whose.record.id != identity):
         began = whose.record.since if whose else None
         return Rejected(RejectionReason.ELSEWHERE, "it was planned in another store", since=began)
-    if done:
-        record = done.record
-        text = f"already {record.verdict}" + _at(record.host, record.pid)
-        return Rejected(RejectionReason.DONE, text, None, record, record.token)
+    standing = state.standing(attempt.n, attempt.r)
+    if state.done:
+        done = state.done.record
+        text = f"already {done.verdict}" + (f" on {done.host} pid {done.pid}" if done.host else "")
+        return Rejected(RejectionReason.DONE, text, None, done, done.token)
     if opened is None:
         return Rejected(RejectionReason.UNKNOWN, "this run is not open")
-    if own and holder and (holder.n, holder.r) == (attempt.n, attempt.r):
+    if standing is Standing.RUNNING and holder:
         return Rejected(RejectionReason.RUNNING, f"already running on {holder.holder}", holder, token=token)
-    if own:
+    if standing is Standing.SPENT and own:
         text = f"attempt already claimed by {own.record.holder}"
         return Rejected(RejectionReason.CLAIMED, text, own.record, token=own.create_revision)
-    at, asked = (opened.record.n, opened.record.r), (attempt.n, attempt.r)
-    if at > asked:
-        text = f"attempt {at[0]} retry {at[1]} is open by now"
+    same_attempt = opened.record.n == attempt.n
+    if standing is Standing.PASSED:
+        text = f"attempt {opened.record.n} retry {opened.record.r} is open by now"
         # Within the same attempt, this is a copy of a message that ran without a guard. The retry that is
         # open has the same task id, and a delivery that is superseded has its task id revoked.
-        reason = RejectionReason.CLAIMED if at[0] == attempt.n else RejectionReason.SUPERSEDED
+        reason = RejectionReason.CLAIMED if same_attempt else RejectionReason.SUPERSEDED
         return Rejected(reason, text, holder, token=token)
     waits = "the attempt before has not handed over yet"
-    if at < asked and holder:
+    if standing is Standing.EARLY and holder:
         return Rejected(RejectionReason.PREDECESSOR, waits, holder, token=token)
-    if attempt.child and first(answer, 5) is None:
+    if attempt.child and first(answer, -2) is None:
         return Rejected(RejectionReason.CHILD, "the worker has given up this pool process")
-    others = [kv for kv in kvs(answer, 4) if keys.occurrence(kv.key) != occurrence]
+    others = [kv for kv in kvs(answer, -3) if keys.occurrence(kv.key) != occurrence]
     if others and overlap != "allow":
         other = decode(others[0].value, Active)
         which = keys.occurrence(others[0].key)
@@ -197,7 +196,7 @@ def _read_claim(
         token = others[0].mod_revision
         return Rejected(RejectionReason.OVERLAP, text, other, token=token, other=which, waiting=opened)
     # If the attempt before has handed over since `earlier_retry` was read, the next claim goes without that.
-    before = opened if at < asked and at[0] == attempt.n else None
+    before = opened if standing is Standing.EARLY and same_attempt else None
     return Rejected(RejectionReason.PREDECESSOR, waits, earlier_retry=before)
 
 
@@ -302,7 +301,3 @@ def _nothing_else_running(keys: Keys, occurrence: Occurrence) -> tuple[Compare, 
         compare_none(prefix, own),
         compare_none(own + b"\0", prefix_end(prefix)),
     )
-
-
-def _at(host: str, pid: int) -> str:
-    return f" on {host} pid {pid}" if host else ""

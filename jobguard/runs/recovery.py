@@ -5,7 +5,7 @@ An attempt is lost in these cases, and `_lost` decides what follows:
     its body is stopped, or raises SystemExit    `abandon` in celery/task/guard.py
     its pool process dies                        `free_claim` in celery/worker/dead_pool_processes.py
     no process of its worker runs it             `_free_abandoned` in celery/worker/main_process.py
-    its worker's lease expires                   `maybe_lost` in celery/beat/recover_runs.py
+    its worker's lease expires                   `phase` in state.py
 
 A rerun or retry is also lost if, for a day, no worker starts it or has its message (`_unstarted_for_long`).
 
@@ -27,8 +27,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, auto
 
-from jobguard.runs.records.run import Active, Attempt, Open, Verdict
+from jobguard.runs.records.run import Attempt, Open, Verdict
 from jobguard.runs.restore import RESTORED
+from jobguard.runs.state import Phase, RunState
 
 RETRY_GRACE = timedelta(seconds=30)  # how late the message of a retry may come
 DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last moment
@@ -104,10 +105,8 @@ Step = Wait | AskWorkers | NoteUnguarded | Publish | Rerun | End
 
 
 def decide(
-    record: Open,
+    state: RunState,
     *,
-    active: Active | None,
-    attempt: Attempt | None,
     from_backup: bool,
     busy: bool,
     maybe_sent: bool,
@@ -118,26 +117,25 @@ def decide(
 ) -> Step:
     """Decide what the leading beat does next with one open run.
 
-    `active` is the claim of the worker that has the run now. `attempt` is the record of the open attempt, if
-    a worker has ever claimed it. If there is an `attempt` but no `active`, the attempt was lost. `busy` says
-    that the run must wait for another run of its job. `maybe_sent` says that a beat may have sent the open
-    attempt's message. `received_at` is when a worker last said that it has the message.
+    `busy` says that the run must wait for another run of its job. `maybe_sent` says that a beat may have sent
+    the open attempt's message. `received_at` is when a worker last said that it has the message.
 
     A run ends as *lost* if its attempt was lost and its `reruns` are used up, or if its rerun or retry has
     not started for a day, and no worker has had the message in that time.
     """
-    if active is not None:
+    assert state.open, "only an open run needs something"
+    record, start = state.open.record, state.open.record.due
+    if state.phase is Phase.RUNNING:
         return Wait()
     if from_backup:
         return End(Verdict.MISSED, RESTORED)
     # A task that asks for a retry is not lost. The run is then open at that retry, which has no `attempt`.
     # But the worker writes this after the delivery (`after_delivery` in celery/task/guard.py), and Celery has
     # sent the retry before. If the process dies in between, the attempt counts as lost.
-    if attempt is not None:
-        return _lost(record, attempt, now)
+    if state.phase is Phase.LAPSED and state.attempt:
+        return _lost(record, state.attempt.record, now)
     if record.deadline and not record.claimed and now > record.deadline + DEADLINE_GRACE:
         return _late(record, workers)
-    start = max(filter(None, (record.not_before, record.retry_at, record.nominal)))
     if now < start:
         return Wait(start)
     # A worker may have a backlog of days. It may also restart, or fail to answer once.

@@ -82,6 +82,7 @@ class Seen(Generic[R]):
     record: R
     mod_revision: int
     create_revision: int = 0
+    lease: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +143,7 @@ def see(kv: KeyValue, kind: type[R]) -> Seen[R]: ...
 def see(kv: KeyValue | None, kind: type[R]) -> Seen[R] | None: ...
 def see(kv: KeyValue | None, kind: type[R]) -> Seen[R] | None:
     """Decode the record in `kv`, and keep its revisions. Return None if there is no `kv`."""
-    return Seen(decode(kv.value, kind), kv.mod_revision, kv.create_revision) if kv else None
+    return Seen(decode(kv.value, kind), kv.mod_revision, kv.create_revision, kv.lease) if kv else None
 
 
 def open_at(keys: Keys, occurrence: Occurrence, n: int, r: int) -> tuple[Compare, Compare]:

@@ -14,6 +14,7 @@ from jobguard.celery.beat import recover_runs
 from jobguard.runs import claims, recovery
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Attempt
+from jobguard.runs.state import Phase, RunState
 
 
 def copies_run() -> None:
@@ -32,10 +33,8 @@ def lost_runs_are_forgotten() -> None:
     """The leader waits for a run whose worker died."""
     decide = recovery.decide
 
-    def patient(record: Any, *, attempt: Attempt | None, **named: Any) -> recovery.Step:
-        if attempt is not None:
-            return recovery.Wait()
-        return decide(record, attempt=attempt, **named)
+    def patient(state: RunState, **named: Any) -> recovery.Step:
+        return recovery.Wait() if state.phase is Phase.LAPSED else decide(state, **named)
 
     recover_runs.decide = patient  # type: ignore[attr-defined]
 

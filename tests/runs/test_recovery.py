@@ -20,6 +20,8 @@ from jobguard.runs.recovery import (
     decide,
 )
 from jobguard.runs.restore import RESTORED
+from jobguard.runs.state import RunState
+from jobguard.runs.transaction_parts import Seen
 
 DUE = datetime(2026, 11, 24, 2, tzinfo=UTC)
 
@@ -37,9 +39,10 @@ def attempt(**facts: Any) -> Attempt:
 
 
 def needs(record: Open, now: float, **facts: Any) -> Step:
-    known = {"active": None, "attempt": None, "workers": Workers.UNKNOWN}
-    known |= {"from_backup": False, "busy": False, "maybe_sent": record.published > 0}
-    return decide(record, now=after(now), **{**known, **facts})
+    found = {name: Seen(each, 1) for name in ("active", "attempt") if (each := facts.pop(name, None))}
+    known = {"workers": Workers.UNKNOWN, "from_backup": False, "busy": False}
+    known |= {"maybe_sent": record.published > 0}
+    return decide(RunState(Seen(record, 1), **found), now=after(now), **{**known, **facts})
 
 
 # --- the first publication ---

@@ -29,14 +29,13 @@ from jobguard.celery.beat.install_definitions import Definitions, Installation
 from jobguard.celery.beat.send_as_leader import AFTER_FAILURE, LONG_AGO, Stale, isolated, send, send_all
 from jobguard.client import Client
 from jobguard.errors import ServerError
-from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import Due, next_look
 from jobguard.runs import beat_transactions
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.restore import RESTORED, is_from_backup, may_have_run_until
+from jobguard.runs.state import states_of
 from jobguard.runs.transaction_parts import TOGETHER, Fence, Led, Seen, Transaction, Written
 
 logger = get_logger("jobguard.beat")
@@ -304,9 +303,10 @@ class Leader:
 
     def _has_waiting_run(self, name: str) -> bool:
         opened = self.client.prefix(self.keys.prefix("open", name)).kvs
-        running = self.client.prefix(self.keys.prefix("running", name), keys_only=True).kvs
-        begun = {self.keys.parts(kv.key)[1:] for kv in running}
-        return any(self.keys.parts(kv.key)[1:] not in begun and not _may_have_begun(kv) for kv in opened)
+        running = self.client.prefix(self.keys.prefix("running", name)).kvs
+        states = states_of(self.keys, opened, running, unreadable=lambda *_: None).values()
+        # A worker without jobguard claims nothing, so a run that it may have taken does not count as waiting.
+        return any(not each.begun and not (each.open and each.open.record.unguarded) for each in states)
 
     def _write(self, plans: Sequence[Plan]) -> list[Seen[Open]]:
         try:
@@ -416,14 +416,6 @@ class Leader:
         self._attempted &= messages
         for closed in self._paused.keys() - messages:
             del self._paused[closed]
-
-
-def _may_have_begun(kv: KeyValue) -> bool:
-    """Return whether a worker without jobguard may have taken this open run. Such a worker claims nothing."""
-    try:
-        return bool(decode(kv.value, Open).unguarded)
-    except msgspec.DecodeError:
-        return False  # written by newer code
 
 
 def _message_key(record: Open) -> MessageKey:

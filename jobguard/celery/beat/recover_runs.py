@@ -10,11 +10,9 @@ import secrets
 import time
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
-from typing import TypeVar
 
 import msgspec
 from celery.utils.log import get_logger
@@ -23,12 +21,11 @@ from jobguard.celery.beat.entries import Job, occurrence_text
 from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.celery.beat.send_as_leader import AFTER_FAILURE, isolated
 from jobguard.celery.beat.workers_with_message import Fleet
-from jobguard.etcd.txn import get_op, get_prefix_op
+from jobguard.etcd.txn import get_prefix_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs import beat_transactions
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.encoding import Record
-from jobguard.runs.records.run import Active, Attempt, Open, Outcome, Verdict
+from jobguard.runs.records.run import Attempt, Open, Outcome, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     PACE,
@@ -45,11 +42,10 @@ from jobguard.runs.recovery import (
     decide,
 )
 from jobguard.runs.restore import is_from_backup
-from jobguard.runs.transaction_parts import Seen, Written, first, kvs, see
+from jobguard.runs.state import RunState, states_of
+from jobguard.runs.transaction_parts import Seen, Written, kvs
 
 logger = get_logger("jobguard.beat")
-
-R = TypeVar("R", bound=Record)
 
 _ROUND_S = 5.0
 """After so long, a round takes up no further run, because nothing is planned meanwhile. Thousands of runs may
@@ -60,9 +56,11 @@ have waited for the broker."""
 class OpenRuns:
     """The open runs and their claims, as read from the store at one revision."""
 
-    opened: dict[Occurrence, Seen[Open]]
-    running: dict[Occurrence, Seen[Active]]  # the last claim of each run, also if its lease has expired
-    active: dict[Occurrence, Seen[Active]]
+    states: dict[Occurrence, RunState]
+
+    @cached_property
+    def opened(self) -> dict[Occurrence, Seen[Open]]:
+        return {each: state.open for each, state in self.states.items() if state.open}
 
     @cached_property
     def _earliest(self) -> dict[str, Occurrence]:
@@ -70,23 +68,16 @@ class OpenRuns:
 
     @cached_property
     def _running_count(self) -> Counter[str]:
-        return Counter(each.job for each in self.running)
+        return Counter(each.job for each, state in self.states.items() if state.begun)
 
     def must_wait(self, occurrence: Occurrence) -> bool:
         """Return whether another run of the same job is running, or an earlier one has yet to start."""
-        begun = occurrence in self.running
+        begun = self.states[occurrence].begun
         if self._running_count[occurrence.job] > begun:
             return True
         # A run that is to be rerun does not wait for an earlier one that has yet to start. That one waits for
         # the rerun. If both waited, neither would start.
         return not begun and self._earliest[occurrence.job] < occurrence
-
-    def maybe_lost(self, occurrence: Occurrence) -> bool:
-        """Return whether a worker claimed the run's present attempt, and its lease has expired since."""
-        claim, opened = self.running.get(occurrence), self.opened[occurrence].record
-        if claim is None or occurrence in self.active:
-            return False
-        return (claim.record.n, claim.record.r) == (opened.n, opened.r)
 
 
 @dataclass
@@ -141,17 +132,17 @@ class Upkeep:
         return known[start:] + known[:start]
 
     def _advance(self, occurrence: Occurrence, runs: OpenRuns) -> None:
-        opened, active = runs.opened[occurrence], runs.active.get(occurrence)
-        attempt = self._attempt(opened.record) if runs.maybe_lost(occurrence) else None
+        opened, state = runs.opened[occurrence], runs.states[occurrence]
+        if key := state.missing_attempt(self.leader.keys):
+            state = state.with_attempt(self.leader.client.get(key))
+        attempt = state.attempt.record if state.attempt else None
         if attempt is not None and not attempt.outcome and self._store_was_away:
             return
         workers = self.fleet.state_for(opened.record, self._job(opened.record))
         if workers is Workers.RECEIVED:
             self._received_at[occurrence] = self.leader.clock()
         step = decide(
-            opened.record,
-            active=active.record if active else None,
-            attempt=attempt,
+            state,
             from_backup=is_from_backup(opened.record, self.leader.definitions.cluster),
             busy=opened.record.overlap == "wait" and runs.must_wait(occurrence),
             maybe_sent=self.leader.maybe_sent(opened.record),
@@ -166,40 +157,20 @@ class Upkeep:
         keys = self.leader.keys
         prefixes = [keys.prefix(part) for part in ("open", "running", "active")]
         answer = self.leader.client.txn(success=[get_prefix_op(prefix) for prefix in prefixes])
-        unreadable: set[Occurrence] = set()
-        opened = self._decoded(kvs(answer, 0), Open, unreadable)
-        running = self._decoded(kvs(answer, 1), Active, unreadable)
-        active = self._decoded(kvs(answer, 2), Active, unreadable)
-        return OpenRuns({each: opened[each] for each in opened if each not in unreadable}, running, active)
+        found = (kvs(answer, position) for position in range(len(prefixes)))
+        return OpenRuns(states_of(keys, *found, unreadable=self._leave_alone))
 
-    def _decoded(
-        self, found: Iterable[KeyValue], kind: type[R], unreadable: set[Occurrence]
-    ) -> dict[Occurrence, Seen[R]]:
-        """Decode records, by run. A run with a record that this code cannot read is added to `unreadable`."""
-        records = {}
-        for kv in found:
-            key = kv.key.decode(errors="replace")
-            try:
-                occurrence = self.leader.keys.occurrence(kv.key)
-            except ValueError:
-                self._warn_once(key, f"jobguard: {key} is no key of ours and is left alone")
-                continue
-            try:
-                records[occurrence] = see(kv, kind)
-            except msgspec.DecodeError as error:
-                self._warn_once(key, f"jobguard: {key} is left alone; has newer code written it? {error}")
-                unreadable.add(occurrence)
-        return records
+    def _leave_alone(self, kv: KeyValue, error: Exception) -> None:
+        key = kv.key.decode(errors="replace")
+        if isinstance(error, msgspec.DecodeError):
+            self._warn_once(key, f"jobguard: {key} is left alone; has newer code written it? {error}")
+        else:
+            self._warn_once(key, f"jobguard: {key} is no key of ours and is left alone")
 
     def _warn_once(self, about: str, text: str) -> None:
         if about not in self._warned:
             self._warned.add(about)
             logger.warning("%s", text)
-
-    def _attempt(self, record: Open) -> Attempt | None:
-        key = self.leader.keys.attempt(record.occurrence, record.n, record.r)
-        found = see(first(self.leader.client.txn(success=[get_op(key)]), 0), Attempt)
-        return found.record if found else None
 
     def _carry_out(self, step: Step, opened: Seen[Open], attempt: Attempt | None) -> None:
         match step:

@@ -23,14 +23,14 @@ from jobguard.celery.task.saved_results import (
     is_settled,
 )
 from jobguard.errors import JobguardError, OutcomeUnknown, ServerError, Unavailable
-from jobguard.etcd.txn import get_op
 from jobguard.runs import claims
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.records.worker import RejectedDelivery
 from jobguard.runs.restore import is_of_former_store
-from jobguard.runs.transaction_parts import Seen, first
+from jobguard.runs.state import reads, state_of
+from jobguard.runs.transaction_parts import Seen
 
 logger = get_logger(__name__)
 
@@ -193,13 +193,12 @@ def _running_instead(process: PoolProcess, refused: Rejected) -> str:
     other, keys = refused.other, process.keys
     assert other is not None, "it overlaps with something"
     try:
-        answer = process.client.txn(success=(get_op(keys.active(other)), get_op(keys.running(other))))
-        claim, running = first(answer, 0), first(answer, 1)
-        if running is None:  # it has ended since
+        state = state_of(process.client.txn(success=reads(keys, other, 1, 0)))
+        if not state.begun:  # it has ended since
             return refused.text
-        if claim is None:  # lost, or between two tries: it counts as running
+        if not state.active:  # lost, or between two tries: it counts as running
             return refused.text.replace(" is running on ", " is to run again, last on ")
-        lease = process.client.time_to_live(claim.lease)
+        lease = process.client.time_to_live(state.active.lease)
     except JobguardError:
         return refused.text
     return refused.text + (f", renewed {lease.grantedTTL - lease.TTL} s ago" if lease.TTL >= 0 else "")

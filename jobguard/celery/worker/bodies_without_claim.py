@@ -27,8 +27,9 @@ from jobguard.celery.worker.repeat_store_calls import AGAIN_S, Work
 from jobguard.etcd.txn import get_op
 from jobguard.runs import claims
 from jobguard.runs.records.header import HEADER, Header, read_header
-from jobguard.runs.records.run import Open, Verdict
+from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import Identity
+from jobguard.runs.state import Standing, reads, state_of
 from jobguard.runs.transaction_parts import first, see
 
 logger = get_logger(__name__)
@@ -116,24 +117,14 @@ class UnclaimedRuns:
         """
         store, keys, occurrence = self._store, self._store.keys, header.occurrence
         n, r = header.n, int(request.request_dict.get("retries") or 0)
-        answer = store.client.txn(
-            success=(
-                get_op(keys.open(occurrence)),
-                get_op(keys.active(occurrence)),
-                get_op(keys.done(occurrence)),
-                get_op(keys.attempt(occurrence, n, r)),
-                get_op(keys.identity()),
-            )
-        )
-        opened, active, done, claim, identity = (first(answer, position) for position in range(5))
-        whose = see(identity, Identity)
+        answer = store.client.txn(success=(*reads(keys, occurrence, n, r), get_op(keys.identity())))
+        state, whose = state_of(answer), see(first(answer, -1), Identity)
         planned_here = not header.identity or (whose is not None and whose.record.id == header.identity)
-        if done or claim or not planned_here:
+        unclaimed_here = state.standing(n, r) in (Standing.UNKNOWN, Standing.OPEN, Standing.EARLY)
+        seen = state.open
+        if not planned_here or not unclaimed_here or state.attempt or (seen and seen.record.n != n):
             return None
-        seen = see(opened, Open)
-        if seen is not None and (seen.record.n != n or seen.record.r > r):
-            return None
-        if active is not None:
+        if state.active:
             return AGAIN_S  # the retry before this one is about to end
         self._log_task(request.task_name)
         reason = f"its body ran past the guard on {self._worker}, so it is not known how it ended"

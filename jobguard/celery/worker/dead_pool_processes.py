@@ -26,13 +26,14 @@ from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.task.stopping import kill_group
 from jobguard.celery.task.worker_directory import Activity, ActivityReport
 from jobguard.client import Client
-from jobguard.etcd.txn import compare_present, delete_op, get_op
+from jobguard.etcd.txn import compare_present, delete_op
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.header import Header
 from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verdict
-from jobguard.runs.transaction_parts import Transaction, first, see
+from jobguard.runs.state import Standing, reads, state_of
+from jobguard.runs.transaction_parts import Transaction, see
 
 T = TypeVar("T")
 
@@ -119,25 +120,16 @@ def free_claim(
     keys = store.keys
     if ending is Ending.LOST and report.activity is Activity.CLAIMING:
         _undo_claim(store, occurrence, attempt_and_retry, report.nonce)
-    answer = store.client.txn(
-        success=(
-            get_op(keys.active(occurrence)),
-            get_op(keys.open(occurrence)),
-            get_op(keys.done(occurrence)),
-            get_op(keys.attempt(occurrence, *attempt_and_retry)),
-        )
-    )
-    active, opened = see(first(answer, 0), Active), see(first(answer, 1), Open)
-    done = see(first(answer, 2), Done)
+    state = state_of(store.client.txn(success=reads(keys, occurrence, *attempt_and_retry)))
+    active, opened, standing = state.active, state.open, state.standing(*attempt_and_retry)
     if opened is None:
-        return done.record if done else None
+        return state.done.record if state.done else None
     if active is None or active.record.child != report.incarnation:
-        at = opened.record.n, opened.record.r
-        if first(answer, 3) is None and at <= attempt_and_retry:  # less, if the retry before it has not ended
+        if standing in (Standing.OPEN, Standing.EARLY):
             # If it had a body, that ran without the store. A beat sends the run again, unless it cannot.
             own_call = opened.record.own_call
             return Unstarted(resend=own_call or not report.has_body, own_call=own_call)
-        return Unstarted(resend=False) if active is not None and at == attempt_and_retry else None
+        return Unstarted(resend=False) if standing is Standing.RUNNING else None
     if ending is Ending.LOST:
         mark_lost(store, occurrence, active.record, active.create_revision, reason)
         return None
@@ -149,8 +141,7 @@ def free_claim(
 def _undo_claim(
     store: NamespaceStore, occurrence: Occurrence, attempt_and_retry: tuple[int, int], nonce: str
 ) -> None:
-    answer = store.client.txn(success=(get_op(store.keys.attempt(occurrence, *attempt_and_retry)),))
-    claim = see(first(answer, 0), Attempt)
+    claim = see(store.client.get(store.keys.attempt(occurrence, *attempt_and_retry)), Attempt)
     if claim is not None and claim.record.nonce == nonce:
         store.send(
             claim_endings.give_back(store.keys, occurrence, attempt=claim.record, lease=0, delete_child=False)

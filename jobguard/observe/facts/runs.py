@@ -30,8 +30,10 @@ from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import FINE, NOT_STARTED, Active, Attempt, Done, Open, Verdict
+from jobguard.runs.state import Phase, RunState, states_of
+from jobguard.runs.transaction_parts import TOGETHER
 
-UNENDED = ("running", "lapsed", "retrying", "waiting")
+UNENDED = tuple(str(phase) for phase in Phase)
 VERDICTS = (*UNENDED, *(str(verdict) for verdict in Verdict))
 WENT_WRONG = tuple(str(verdict) for verdict in Verdict if verdict not in FINE)
 REJECTED = NOT_STARTED - {Verdict.UNCLAIMED}
@@ -178,7 +180,11 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
     ]
     *unended, done, attempts, refused = read(client, asked, stale=stale).ranges
     known = [
-        *(each for each in open_runs(keys, *unended) if each.nominal_time == occurrence.nominal),
+        *(
+            each
+            for each in open_runs(client, keys, unended, stale)
+            if each.nominal_time == occurrence.nominal
+        ),
         *(ended_run(keys, kv) for kv in done),
     ]
     if not known:
@@ -226,42 +232,36 @@ def open_ranges(keys: Keys, job: str | None = None) -> list[RangeRequest]:
 
 def unended(client: Client, keys: Keys, job: str | None, stale: bool) -> tuple[list[Run], int]:
     snapshot = read(client, open_ranges(keys, job), stale=stale)
-    return open_runs(keys, *snapshot.ranges), snapshot.revision
+    return open_runs(client, keys, snapshot.ranges, stale), snapshot.revision
 
 
-def open_runs(
-    keys: Keys,
-    opened: Iterable[KeyValue],
-    running: Iterable[KeyValue],
-    active: Iterable[KeyValue],
-    hosts: Iterable[KeyValue],
-    once: Iterable[KeyValue],
-) -> list[Run]:
-    """Return the runs that have not ended, latest first.
-
-    Each run of a Celery job has a key in `opened`. It has one in `running` from its first start on, and one
-    in `active` while a worker has it. Hosts have `once` and `hosts` for the jobs that they start themselves.
-    """
-    started = {keys.occurrence(kv.key): decode(kv.value, Active) for kv in running}
-    held = {keys.occurrence(kv.key): kv for kv in active}
-    records = (decode(kv.value, Open) for kv in opened)
+def open_runs(client: Client, keys: Keys, ranges: Sequence[Iterable[KeyValue]], stale: bool) -> list[Run]:
+    """Return the runs that have not ended, latest first. `ranges` is the answer to `open_ranges`."""
+    opened, running, active, hosts, once = ranges
+    states = states_of(keys, opened, running, active)
+    unclear = [(run, key) for run, state in states.items() if (key := state.missing_attempt(keys))]
+    for position in range(0, len(unclear), TOGETHER):
+        part = unclear[position : position + TOGETHER]
+        attempts = read(client, [RangeRequest(key=key) for _, key in part], stale=stale).ranges
+        for (run, _), kvs in zip(part, attempts, strict=True):
+            states[run] = states[run].with_attempt(next(iter(kvs), None))
     found = [
-        *(open_run(keys, each, held.get(each.occurrence), started.get(each.occurrence)) for each in records),
+        *(open_run(keys, state, state.open.record) for state in states.values() if state.open),
         *_runs_of_hosts(keys, hosts, once),
     ]
     return sorted(found, key=lambda run: (run.nominal_time, run.job), reverse=True)
 
 
-def open_run(keys: Keys, record: Open, held: KeyValue | None, started: Active | None) -> Run:
-    holder = decode(held.value, Active) if held else started
-    verdict, why = standing(record, held is not None, holder)
+def open_run(keys: Keys, state: RunState, record: Open) -> Run:
+    held, claim = state.active, state.active or state.running
+    holder = claim.record if claim else None
     return Run(
         id=run_id(record.occurrence),
         job=record.job,
         nominal_time=record.nominal,
-        verdict=verdict,
+        verdict=str(state.phase),
         ended=False,
-        why=why,
+        why=standing(record, state.phase, holder),
         task=record.task,
         trigger=record.trigger,
         attempts=record.n,
@@ -300,7 +300,7 @@ def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None) 
         id=run_id(Occurrence(job.job, run.nominal)),
         job=job.job,
         nominal_time=run.nominal,
-        verdict="running" if holder else "waiting",
+        verdict=str(Phase.RUNNING if holder else Phase.WAITING),
         ended=False,
         why=why,
         task=job.task,
@@ -315,28 +315,22 @@ def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None) 
     )
 
 
-def standing(record: Open, held: bool, holder: Active | None) -> tuple[str, str]:
-    """Say where an open run stands, in a word and a sentence.
-
-    `holder` is the process that claimed the run last. `held` says whether that claim still holds.
-    """
+def standing(record: Open, phase: Phase, holder: Active | None) -> str:
+    """Say in a sentence where an open run stands. `holder` is the process that claimed it last."""
     attempt = f"attempt {record.n}" + (f", retry {record.r}" if record.r else "")
-    if held and holder:
-        return "running", f"{who(holder)} runs {attempt} since {clock(holder.since)}."
-    if record.retry_at:
-        return "retrying", f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
-    if holder and (record.n, record.r) == (holder.n, holder.r):
-        return (
-            "lapsed",
-            f"{who(holder)} lost its claim on {attempt}; the leading beat decides.",
-        )
+    if phase is Phase.RUNNING and holder:
+        return f"{who(holder)} runs {attempt} since {clock(holder.since)}."
+    if phase is Phase.LAPSED and holder:
+        return f"{who(holder)} lost its claim on {attempt}; the leading beat decides."
+    if phase is Phase.RETRYING and record.retry_at:
+        return f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
     if record.unguarded:
-        return "waiting", f"No guarded worker has claimed {attempt}; {record.unguarded} may have run it."
+        return f"No guarded worker has claimed {attempt}; {record.unguarded} may have run it."
     if record.published:
-        return "waiting", f"Published as {attempt} and not yet started by any worker."
+        return f"Published as {attempt} and not yet started by any worker."
     again = f" after {record.lost} lost" if record.lost else ""
     next_step = "the leading beat publishes it, and keeps trying until the run is late."
-    return "waiting", f"Planned as {attempt}{again}; {next_step}"
+    return f"Planned as {attempt}{again}; {next_step}"
 
 
 # --- ended --------------------------------------------------------------------------------------

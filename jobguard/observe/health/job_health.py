@@ -98,7 +98,7 @@ class HealthCheck:
         *unended, elections, mark, ended = snapshot.ranges
         opened, running, *_ = unended
         now = self._client.store_time()
-        self.runs = open_runs(self._keys, *unended)
+        self.runs = open_runs(self._client, self._keys, unended, stale)
         going: dict[str, list[Run]] = {}
         for run in self.runs:
             if run.verdict == "running":

@@ -18,10 +18,9 @@ from jobguard.observe.facts.locks import election_leaders
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceJob
-from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Active, Open
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import RERUN_PATIENCE, attempt_text
+from jobguard.runs.state import states_of
 
 PATIENCE = timedelta(seconds=30)
 """How late a run may be.
@@ -142,17 +141,17 @@ class Lateness:
     def _unstarted(
         self, opened: Iterable[KeyValue], running: Iterable[KeyValue], now: datetime
     ) -> Iterator[Late]:
-        claims = {self._keys.occurrence(kv.key): kv for kv in running}
-        busy = {each.job for each in claims}
-        for kv in opened:
-            try:
-                record = decode(kv.value, Open)
-                last_claim = claims.get(record.occurrence)
-                claim = decode(last_claim.value, Active) if last_claim else None
-            except msgspec.DecodeError:
-                continue  # written by newer code
-            if claim is not None:
-                yield from _unstarted_again(record, claim, now)
+        states = states_of(self._keys, opened, running, unreadable=lambda *_: None)  # newer code wrote it
+        busy = {run.job for run, state in states.items() if state.begun}
+        for state in states.values():
+            if state.open is None:
+                continue
+            record = state.open.record
+            if state.begun:
+                # A rerun or retry is reported only after a day, because it may keep other runs back.
+                if not state.was_claimed and now - record.due > RERUN_PATIENCE:
+                    why = f"no worker has started {attempt_text(record)}"
+                    yield _late(record.occurrence, "not started", now - record.due, why)
                 continue
             since = max(filter(None, (record.nominal, record.not_before, record.published_at, record.eta)))
             if now - since <= self._patience:
@@ -167,17 +166,6 @@ class Lateness:
                 yield _late(record.occurrence, "not started", now - since, why)
             else:
                 yield _late(record.occurrence, "not published", now - since, "the broker has not taken it")
-
-
-def _unstarted_again(record: Open, claim: Active, now: datetime) -> Iterator[Late]:
-    """Report a rerun or retry that waits for more than a day, because it may keep other runs of its job back.
-
-    `claim` is the last one on the run.
-    """
-    since = max(filter(None, (record.nominal, record.not_before, record.retry_at)))
-    if (claim.n, claim.r) != (record.n, record.r) and now - since > RERUN_PATIENCE:
-        why = f"no worker has started {attempt_text(record)}"
-        yield _late(record.occurrence, "not started", now - since, why)
 
 
 def late(client: Client, *, stale: bool = False) -> Page[Late]:

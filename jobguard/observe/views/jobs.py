@@ -124,7 +124,7 @@ def _runs(client: Client, names: list[str], stale: bool) -> list[tuple[list[Run]
     ]
     asked = open_ranges(keys)
     found = read(client, [*asked, *latest], stale=stale).ranges
-    unended, ended = open_runs(keys, *found[: len(asked)]), found[len(asked) :]
+    unended, ended = open_runs(client, keys, found[: len(asked)], stale), found[len(asked) :]
     runs = []
     for name, done in zip(names, ended, strict=True):
         ours = [run for run in unended if run.job == name]

@@ -40,6 +40,11 @@ class Open(Record, frozen=True, kw_only=True):
         return Occurrence(self.job, self.nominal)
 
     @property
+    def due(self) -> datetime:
+        """When the open attempt or retry may start."""
+        return max(filter(None, (self.nominal, self.not_before, self.retry_at)))
+
+    @property
     def claimed(self) -> bool:
         """Whether a worker has claimed an earlier attempt or retry of this run."""
         return self.n > 1 or self.r > 0

@@ -23,7 +23,8 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Cursor, Deploy, Identity
-from jobguard.runs.transaction_parts import Fence
+from jobguard.runs.state import RunState
+from jobguard.runs.transaction_parts import Fence, Seen
 from tests.harness.ports import REFUSING
 from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.stores import PLUGINS_KINDS, Kind, running
@@ -143,28 +144,32 @@ class Walked(dict[Any, Any]):
 
     walks = 0
 
-    def __iter__(self) -> Any:
+    def items(self) -> Any:
         self.walks += 1
-        return super().__iter__()
+        return super().items()
+
+
+OPEN = Seen(Open(n=1, r=0, job="a", nominal=START, task="t"), 1)
 
 
 def test_finding_the_next_run_of_a_job_does_not_search_all_open_runs_each_time() -> None:
     """With 40 backfills of a thousand runs each, a round once took so long that the leader resigned."""
     waiting = [Occurrence(f"job {number % 2}", START + timedelta(days=number)) for number in range(100)]
-    opened: Any = Walked.fromkeys(waiting)
-    running: Any = Walked.fromkeys(waiting[:1])
-    open_runs = OpenRuns(opened, running, {})
+    states = Walked({each: RunState(OPEN, begun=each == waiting[0]) for each in waiting})
+    open_runs = OpenRuns(states)
     assert [each for each in waiting if not open_runs.must_wait(each)] == waiting[:2]
-    assert (opened.walks, running.walks) == (1, 1)
+    assert states.walks == 2  # for the open runs, and for those that have begun
 
 
 def test_whether_a_run_must_wait_follows_the_plain_rule_in_every_case() -> None:
     """Try all combinations of four runs, three of them of one job: absent, open, running, or both."""
     known = [Occurrence("a", START + timedelta(days=day)) for day in range(3)] + [Occurrence("b", START)]
     for states in product(range(4), repeat=len(known)):
-        opened: Any = {each: None for each, state in zip(known, states, strict=True) if state & 1}
-        running: Any = {each: None for each, state in zip(known, states, strict=True) if state & 2}
-        open_runs = OpenRuns(opened, running, {})
+        opened = [each for each, state in zip(known, states, strict=True) if state & 1]
+        running = [each for each, state in zip(known, states, strict=True) if state & 2]
+        open_runs = OpenRuns(
+            {each: RunState(OPEN if each in opened else None, begun=each in running) for each in known}
+        )
         for one in opened:
             others = [each for each in known if each.job == one.job and each != one]
             runs = any(each in running for each in others)

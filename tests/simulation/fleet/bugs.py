@@ -275,7 +275,7 @@ _BUGS = [
         "jobguard.celery.beat.plan_and_publish",
         "Leader._has_waiting_run",
         r"""
--        return any(self.keys.parts(kv.key)[1:] not in begun and not _may_have_begun(kv) for kv in opened)
+-        return any(not each.begun and not (each.open and each.open.record.unguarded) for each in states)
 +        return bool(opened)
 """,
         Temper(
