@@ -29,7 +29,7 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from threading import Lock as Mutex
 from typing import Literal
@@ -55,7 +55,7 @@ from jobguard.etcd.txn import (
     prefix_end,
     put_op,
 )
-from jobguard.etcd.wire import Compare, Event, KeyValue, RequestOp, int64
+from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
 from jobguard.session import Session, State, borrow, give_back
 from jobguard.watch import Watch
 
@@ -67,10 +67,10 @@ _WATCH_MAX_S = 30.0
 """How long a waiter trusts its watch alone. Then it reads the queue, because etcd before 3.4.31 and 3.5.13
 may lose an event when it compacts its history."""
 
-_SHORT_WAIT_S = 1.0
+SHORT_WAIT_S = 1.0
 """After a shorter wait, a holder's key still says when the wait began, which is exact enough for people."""
 
-_RECORD_TURN_S = 1.0
+RECORD_TURN_S = 1.0
 """How long a new holder waits for the store to record since when it holds."""
 
 _FORMER_MAX = 10
@@ -235,14 +235,14 @@ class Place:
                 log.info("waiting for %s: %s", self.key, error)
         if not self._has_turn or self._cancelled:
             return False
-        if time.monotonic() - began > _SHORT_WAIT_S:
+        if time.monotonic() - began > SHORT_WAIT_S:
             self._record_turn()
         self.session.check()  # the lease may have ended before the answer was read
         return True
 
     def _record_turn(self) -> None:
         try:
-            kept = self.update(since=_now(), timeout=min(self.client.timeout, _RECORD_TURN_S))
+            kept = self.update(since=_now(), timeout=min(self.client.timeout, RECORD_TURN_S))
         except JobguardError as error:  # only people read it, so the turn does not depend on it
             log.info("%s says when its wait began, not since when it holds: %s", self.key, error)
         else:
@@ -264,29 +264,20 @@ class Place:
         return put_op(self.key, msgspec.json.encode(contender), self.session.lease_id)
 
     def _wait_for_predecessor(self, deadline: float) -> bool:
-        """Wait until a predecessor may have left. Returns False at the deadline, or if cancelled."""
-        read_at = time.monotonic() + _WATCH_MAX_S
+        """Wait until a predecessor may have left, or until cancelled. Returns False at the deadline."""
         alone = len(self._before) == 1
         watched = self._before[0] if alone else self._range[0]
+
+        def is_cancelled() -> bool:
+            if not self._cancelled:
+                self.session.check()
+            return self._cancelled
+
         with Watch(self.client, watched, prefix=not alone, start_revision=self._seen + 1) as watch:
             self._watch = watch
-            while not self._cancelled:
-                self.session.check()
-                left = deadline - time.monotonic()
-                if left <= 0:
-                    return False
-                try:
-                    batch = watch.poll(min(left, self.session.ttl / 3))
-                except Compacted:
-                    return True  # a deletion may have been missed
-                if batch and any(self._is_departure(event) for event in batch.events):
-                    return True
-                if time.monotonic() >= read_at:
-                    return True
-        return False
-
-    def _is_departure(self, event: Event) -> bool:
-        return event.type == "DELETE" and event.kv is not None and event.kv.key in self._before
+            return wait_in_queue(
+                watch, self._before, self._most, deadline, is_cancelled, self.session.ttl / 3
+            )
 
     def _read_position(self, timeout: float) -> None:
         """Read which keys are before this place's own. Raises LeaseExpired if the place's own key is gone."""
@@ -355,6 +346,36 @@ class Place:
             self.leave()
         except JobguardError as error:
             log.warning("%s was not deleted, and expires within %d s: %s", self.key, self.session.ttl, error)
+
+
+def wait_in_queue(
+    watch: Watch,
+    before: Iterable[bytes],
+    most: int,
+    deadline: float,
+    stop: Callable[[], bool],
+    check_every_s: float,
+    own: bytes | None = None,
+) -> bool:
+    """Wait until it is time to read a queue again. Returns False if the `deadline` comes first.
+
+    It is time when fewer than `most` of the keys `before` are left, when the waiter's `own` key is deleted,
+    when `stop` says so, or when the `watch` may have missed a deletion.
+    """
+    left, read_at = set(before), time.monotonic() + _WATCH_MAX_S
+    while len(left) >= most and not stop():
+        seconds = deadline - time.monotonic()
+        if seconds <= 0:
+            return False
+        try:
+            batch = watch.poll(min(seconds, check_every_s))
+        except Compacted:
+            break
+        gone = {each.kv.key for each in (batch.events if batch else ()) if each.kv and each.type == "DELETE"}
+        if own in gone or time.monotonic() >= read_at:
+            break
+        left -= gone
+    return True
 
 
 def _now() -> str:

@@ -171,7 +171,7 @@ def test_observers_see_each_leader_and_its_value(client: Client, other: Client) 
 def test_a_leader_leads_since_the_end_of_its_wait_whatever_it_proclaims(
     client: Client, other: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lock_queue, "_SHORT_WAIT_S", 0)
+    monkeypatch.setattr(lock_queue, "SHORT_WAIT_S", 0)
     first, second = client.election("beat"), other.election("beat")
     first.campaign("first")
     with ThreadPoolExecutor(1) as pool:

@@ -413,7 +413,7 @@ def test_holders_says_who_holds_a_lock_and_since_when(client: Client) -> None:
 def test_a_holder_that_waited_holds_since_the_end_of_its_wait(
     client: Client, other: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lock_queue, "_SHORT_WAIT_S", 0)
+    monkeypatch.setattr(lock_queue, "SHORT_WAIT_S", 0)
     first, second = client.lock("l"), other.lock("l")
     first.acquire()
     with ThreadPoolExecutor(1) as pool:
@@ -433,7 +433,7 @@ def test_a_holder_that_waited_needs_no_store_to_begin(
     client: Client, other: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The time at which it took the lock over is for people. Without an answer, the old one stays."""
-    monkeypatch.setattr(lock_queue, "_SHORT_WAIT_S", 0)
+    monkeypatch.setattr(lock_queue, "SHORT_WAIT_S", 0)
 
     def fail(*_: object, **how: object) -> bool:
         raise Unavailable("no node answers")
@@ -453,7 +453,7 @@ def test_a_key_that_goes_at_the_end_of_the_wait_gives_no_lock(
     client: Client, other: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As when the store is restored to an older state just then."""
-    monkeypatch.setattr(lock_queue, "_SHORT_WAIT_S", 0)
+    monkeypatch.setattr(lock_queue, "SHORT_WAIT_S", 0)
     update = lock_queue.Place.update
 
     def release_it_first(place: lock_queue.Place, **how: Any) -> bool:

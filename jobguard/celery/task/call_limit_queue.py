@@ -22,7 +22,8 @@ from jobguard.celery.task import saved_results
 from jobguard.celery.task.call_limit_option import TurnOption
 from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.worker_directory import Activity, WorkerLease
-from jobguard.errors import Compacted, LeaseNotFound, OutcomeUnknown, ServerError, Skipped, Unavailable
+from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Skipped, Unavailable
+from jobguard.lock_queue import RECORD_TURN_S, SHORT_WAIT_S, wait_in_queue
 from jobguard.runs import call_limits
 from jobguard.runs.call_limits import Completed, QueuedTurn, Turn, TurnQueue
 from jobguard.runs.keys import stamp, task_id
@@ -36,7 +37,6 @@ _PAUSE_FIRST_S = 0.005
 _PAUSE_MAX_S = 0.25
 _LOOK_S = 1.0
 _LEAVE_S = 1.0
-_SHORT_WAIT_S, _RECORD_TURN_S = 1.0, 1.0  # as in jobguard.lock_queue
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,13 +162,18 @@ class Call:
                 # Look once more when the time is over. Our turn may have come while this process was
                 # suspended.
                 in_time = self._wait_for_change(line, ours, lease, give_up_at)
-                line = self._look(lease)
+                try:
+                    line = self._look(lease)
+                except (Unavailable, OutcomeUnknown):
+                    if in_time and self.process.holds(lease):
+                        continue  # the entry stays in the queue for as long as its lease lives
+                    raise
                 if line.ours is None or line.ours.token != ours.token:
                     return None
                 if self.process.lease().id != lease.id:  # a body would be stopped at once
                     self._step_aside(ours)
                     return None
-            if time.monotonic() - began > _SHORT_WAIT_S and not self._record_turn(ours, lease):
+            if time.monotonic() - began > SHORT_WAIT_S and not self._record_turn(ours, lease):
                 return None
         except BaseException as error:
             if isinstance(error, Ignore):
@@ -185,7 +190,7 @@ class Call:
         """
         step = call_limits.begin(ours.key, ours.token, self._turn(), lease=lease.id)
         try:
-            return self.process.client.txn(step.compare, step.success, timeout=_RECORD_TURN_S).succeeded
+            return self.process.client.txn(step.compare, step.success, timeout=RECORD_TURN_S).succeeded
         except (Unavailable, OutcomeUnknown, ServerError) as error:  # only people read it
             logger.info("%s: its entry says when its wait began, not since when it runs: %s", self, error)
             return True
@@ -200,24 +205,15 @@ class Call:
         self, line: TurnQueue, ours: QueuedTurn, lease: WorkerLease, give_up_at: float
     ) -> bool:
         """Wait until the key may be free for this call. Returns False if `give_up_at` comes first."""
-        before = {each.key for each in line.before}
-        with Watch(
-            self.process.client, self.process.keys.turns(self.name), start_revision=line.revision + 1
-        ) as watch:
-            while len(before) >= self.option.at_most:
-                left = give_up_at - time.monotonic()
-                if left <= 0:
-                    return False
-                try:
-                    batch = watch.poll(min(left, _LOOK_S))
-                except Compacted:
-                    return True
-                changed = batch.events if batch else ()
-                gone = {each.kv.key for each in changed if each.kv and each.type == "DELETE"}
-                if ours.key in gone or self.process.lease().id != lease.id:
-                    return True
-                before -= gone
-        return True
+        process, before = self.process, (each.key for each in line.before)
+
+        def has_new_lease() -> bool:
+            return process.lease().id != lease.id
+
+        with Watch(process.client, process.keys.turns(self.name), start_revision=line.revision + 1) as watch:
+            return wait_in_queue(
+                watch, before, self.option.at_most, give_up_at, has_new_lease, _LOOK_S, own=ours.key
+            )
 
     def _follows_itself(self, line: TurnQueue, lease: WorkerLease) -> bool:
         """Whether an earlier delivery of this call is still in the queue, ahead of this one.

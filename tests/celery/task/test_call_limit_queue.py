@@ -14,6 +14,7 @@ from celery import Celery
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject
 
+from jobguard import lock_queue
 from jobguard.celery.task import call_limit as turn
 from jobguard.celery.task import call_limit_queue
 from jobguard.celery.task.call_limit_option import read_option
@@ -30,6 +31,7 @@ from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
+from jobguard.watch import Watch
 from tests.celery.stage import Stage
 from tests.harness.workers import until
 
@@ -144,7 +146,7 @@ def test_a_call_that_waits_while_the_worker_takes_another_lease_has_the_key_on_t
 def test_a_call_that_waited_has_the_key_since_the_end_of_its_wait(
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(call_limit_queue, "_SHORT_WAIT_S", 0)
+    monkeypatch.setattr(call_limit_queue, "SHORT_WAIT_S", 0)
     before = stands(stage, "before", ttl=60)
     look = call_limits.look(stage.keys, NAME, before.key)
     with ThreadPoolExecutor(1) as pool:
@@ -164,7 +166,7 @@ def test_a_call_whose_key_goes_at_the_end_of_its_wait_enters_again(
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As when the store is restored to an older state just then."""
-    monkeypatch.setattr(call_limit_queue, "_SHORT_WAIT_S", 0)
+    monkeypatch.setattr(call_limit_queue, "SHORT_WAIT_S", 0)
     before, begin = stands(stage, "before", ttl=60), call_limits.begin
 
     def release_it_first(place: bytes, token: int, turn: Turn, *, lease: int) -> Transaction[bool]:
@@ -187,13 +189,13 @@ def test_a_call_whose_key_goes_while_it_looks_at_its_first_delivery_enters_again
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A call may wait for a whole lease to learn whether the worker of its first delivery lives."""
-    monkeypatch.setattr(call_limit_queue, "_SHORT_WAIT_S", 0.2)
+    monkeypatch.setattr(call_limit_queue, "SHORT_WAIT_S", 0.2)
     first = stands(stage, "ours", ttl=600)
 
     def store_is_restored_meanwhile(*_: object) -> bool:
         for each in send(stage.client, look).turns:
             stage.client.delete(each.key)
-        time.sleep(call_limit_queue._SHORT_WAIT_S)  # stands for that wait; a longer one does no harm
+        time.sleep(call_limit_queue.SHORT_WAIT_S)  # stands for that wait; a longer one does no harm
         return False
 
     look = call_limits.look(stage.keys, NAME, first.key)
@@ -323,3 +325,24 @@ def test_what_completes_is_recorded_though_the_lease_of_its_window_has_ended(
     found = [stage.client.get(stage.keys.completed(f"work(customer={number})")) for number in (8, 9)]
     assert [kv is not None and kv.lease != 0 for kv in found] == [False, True]
     assert found[0] is not None
+
+
+@pytest.mark.parametrize("outages", [0, 1])
+def test_a_call_reads_the_queue_again_if_its_watch_loses_an_event(
+    stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch, outages: int
+) -> None:
+    """Some releases of etcd lose one when they compact. A read that fails does not end the wait."""
+    before, look, errors = stands(stage, "before", ttl=600), Call._look, [Unavailable("down")] * outages
+
+    def lose_the_event(*_: Any) -> None:
+        stage.client.delete(before.key)
+
+    def look_or_fail(self: Call, lease: WorkerLease) -> TurnQueue:
+        if errors:
+            raise errors.pop()
+        return look(self, lease)
+
+    monkeypatch.setattr(lock_queue, "_WATCH_MAX_S", 0)
+    monkeypatch.setattr(Watch, "poll", lose_the_event)
+    monkeypatch.setattr(Call, "_look", look_or_fail)
+    assert isinstance(call(process, {"lock": ["customer"], "wait": 3600}).take(), HeldKey)
