@@ -17,9 +17,9 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
-from jobguard.runs.keys import Keys, Occurrence, moment, stamp
+from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import decode, encode
-from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.run import Active, Attempt, Done, Open
 from jobguard.runs.records.schedule import Identity
 from jobguard.runs.state import Standing, reads, state_of
 from jobguard.runs.transaction_parts import (
@@ -190,26 +190,18 @@ def _read_claim(
         return Rejected(RejectionReason.CHILD, "the worker has given up this pool process")
     others = [kv for kv in kvs(answer, -3) if keys.occurrence(kv.key) != occurrence]
     if others and overlap != "allow":
-        other = decode(others[0].value, Active)
-        which = keys.occurrence(others[0].key)
-        text = f"{which.stamp} is running on {other.holder} since {stamp(other.since.replace(microsecond=0))}"
-        token = others[0].mod_revision
+        other, which = decode(others[0].value, Active), keys.occurrence(others[0].key)
+        text, token = overlap_text(which, other), others[0].mod_revision
         return Rejected(RejectionReason.OVERLAP, text, other, token=token, other=which, waiting=opened)
     # If the attempt before has handed over since `earlier_retry` was read, the next claim goes without that.
     before = opened if standing is Standing.EARLY and same_attempt else None
     return Rejected(RejectionReason.PREDECESSOR, waits, earlier_retry=before)
 
 
-def run_in_the_way(skipped: Done) -> Occurrence | None:
-    """Return the run that was going on instead of a skipped one, or None if the record does not tell."""
-    # Only a worker that rejects an overlapping run writes a reason that begins with a time, as above.
-    if skipped.verdict is not Verdict.SKIPPED or skipped.token:
-        return None
-    which, _, _ = skipped.reason.partition(" is ")
-    try:
-        return Occurrence(skipped.job, moment(which))
-    except ValueError:
-        return None
+def overlap_text(other: Occurrence, claim: Active, *, held: bool = True) -> str:
+    """Say which `other` run keeps a run from starting. `held` says whether its last `claim` still holds."""
+    how = "running on" if held else "to run again, last on"
+    return f"{other.stamp} is {how} {claim.holder} since {stamp(claim.since.replace(microsecond=0))}"
 
 
 def settle(

@@ -234,7 +234,7 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
         return Leave("it has ended")
     if now.control and now.control.skips(me.nominal) and not me.again:
         reason = f"the job was paused by {now.control.by}: {now.control.why}"
-        return Write(_skip(keys, now, known, me, reason))
+        return Write(_skip(keys, now, known, me, reason=reason))
     if known is None or not known.runs:
         if now.holder:  # a restored backup has it, until its lease ends
             return Wait(now.holder.record)
@@ -244,10 +244,11 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
         return Write(_end_as_lost(keys, now, known, me))
     if me.queues:
         return Write(_change(keys, now, _admitted(known, me)))
-    # claims.run_in_the_way reads the beginning.
     where = f"running on {now.holder.record.where}" if now.holder else "waiting for another host"
     reason = f"{stamp(head.nominal)} is {where}"
-    return Leave(reason) if me.again else Write(_skip(keys, now, known, me, reason))
+    if me.again:
+        return Leave(reason)
+    return Write(_skip(keys, now, known, me, reason=reason, blocked_by=head.nominal))
 
 
 def _awaited(now: Situation, run: OnceRun) -> bool:
@@ -348,8 +349,8 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
     return replace(ended, compare=(*ended.compare, compare_none(waiting, prefix_end(waiting))))
 
 
-def _skip(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate, reason: str) -> Transaction[bool]:
-    done = _done(OnceRun(nominal=me.nominal), me, Verdict.SKIPPED, reason=reason)
+def _skip(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate, **why: Any) -> Transaction[bool]:
+    done = _done(OnceRun(nominal=me.nominal), me, Verdict.SKIPPED, **why)
     return _change(keys, now, _with_my_times(known, me), put_op(keys.done(done.occurrence), encode(done)))
 
 

@@ -158,6 +158,8 @@ def test_the_next_run_is_skipped_while_one_goes_on(client: Client, other: Client
         with pytest.raises(Skipped, match="is running on"), other.once("tick", every="1s"):
             pass
     assert sorted(verdicts(client, "tick")) == [Verdict.RAN, Verdict.SKIPPED]
+    ran, skipped = (decode(kv.value, Done) for kv in client.prefix(Keys(client.namespace).prefix("done")).kvs)
+    assert skipped.blocked_by == ran.nominal
 
 
 def test_the_next_run_waits_if_told_to(client: Client, other: Client) -> None:

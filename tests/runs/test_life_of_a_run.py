@@ -196,7 +196,9 @@ def test_another_run_of_the_job_is_rejected_and_learns_which_one_runs(world: Wor
     assert (rejected.reason, rejected.token) == (RejectionReason.OVERLAP, claimed.token)
     assert rejected.text == "2026-11-24T02:00:00Z is running on h1 pid 7 since 2026-11-24T02:00:00Z"
     skipped = msgspec.structs.replace(world.done("n2", Verdict.SKIPPED, minute=1), reason=rejected.text)
-    assert claims.run_in_the_way(skipped) == rejected.other == world.occurrence
+    assert skipped.run_in_the_way == rejected.other == world.occurrence, "as release 0.1.0 has written it"
+    reworded = msgspec.structs.replace(skipped, reason="busy", blocked_by=TWO)
+    assert decode(encode(reworded), Done).run_in_the_way == world.occurrence
 
 
 @pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])

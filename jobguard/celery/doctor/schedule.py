@@ -17,7 +17,6 @@ from jobguard.runs.records.schedule import StoredSchedule
 _LATEST = 20  # verdicts looked at, of each job
 _SKIPPED_MIN = 3
 _OFTEN = 0.25
-_RUNS_ON = " is running on "  # in the reason of a run that was skipped because another still ran
 
 
 def in_force(client: Client, planned: Mapping[str, Job], version: int) -> Iterator[Finding]:
@@ -84,7 +83,7 @@ def often_skipped(latest_first: Iterable[Done]) -> Iterator[Finding]:
         if done.verdict in (Verdict.RAN, Verdict.FAILED, Verdict.SKIPPED) and len(latest[done.job]) < _LATEST:
             latest[done.job].append(done)
     for job, runs in sorted(latest.items()):
-        count = sum(each.verdict is Verdict.SKIPPED and _RUNS_ON in each.reason for each in runs)
+        count = sum(each.run_in_the_way is not None for each in runs)
         if count >= max(_SKIPPED_MIN, _OFTEN * len(runs)):
             yield warned(
                 "overlap",

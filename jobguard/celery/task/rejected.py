@@ -190,14 +190,15 @@ def _is_settled_soon(delivery: Delivery, done: Done) -> bool:
 
 def _running_instead(process: PoolProcess, refused: Rejected) -> str:
     """Describe the run that keeps this one from starting, and when its worker last renewed its lease."""
-    other, keys = refused.other, process.keys
+    other, claim = refused.other, refused.holder
     assert other is not None, "it overlaps with something"
+    assert claim is not None, "which has begun"
     try:
-        state = state_of(process.client.txn(success=reads(keys, other, 1, 0)))
+        state = state_of(process.client.txn(success=reads(process.keys, other, claim.n, claim.r)))
         if not state.begun:  # it has ended since
             return refused.text
         if not state.active:  # lost, or between two tries: it counts as running
-            return refused.text.replace(" is running on ", " is to run again, last on ")
+            return claims.overlap_text(other, claim, held=False)
         lease = process.client.time_to_live(state.active.lease)
     except JobguardError:
         return refused.text
@@ -235,7 +236,8 @@ def _is_last_message(delivery: Delivery, record: Open) -> bool:
 def _skip(process: PoolProcess, delivery: Delivery, refused: Rejected) -> NoReturn:
     header, reason = delivery.header, _running_instead(process, refused)
     _log_first_skip(header.job)
-    done = delivery.done_without_claim(Verdict.SKIPPED, reason)
+    blocked_by = refused.other and refused.other.nominal
+    done = delivery.done_without_claim(Verdict.SKIPPED, reason, blocked_by=blocked_by)
     at = claims.retry_to_settle(refused.waiting, header.n, delivery.r)
     step = claims.settle(process.keys, delivery.occurrence, header.n, at, done, identity=header.identity)
     try:

@@ -25,7 +25,6 @@ from jobguard.observe.consistent_reads import (
 from jobguard.observe.facts.due_runs import EARLIEST, DueRuns, in_reach, names_in_history
 from jobguard.observe.facts.locks import lock_id
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
-from jobguard.runs.claims import run_in_the_way
 from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
 from jobguard.runs.records.encoding import decode
@@ -416,7 +415,7 @@ def ended_run(keys: Keys, kv: KeyValue) -> Run:
 
 def as_run(done: Done) -> Run:
     duration = (done.finished - done.started).total_seconds() if done.started else None
-    blocking = run_in_the_way(done)
+    blocking = done.run_in_the_way
     return Run(
         id=run_id(done.occurrence),
         job=done.job,
@@ -455,8 +454,8 @@ def ending(done: Done) -> str:
             return (
                 f"Failed{at} as attempt {done.n}{lost}: {done.error or done.reason or 'no error recorded'}."
             )
-        case Verdict.SKIPPED if blocking := run_in_the_way(done):
-            _, _, how = done.reason.partition(" is ")
+        case Verdict.SKIPPED if blocking := done.run_in_the_way:
+            how = done.reason.removeprefix(f"{blocking.stamp} is ")
             return f"Not started: the run due at {clock(blocking.nominal)} was {how}."
         case Verdict.SKIPPED:
             return f"Not started{because or ': another run of the job was going on'}."

@@ -1,11 +1,12 @@
 """Define the records of a run, from its planning to its verdict."""
 
+from contextlib import suppress
 from datetime import datetime
 from enum import StrEnum
 from typing import Any
 
 from jobguard.host.struct_types import structs_in, study
-from jobguard.runs.keys import Occurrence
+from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record
 
 
@@ -160,10 +161,22 @@ class Done(Record, frozen=True, kw_only=True):
     output: str = ""  # the last lines that a command has printed
     count: int = 1  # one record may stand for many missed runs, up to `until`
     until: datetime | None = None
+    blocked_by: datetime | None = None  # if it was skipped for another run of its job: when that one was due
 
     @property
     def occurrence(self) -> Occurrence:
         return Occurrence(self.job, self.nominal)
+
+    @property
+    def run_in_the_way(self) -> Occurrence | None:
+        """The run that had not ended when this one was skipped for it."""
+        if self.blocked_by:
+            return Occurrence(self.job, self.blocked_by)
+        if self.verdict is Verdict.SKIPPED and not self.token:
+            # Release 0.1.0 writes and reads it only in the reason, so that keeps beginning with "<time> is ".
+            with suppress(ValueError):
+                return Occurrence(self.job, moment(self.reason.partition(" is ")[0]))
+        return None
 
 
 study(*structs_in(globals()))

@@ -24,11 +24,11 @@ from jobguard.client import Client
 from jobguard.errors import LockLost, Unavailable
 from jobguard.host.boot_clock import boottime
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed
-from jobguard.runs.claims import Claimed, Rejected, RejectionReason
+from jobguard.runs.claims import Claimed, Rejected, RejectionReason, overlap_text
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, header
-from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.run import Active, Verdict
 from tests.harness.workers import Bench, until
 
 
@@ -346,7 +346,6 @@ def test_a_run_that_has_ended_since_is_not_to_run_again(bench: Bench, app: Celer
     """It kept another one from starting, and ended before that one had its verdict."""
     other = bench.plan("overlap", "t")
     Guard(app).run(task, task.request, header(bench.namespace, other, 1), lambda: None)
-    refused = Rejected(
-        RejectionReason.OVERLAP, f"{other.stamp} is running on here pid 1 since then", other=other
-    )
+    claim = Active(n=1, r=0, host="here", pid=1, nonce="n", since=other.nominal)
+    refused = Rejected(RejectionReason.OVERLAP, overlap_text(other, claim), claim, other=other)
     assert _running_instead(Guard(app).own_process(), refused) == refused.text

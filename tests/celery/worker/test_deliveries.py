@@ -113,6 +113,7 @@ def test_an_overlapping_occurrence_ends_as_skipped(bench: Bench) -> None:
     sent = bench.send(second, "run_once", 1, str(gate))
     done = bench.verdict(second)
     assert done.verdict is Verdict.SKIPPED
+    assert done.blocked_by == first.nominal
     assert f" is running on {_host(bench, first)} pid {pid} since " in done.reason
     assert re.search(r", renewed \d\d? s ago$", done.reason), done.reason
     until(lambda: bench.state(sent) == "REVOKED", "the caller of the skipped run is told")
