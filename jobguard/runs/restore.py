@@ -39,8 +39,11 @@ def may_have_run_until(
 
 def first_cursor(schedule: StoredSchedule, identity: Identity | None) -> Cursor:
     """Return the cursor of a job that has none. If its schedule is from a backup, so is the cursor."""
-    former = identity.former if identity and schedule.since < identity.since else ""
-    return Cursor(nominal=schedule.since, nonce="", cluster=former)
+    # The identity itself stays from the backup until a beat of the active deploy leads.
+    made_in = identity.cluster if identity else ""
+    if identity and identity.former and schedule.since < identity.since:
+        made_in = identity.former
+    return Cursor(nominal=schedule.since, nonce="", cluster=made_in)
 
 
 def start_of_new_times(identity: Identity | None, now: datetime) -> datetime:

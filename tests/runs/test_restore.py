@@ -37,13 +37,14 @@ def test_runs_may_have_started_until_the_restore_was_noticed_by_the_later_clock(
 
 
 @pytest.mark.parametrize(
-    ("former", "made", "from_backup"), [("old", -1, True), ("old", 0, False), ("", -1, False)]
+    ("former", "cluster", "made", "from_backup"),
+    [("old", "new", -1, True), ("old", "new", 0, False), ("", "new", -1, False), ("", "old", 1, True)],
 )
-def test_a_job_without_a_cursor_may_have_run_if_it_is_older_than_the_restore(
-    former: str, made: int, from_backup: bool
+def test_a_job_without_a_cursor_may_have_run_unless_it_was_made_after_the_restore_was_noted(
+    former: str, cluster: str, made: int, from_backup: bool
 ) -> None:
     schedule = StoredSchedule(job="j", task="t", text="", fingerprint="", since=at(made))
-    cursor = restore.first_cursor(schedule, Identity(id="i", since=NOW, former=former))
+    cursor = restore.first_cursor(schedule, Identity(id="i", since=NOW, former=former, cluster=cluster))
     assert (cursor.nominal, restore.is_from_backup(cursor, "new")) == (at(made), from_backup)
 
 

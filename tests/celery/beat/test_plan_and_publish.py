@@ -189,9 +189,12 @@ def test_a_restored_store_starts_no_run_that_may_have_run_already(stage: Stage) 
     assert stage.sent[1:] == [("02:06:00", 1, 0)]
 
 
-def test_a_restored_store_repeats_no_run_of_a_schedule_that_was_new_in_the_backup(stage: Stage) -> None:
-    """No beat had planned it when the backup was taken, so the backup has no cursor for it."""
-    stage.term()
+@pytest.mark.parametrize("version", [2, 1], ids=["the active deploy leads", "older code leads"])
+def test_a_restored_store_repeats_no_run_of_a_schedule_that_was_new_in_the_backup(
+    stage: Stage, version: int
+) -> None:
+    """The backup has no cursor for it yet. A beat with older code does not even note the restore."""
+    stage.term(version=2)
     new = msgspec.structs.replace(job("new").definition(START, 0), source="run time", portable=True)
     stage.client.put(stage.keys.schedule("new"), encode(new))
     kv = stage.client.get(stage.keys.identity())
@@ -199,7 +202,7 @@ def test_a_restored_store_repeats_no_run_of_a_schedule_that_was_new_in_the_backu
     identity = msgspec.structs.replace(decode(kv.value, Identity), cluster="an older one")
     stage.client.put(kv.key, encode(identity))
     stage.at(90)
-    stage.term().plan_due()
+    stage.term(version=version).plan_due()
     assert "may have run" in stage.done("new")[0].reason
 
 
