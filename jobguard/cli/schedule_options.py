@@ -13,6 +13,7 @@ from jobguard.jobs.host_times import seconds_in
 from jobguard.operate.definition import Definition
 
 JSON = "JSON"
+_NEVER = "never"
 TIMES = ("cron", "every_seconds", "at")
 """The parts of a Definition that say when a job is due. It has exactly one of them."""
 
@@ -28,6 +29,8 @@ def definition_command(group: click.Group, epilog: str) -> Callable[[Callable[..
         @functools.wraps(function)
         def run(call: Invocation, job: str, reason: str, **given: Any) -> None:
             chosen = {name: value for name, value in given.items() if value is not None}
+            if chosen.get("until") == _NEVER:
+                chosen["until"] = None
             if sum(name in chosen for name in TIMES) > 1:
                 raise click.UsageError("choose one of --cron, --every and --at")
 
@@ -101,6 +104,13 @@ def _read_from_now(
         raise click.UsageError(f"{parameter.opts[0]} {text} is too long") from None
 
 
+def _read_end_date(ctx: click.Context, parameter: click.Parameter, text: str | None) -> datetime | str | None:
+    if text == _NEVER:
+        return text
+    end = read_end(ctx, parameter, text)
+    return end.replace(microsecond=0) if end and seconds_in(text or "") else end
+
+
 def _read_period(ctx: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
     if text is None:
         return None
@@ -131,6 +141,11 @@ DEFINITION = (
         help="How much later each period of --every begins: --every 1h --offset 5m is due at 5 past.",
     ),
     click.option("--at", callback=read_moment, help="A single time with its offset: 2026-12-01T06:00Z."),
+    click.option(
+        "--until",
+        callback=_read_end_date,
+        help="When the job ends: 30d, a time with its offset, or never. No run is due from then on.",
+    ),
     click.option("--zone", help="The time zone of --cron, such as Europe/Berlin. [default: UTC]"),
     click.option(
         "--dst",

@@ -106,6 +106,8 @@ def _answer_with_schedule(call: Invocation, schedule: observe.Schedule) -> None:
     if project and local and local.utcoffset():
         in_zone = f" ({local:%a %H:%M} in {zone_name(project.zone())})"
     text = f"{schedule.job} is planned {schedule.text}, next {utc(due)}{in_zone}."
+    if schedule.ended:
+        text = f"{schedule.job} has ended: no run is due before its end date {utc(schedule.until)}."
     call.answer(schedule, lambda: click.echo(text))
     if project and not project.knows(schedule.task):
         click.echo(
@@ -337,7 +339,14 @@ def _print_window(window: operations.Window) -> None:
 
 def _print_schedules(page: observe.Page[observe.Schedule]) -> None:
     rows = [
-        (each.job, utc(each.due_next), each.text, each.task, _origin(each), _pause(each))
+        (
+            each.job,
+            "ended" if each.ended else utc(each.due_next),
+            each.text,
+            each.task,
+            _origin(each),
+            _pause(each),
+        )
         for each in page.items
     ]
     print_table(

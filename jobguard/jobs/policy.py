@@ -10,12 +10,13 @@ row for each policy.
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields, replace
-from datetime import tzinfo
+from datetime import datetime, tzinfo
 from difflib import get_close_matches
 from typing import Any
 
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.time_zones import zone_called
+from jobguard.jobs.window import in_utc
 
 DEFAULTS = "*"
 _CATCH_UP_MAX = 50  # one transaction of the store carries so many, with the missed ones beside them
@@ -63,6 +64,13 @@ def _seconds(value: Any) -> float:
     return number
 
 
+def _moment(value: Any) -> datetime:
+    try:
+        return in_utc(value if isinstance(value, datetime) else datetime.fromisoformat(value))
+    except (ValueError, TypeError):
+        raise ValueError('a time with its offset is needed, as in "2027-01-01T00:00Z"') from None
+
+
 def _policy(default: Any, read: Callable[[Any], Any]) -> Any:
     return field(default=default, metadata={"read": read})
 
@@ -94,6 +102,9 @@ class Policy:
 
     dst: str = _policy("once", _one_of("skip", "once", "both"))
     """How often a crontab's hour counts that the clocks skip or repeat."""
+
+    until: datetime | None = _policy(None, _moment)  # noqa: RUF009 - a field like the others
+    """The job's end date: no run is due at this time or later."""
 
     def stored(self, reruns: int) -> dict[str, Any]:
         """Return the policies that the store keeps with a schedule, because any beat may have to obey them.

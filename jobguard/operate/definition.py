@@ -8,19 +8,20 @@ import msgspec
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import STORED_POLICIES, Policy, chosen
 from jobguard.jobs.time_zones import zone_name
-from jobguard.jobs.times import At, Cron, Every, Times, cron
+from jobguard.jobs.times import At, Cron, Every, Times, cron, within
 from jobguard.runs.masking import MASK, is_masked
 from jobguard.runs.records.schedule import RUN_TIME, StoredSchedule
 
 
 class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What to run, and when: exactly one of `cron`, `every_seconds`, `at`."""
+    """What to run, and when: exactly one of `cron`, `every_seconds`, `at`. No run is due from `until` on."""
 
     task: str
     cron: str = ""
     every_seconds: float | None = None
     offset_seconds: float = 0.0  # of `every_seconds`, which is counted from 1970 on, or from so much later
     at: datetime | None = None
+    until: datetime | None = None
     zone: str = "UTC"  # of `cron`
     dst: str = ""  # of `cron`: skip, once, both; empty means once, and the doctor asks whether that is meant
     args: list[Any] = []
@@ -29,6 +30,12 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     policy: dict[str, Any] = {}
 
     def times(self) -> Times:
+        try:
+            return within(self._without_end(), None, self.until)
+        except ValueError as error:
+            raise ConfigurationError(f"until {error}") from None
+
+    def _without_end(self) -> Times:
         named = [bool(self.cron), self.every_seconds is not None, self.at is not None]
         if sum(named) != 1:
             raise ConfigurationError("say when: exactly one of cron, every_seconds and at")

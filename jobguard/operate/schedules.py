@@ -16,7 +16,8 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, prefix_end, put_op
 from jobguard.etcd.wire import RequestOp, TxnRequest, int64
 from jobguard.jobs.policy import STORED_POLICIES
-from jobguard.jobs.times import At, Cron, Every, times_of
+from jobguard.jobs.times import At, Cron, Every, times_of, upcoming
+from jobguard.jobs.window import split_window, utc_text
 from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.schedules import defined
 from jobguard.operate.audited import Actor, commit, store_time
@@ -281,7 +282,8 @@ def _changed(
     new = definition.record(job, by=actor.by, since=now)
     if new.fingerprint == old.fingerprint:
         return seen, msgspec.structs.replace(new, since=old.since)
-    _must_come(definition, now)
+    only_the_end = split_window(new.fingerprint)[0] == split_window(old.fingerprint)[0]
+    _must_come(definition, now, may_end=only_the_end)
     return seen, new
 
 
@@ -310,10 +312,16 @@ def _write(client: Client, job: str, revision: int, writes: list[RequestOp], aud
     return commit(client, audit, [compare_mod(Keys(client.namespace).schedule(job), revision)], writes)
 
 
-def _must_come(definition: Definition, now: datetime) -> None:
+def _must_come(definition: Definition, now: datetime, *, may_end: bool = False) -> None:
+    """Raise ConfigurationError unless a run will be due. With `may_end`, an end date may come first."""
     times = definition.times()
     if isinstance(times, At) and times.moment <= now:
         raise ConfigurationError(f"{times.text} is over already")
+    if until := times.window.until:
+        if until <= now:
+            raise ConfigurationError(f"until {utc_text(until)} is over already: choose a later end date")
+        if not may_end and not upcoming(times, now, 1):
+            raise ConfigurationError(f"the job would never be due before its end date {utc_text(until)}")
 
 
 def _text(record: StoredSchedule) -> str:
@@ -332,6 +340,7 @@ def _definition_of(record: StoredSchedule) -> Definition:
         every_seconds=times.period.total_seconds() if isinstance(times, Every) else None,
         offset_seconds=times.offset.total_seconds() if isinstance(times, Every) else 0.0,
         at=times.moment if isinstance(times, At) else None,
+        until=times.window.until,
         zone=record.zone,
         dst=record.policy.get("dst", unsaid),
         args=record.args,

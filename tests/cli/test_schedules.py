@@ -413,3 +413,27 @@ def test_an_unknown_user_may_be_a_program(run: Run, tmp_path: Path) -> None:
     assert told == run("schedules", "import", "crontab", str(crontab), "--users").stdout
     program = run("schedules", "import", "crontab", str(crontab), "--no-users").stdout
     assert program.endswith(" -- no-such-user ./backup\n")
+
+
+def test_an_end_date_stays_until_it_is_removed(client: Client, run: Run) -> None:
+    run("schedules", "add", "sale", "--task", "t", "--every", "60", "--until", "2199-01-01T00:00Z")
+    changed = run("schedules", "change", "sale", "--cron", "@daily")
+    assert "sale is planned 0 0 * * * UTC, until 2199-01-01T00:00:00Z, next " in changed.stdout
+    run("schedules", "change", "sale", "--until", "never")
+    assert observe.schedule(client, "sale").until is None
+
+
+def test_new_times_need_a_run_before_their_end_date(run: Run) -> None:
+    late = ("--at", "2199-01-01T00:00Z")
+    assert (
+        "would never be due" in run("schedules", "add", "sale", "--task", "t", *late, "--until", "2h").output
+    )
+    run("schedules", "add", "sale", "--task", "t", "--every", "60", "--until", "2h")
+    assert "would never be due" in run("schedules", "change", "sale", *late).output
+
+
+def test_a_job_without_a_run_before_its_end_date_has_ended(run: Run) -> None:
+    run("schedules", "add", "sale", "--task", "t", "--at", "2199-01-01T00:00Z")
+    assert "sale has ended" in run("schedules", "change", "sale", "--until", "2h").stdout
+    (row,) = (line for line in run("schedules", "list").stdout.splitlines() if line.startswith("sale"))
+    assert row.split()[1] == "ended"

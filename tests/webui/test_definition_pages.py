@@ -2,6 +2,7 @@
 
 import html
 import re
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from flask.testing import FlaskClient
@@ -239,3 +240,31 @@ def test_a_deploy_is_rolled_back_only_if_it_is_the_one_that_was_shown(
     now = observe.deploy(client)
     assert (now.version, now.rolled_back_from) == (41, 43)
     assert (audits(client)[-1].action, audits(client)[-1].reason) == ("roll back", "sends twice")
+
+
+def test_an_end_date_is_set_kept_and_removed(client: Client, pages: FlaskClient) -> None:
+    schedules.add(client, "digest", NIGHTLY, actor=ANN)
+    path = f"{path_of('digest')}/edit"
+
+    def edit(**typed: str) -> str:
+        preview = send(pages, path, fields(pages.get(path).text), **typed)
+        assert send(pages, path, fields(preview.text), step="save").status_code == 303
+        return str(preview.text)
+
+    assert "will run at 02:30 every day until Tue 2199-01-01 00:00" in edit(until="2199-01-01T00:00")
+    edit(time="04:30")
+    assert schedules.get(client, "digest").until == datetime(2198, 12, 31, 23, tzinfo=UTC)
+    assert "2198-12-31" in pages.get(path_of("digest")).text
+    edit(until="")
+    assert schedules.get(client, "digest").until is None
+
+
+def test_the_pages_say_that_a_job_has_ended(client: Client, pages: FlaskClient) -> None:
+    over = replace(NIGHTLY, until=NOW - timedelta(days=400))
+    record = over.record("digest", by="ann", since=NOW - timedelta(days=400, minutes=1))
+    put(client, Keys(client.namespace).schedule("digest"), record)
+    for path in ("/schedules/", path_of("digest")):
+        page = pages.get(path).text
+        assert "ended</span>" in page
+        assert "not known" not in page
+        assert "not planned" not in page

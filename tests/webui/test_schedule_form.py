@@ -30,6 +30,8 @@ def viewer() -> Iterator[None]:
         ("every", {"kind": "every", "every": "soon"}, "a period such as 30s, 5m or 2h is needed"),
         ("every", {"kind": "every", "every": "0.01"}, "an interval of 0.01 s is below 0.1 s"),
         ("at", {"kind": "at", "at": "2001-01-01T00:00"}, "this time is over already"),
+        ("until", {"until": "soon"}, "a date and a time are needed"),
+        ("until", {"until": "2001-01-01T00:00"}, "this time is over already"),
         ("task", {"task": " "}, "a schedule needs the name of a task"),
         ("kwargs", {"kwargs": "to=all"}, 'an object such as {"to": "all"} is needed, in JSON'),
         ("reruns", {"reruns": "-1"}, "a whole number from 0 to 1000 is needed"),
@@ -53,6 +55,12 @@ def test_a_wrong_text_is_explained(field: str, given: dict[str, Any], told: str)
         Definition(task="t", cron="5 0 * * 0,6", dst="once", zone="Europe/Berlin"),
         Definition(task="t", cron="*/10 3 1 * *", dst="both", zone="Europe/Berlin"),
         Definition(task="t", cron="@daily"),
+        Definition(task="t", cron="30 2 * * *", zone="Asia/Tokyo", until=datetime(2199, 7, 1, tzinfo=UTC)),
+        Definition(task="t", every_seconds=60, until=datetime(2001, 7, 1, 0, 0, 5, 7, tzinfo=UTC)),
+        Definition(
+            task="t", every_seconds=60, until=datetime(2036, 10, 26, 1, 30, tzinfo=UTC)
+        ),  # 02:30 twice
+        Definition(task="t", every_seconds=60, until=datetime.max.replace(tzinfo=UTC)),
         Definition(task="t", every_seconds=90, args=["ä", {"a": 1}], options={"queue": "mail"}),
         Definition(task="t", every_seconds=1234567.5),
         Definition(task="t", at=datetime(2199, 7, 1, 8, 0, 30, tzinfo=UTC)),

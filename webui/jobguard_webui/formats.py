@@ -1,7 +1,7 @@
 """Format times, durations and sizes for the pages. Times are in the viewer's time zone."""
 
 import re
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 
 from flask import Flask
 
@@ -53,8 +53,12 @@ def iso(moment: datetime) -> str:
 
 def here(moment: datetime) -> datetime:
     """Return the same moment in the viewer's time zone."""
+    return in_zone(moment, viewer_zone())
+
+
+def in_zone(moment: datetime, zone: tzinfo) -> datetime:
     try:
-        return moment.astimezone(viewer_zone())
+        return moment.astimezone(zone)
     except OverflowError:  # for "never", people choose the last day of the year 9999
         return moment
 

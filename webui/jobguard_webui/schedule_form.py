@@ -13,7 +13,7 @@ from jobguard.jobs.host_times import period_text, seconds_in
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.jobs.times import At, Cron, Every, cron
 from jobguard.operate.definition import Definition
-from jobguard_webui.formats import here
+from jobguard_webui.formats import in_zone
 from jobguard_webui.viewer_zone import viewer_zone
 
 WEEKDAYS = {"1": "Mon", "2": "Tue", "3": "Wed", "4": "Thu", "5": "Fri", "6": "Sat", "0": "Sun"}
@@ -49,7 +49,11 @@ def fields_of(definition: Definition) -> MultiDict[str, str]:
         "catch_up": str(catch_up["all"] if isinstance(catch_up, dict) else int(catch_up == "last")),
         "start_deadline": period_text(policy["start_deadline"]) if "start_deadline" in policy else "",
     }
-    return MultiDict(_empty() | given | _when(definition))
+    fields = MultiDict(_empty() | given | _when(definition))
+    if definition.until:
+        fields["until"] = _shown(definition.until, read_zone(fields))
+        fields["until_before"] = definition.until.isoformat()
+    return fields
 
 
 def read_definition(form: MultiDict[str, str]) -> Definition:
@@ -71,6 +75,7 @@ def read_definition(form: MultiDict[str, str]) -> Definition:
         options=_read_json(form, "options", dict, 'an object such as {"queue": "mail"}'),
         policy=policy,
         **_times(form),
+        until=_until(form),
     )
 
 
@@ -106,8 +111,7 @@ def _when(definition: Definition) -> Fields:
                 "offset": period_text(offset) if offset else "",
             }
         case At(moment=moment):
-            local = here(moment).replace(tzinfo=None)
-            return {"kind": "at", "at": local.isoformat(timespec="seconds").removesuffix(":00")}
+            return {"kind": "at", "at": _shown(moment, viewer_zone())}
         case Cron() as times:
             shared: Fields = {
                 "kind": "cron",
@@ -131,10 +135,7 @@ def _times(form: MultiDict[str, str]) -> dict[str, Any]:
         return {"every_seconds": _period(form, "every"), "offset_seconds": offset}
     zone = read_zone(form)
     if kind == "at":
-        moment = read_moment(form, "at", zone)
-        if moment <= datetime.now(UTC):
-            raise WrongField("at", "this time is over already")
-        return {"at": moment}
+        return {"at": _coming(form, "at", zone)}
     fields = form.get("cron", "").strip()
     if kind == "day":
         with _reading("time", "a time such as 04:30 is needed"):
@@ -145,6 +146,29 @@ def _times(form: MultiDict[str, str]) -> dict[str, Any]:
     with _reading("weekday" if kind == "day" else "cron"):
         cron(fields)
     return {"cron": fields, "zone": zone_name(zone), "dst": form.get("dst", "")}
+
+
+def _until(form: Mapping[str, str]) -> datetime | None:
+    if not form.get("until", "").strip():
+        return None
+    zone = read_zone(form)
+    # An end date that the user left alone stays exactly as it is. It may be over, and the field shows neither
+    # fractions of a second nor which of two equal local times is meant.
+    with _reading("until"):
+        before = datetime.fromisoformat(form["until_before"]) if form.get("until_before") else None
+    return before if before and _shown(before, zone) == form["until"] else _coming(form, "until", zone)
+
+
+def _coming(form: Mapping[str, str], name: str, zone: tzinfo) -> datetime:
+    moment = read_moment(form, name, zone)
+    if moment <= datetime.now(UTC):
+        raise WrongField(name, "this time is over already")
+    return moment
+
+
+def _shown(moment: datetime, zone: tzinfo) -> str:
+    """Format a time for a field of the type datetime-local."""
+    return in_zone(moment, zone).replace(tzinfo=None).isoformat(timespec="seconds").removesuffix(":00")
 
 
 def _weekday_field(days: Sequence[str]) -> str:

@@ -37,6 +37,7 @@ from jobguard.jobs.times import (
     due,
     start_deadline,
     times_of,
+    within,
 )
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Done, Open, Verdict
@@ -161,7 +162,7 @@ def jobs(app: Celery, schedule: Mapping[str, Any], settings: Settings) -> dict[s
 
 
 def _job(app: Celery, name: str, entry: Any, policy: Policy) -> Job:
-    times = times_said(name, entry.schedule, policy)
+    times = within(times_said(name, entry.schedule, policy), None, policy.until)
     deadline = app.conf.beat_cron_starting_deadline if isinstance(times, Cron) else None
     return Job(
         name=name,

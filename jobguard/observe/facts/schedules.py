@@ -12,6 +12,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import times_of
+from jobguard.jobs.window import split_window
 from jobguard.observe.consistent_reads import NotFound, Page, cut, opaque, read, transparent, under
 from jobguard.runs.keys import Keys
 from jobguard.runs.masking import masked
@@ -29,7 +30,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     the beat knows the times. Then `due_next` is null, too. It is also null if no run will come, or if the job
     is paused without an end. `source` is "code" or "run time", and `by` is whoever made or changed the
     schedule last. Secrets in `args`, `kwargs` and `options` are masked. `pause_revision` is that of the
-    latest pause or its end, and 0 if there was none.
+    latest pause or its end, and 0 if there was none. `until` is the job's end date. The job has `ended` if no
+    more runs are due before it.
     """
 
     id: str
@@ -44,6 +46,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     since: datetime
     policy: dict[str, Any]
     due_next: datetime | None
+    until: datetime | None = None
+    ended: bool = False
     paused: bool
     paused_by: str = ""
     paused_why: str = ""
@@ -151,7 +155,8 @@ def _schedule(kv: KeyValue, said: KeyValue | None) -> Schedule:
     definition = decode(kv.value, StoredSchedule)
     control = _control(said)
     now = datetime.now(UTC)
-    paused = control.pauses(now)
+    paused, words = control.pauses(now), _words(definition)
+    until = split_window(definition.fingerprint)[1].until
     return Schedule(
         id=job_id(definition.job),
         job=definition.job,
@@ -159,12 +164,15 @@ def _schedule(kv: KeyValue, said: KeyValue | None) -> Schedule:
         by=definition.by,
         task=definition.task,
         text=definition.text,
-        words=_words(definition),
+        words=words,
         zone=definition.zone,
         version=definition.version,
         since=definition.since,
         policy=definition.policy,
         due_next=_due_next(definition, control.until and control.until - _JUST_BEFORE if paused else now),
+        until=until,
+        # Without words, only the beat knows whether another run comes before the end date.
+        ended=until is not None and (_due_next(definition, now) is None if words else until <= now),
         paused=paused,
         paused_by=control.by if paused else "",
         paused_why=control.why if paused else "",

@@ -14,13 +14,14 @@ from celery.beat import ScheduleEntry
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 
 import jobguard
+from jobguard import observe
 from jobguard.celery.beat.entries import Job, jobs
 from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.polled import PollAnswer, Polled
 from jobguard.jobs.times import At, due, next_look, times_of
 from jobguard.settings import Settings
-from tests.celery.stage import Stage, job
+from tests.celery.stage import Stage, job, operators
 from tests.harness.ports import REFUSING
 
 NOON = datetime(2026, 6, 21, 12, tzinfo=UTC)
@@ -306,3 +307,28 @@ def test_an_object_that_is_no_schedule_is_refused(app: Celery) -> None:
     entry.schedule = Odd()
     with pytest.raises(ConfigurationError, match=r"'odd' has a schedule of type .*Odd, which is none of"):
         jobs(app, {"odd": entry}, Settings())
+
+
+# --- end dates ---
+
+
+@pytest.mark.covers("until")
+@pytest.mark.parametrize("until", ["2026-11-24T03:03+01:00", datetime(2026, 11, 24, 2, 3, tzinfo=UTC)])
+def test_a_job_ends_quietly(stage: Stage, app: Celery, until: Any) -> None:
+    own = planned(app, schedule(60, app=app), until=until)
+    for minute in (0, 1, 2, 3, 4, 600):
+        stage.at(60 * minute)
+        upcoming = stage.term(own).plan_due()
+    assert [nominal for nominal, _, _ in stage.sent] == ["02:01:00", "02:02:00"]
+    assert (upcoming, stage.done("digest")) == (None, [])
+    stored = stage.schedule("digest")
+    assert stored
+    assert "until" not in stored.policy  # version 0.1.0 rejects policies that it does not know
+    with operators(stage) as client:
+        assert [each for each in observe.late(client).items if each.state == "not planned"] == []
+
+
+@pytest.mark.parametrize("until", ["2027-01-01", datetime(2027, 1, 1), "soon", 5])
+def test_an_end_date_needs_a_time_and_an_offset(app: Celery, until: Any) -> None:
+    with pytest.raises(ConfigurationError, match="a time with its offset is needed"):
+        planned(app, schedule(60, app=app), until=until)

@@ -129,3 +129,14 @@ def test_the_forms_fit_on_every_screen_and_show_names_as_text(
                 tab.goto(path)
                 assert overflow(tab) == [], (path, width)
                 assert violations(tab) == [], (path, width)
+
+
+def test_dates_with_seconds_can_be_changed_to_full_minutes(client: Client, tab: Page) -> None:
+    at, until = (datetime(2199, month, 1, 0, 0, 45, tzinfo=UTC) for month in (1, 6))
+    definition = schedules.Definition(task="t", at=at, until=until)
+    schedules.add(client, "sale", definition, actor=Actor(by="ann", via="test", reason=""))
+    tab.goto(f"/schedules/{observe.job_id('sale')}/edit")
+    tab.get_by_label("Date and time").fill("2199-02-01T06:00")
+    tab.get_by_label("End date").fill("2199-03-01T06:00")
+    tab.get_by_role("button", name="See what changes").click()
+    expect(tab.get_by_text("until Fri 2199-03-01 06:00")).to_be_visible()

@@ -17,7 +17,7 @@ from jobguard.jobs.times import At, Cron, Every, Times, times_of
 from jobguard.operate.schedules import definition_at, preview_add, preview_change, with_masks
 from jobguard.runs.records.schedule import HOSTS, RUN_TIME, StoredSchedule
 from jobguard_webui.auth import actor, by_form
-from jobguard_webui.formats import wall
+from jobguard_webui.formats import in_zone, wall
 from jobguard_webui.freshness import read, store
 from jobguard_webui.hidden_numbers import hidden_number, seen_revision
 from jobguard_webui.schedule_form import WEEKDAYS, WrongField, empty_fields, fields_of, read_definition
@@ -204,6 +204,8 @@ def _form(
 def _outlook(schedule: StoredSchedule) -> Outlook:
     times, now = times_of(schedule.fingerprint), datetime.now(UTC)
     words = f"Once, on {wall(times.moment)}" if isinstance(times, At) else in_words(times, schedule.text)
+    if until := times.window.until:
+        words += f" until {wall(in_zone(until, times.zone if isinstance(times, Cron) else viewer_zone()))}"
     return Outlook(
         words=words[:1].lower() + words[1:],
         zone="" if isinstance(times, Every) else schedule.zone,
