@@ -4,9 +4,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from celery.canvas import Signature
 from celery.signals import before_task_publish
 
 from jobguard.runs.records.header import HEADER
+
+
+def set_header(signature: Signature, header: object) -> None:
+    signature.set(headers={**(signature.options.get("headers") or {}), HEADER: header})
 
 
 @contextmanager

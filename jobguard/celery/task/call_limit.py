@@ -20,6 +20,7 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from celery.app.task import Context
@@ -27,30 +28,25 @@ from celery.exceptions import Reject
 from celery.utils.log import get_logger
 
 from jobguard.celery import current
-from jobguard.celery.task import saved_results
+from jobguard.celery.task import body_end, saved_results
+from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.call_limit_option import TurnOption
 from jobguard.celery.task.call_limit_queue import Call, HeldKey
+from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import HOST, PoolProcess
-from jobguard.celery.task.stopping import CLAIM_TAKEN, RunAborted, StoppableBody, raised_by_celery
+from jobguard.celery.task.stopping import StoppableBody
 from jobguard.errors import LeaseNotFound, LockLost, OutcomeUnknown, Skipped, Unavailable
 from jobguard.runs import call_limits
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed
-from jobguard.runs.masking import error_text
 
 logger = get_logger(__name__)
-
-#: Notes on a request.
-CLAIM = "_jobguard_claim"
-RETRIED = "_jobguard_retried"
-REPLACED = "_jobguard_replaced"
-SKIPPED = "_jobguard_skipped"
 
 
 def run(
     process: PoolProcess, option: TurnOption, task: Any, request: Context, key: str, body: Callable[[], Any]
 ) -> Any:
     """Run a task's body while this call holds `key` in the store, or skip the body if other calls hold it."""
-    claim = getattr(request, CLAIM, None)
+    claim = notes_of(request).claim
     nonce = secrets.token_hex(16) if claim is None else claim.nonce + KEY_OF_RUN
     call = Call(process, option, task, request, key, nonce, unscheduled=claim is None)
     try:
@@ -61,11 +57,12 @@ def run(
 
 
 def _run(call: Call, body: Callable[[], Any]) -> Any:
+    notes = notes_of(call.request)
     try:
         held = call.take()
     except Skipped as skipped:
         logger.info("%s skipped: %s", call, skipped)
-        setattr(call.request, SKIPPED, str(skipped))
+        notes.skipped = str(skipped)
         if call.option.raises:
             raise
         return None
@@ -75,8 +72,8 @@ def _run(call: Call, body: Callable[[], Any]) -> Any:
         raise Reject(f"it could not ask for {call.name}: {error}", requeue=True) from error
     if isinstance(held, Completed):
         return saved_results.decode_result(held.result)
-    stoppable = StoppableBody(call.nonce) if call.unscheduled else getattr(call.request, CLAIM).stoppable
-    return _HeldRun(call, held, stoppable).run(body)
+    run = _HeldRun(call, held, notes.claim.stoppable if notes.claim else StoppableBody(call.nonce))
+    return body_end.run(call.process, partial(run.call_body, body), run.record)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,72 +82,53 @@ class _HeldRun:
     held: HeldKey
     stoppable: StoppableBody
 
-    def run(self, body: Callable[[], Any]) -> Any:
+    def record(self, end: BodyEnd) -> None:
+        """Give the key up. Raises LockLost if the body was stopped, unless its run's guard does that."""
         call, held = self.call, self.held
-        try:
-            result = self._call(body)
-        except RunAborted as aborted:
-            call.leave_to_main(held.key)
-            if not call.unscheduled:
-                raise
-            reason = str(aborted)
-        except Exception as error:  # also Retry and Ignore: it did not complete, so the next call may run
-            with call.process.recording():
-                if isinstance(error, Reject) and error.requeue:
-                    call.leave_for_next_delivery(held)
-                else:
-                    call.leave(held.key, held.token, held.lease)
-            raise
-        except BaseException as error:
-            call.leave_to_main(held.key)
-            if call.unscheduled and call.process.report_file is None and not raised_by_celery(error):
-                raise LockLost(f"{call} was stopped: the body raised {error_text(error)}") from error
-            raise
-        else:
-            with call.process.recording():
-                if not self.stoppable.flagged:
-                    self._end(result)
-                    return result
+        match end.how:
+            case How.RETURNED if not self.stoppable.flagged:
+                self._end(end.value)
+            case How.IGNORED | How.RAISED | How.REJECTED:  # it did not complete, so the next call may run
+                call.leave(held.key, held.token, held.lease)
+            case How.HANDED_BACK:
+                call.leave_for_next_delivery(held)
+            case how:
                 call.leave_to_main(held.key)
-                reason = self.stoppable.flagged
-        raise LockLost(f"{call} was stopped: {reason}")
+                if how is How.RETURNED:
+                    raise LockLost(f"{call} was stopped: {self.stoppable.flagged}")
+                if how is How.STOPPED and call.unscheduled:
+                    raise LockLost(f"{call} was stopped: {end.value}") from None
+                if how is How.EXITED and call.unscheduled and call.process.report_file is None:
+                    raise LockLost(f"{call} was stopped: the body raised {end.error}") from end.value
 
-    def _call(self, body: Callable[[], Any]) -> Any:
+    def call_body(self, body: Callable[[], Any]) -> Any:
+        process = self.call.process
         held = current.Held(
             name=self.call.name,
             fencing_token=self.held.token,
-            cluster_id=self.call.process.client.cluster_id(),
-            check_held=self._check,
+            cluster_id=process.client.cluster_id(),
+            check_held=partial(process.check, self.call, self.stoppable, self.held.lease),
         )
         with current.within(current.HELD, held):
-            claim = getattr(self.call.request, CLAIM, None)
+            claim = notes_of(self.call.request).claim
             if claim is not None:  # the body of a scheduled run is watched already
                 # The key may depend on a newer lease, if the worker has lost this one while the call waited.
-                self.call.process.ensure_lease(claim.lease)
+                process.ensure_lease(claim.lease)
                 try:
                     return body()
                 finally:
                     # To give the key up may take until the lease ends. The run is not lost then.
-                    self.call.process.body_ended(claim.nonce, claim.lease)
-            with self.call.process.watched(self.stoppable, self.held.lease):
-                self.call.process.ensure_lease(self.held.lease)
+                    process.body_ended(claim.nonce, claim.lease)
+            with process.watched(self.stoppable, self.held.lease):
+                process.ensure_lease(self.held.lease)
                 return self.stoppable.call(body)
-
-    def _check(self) -> None:
-        call = self.call
-        if self.stoppable.flagged or call.process.directory.is_asked_to_stop(
-            call.nonce.removesuffix(KEY_OF_RUN)
-        ):
-            raise LockLost(f"{call}: {self.stoppable.flagged or CLAIM_TAKEN}")
-        if not call.process.holds(self.held.lease):
-            raise LockLost(f"{call}: the worker's lease has ended")
 
     # --- it returned ---
 
     def _end(self, result: Any) -> None:
         """Give the key up after the body has returned. Raises LockLost if the key was lost before that."""
         call, held = self.call, self.held
-        if call.option.window and not hasattr(call.request, RETRIED):
+        if call.option.window and not notes_of(call.request).retry_at:
             kept = self._complete(result)
         else:
             kept = call.leave(held.key, held.token, held.lease)

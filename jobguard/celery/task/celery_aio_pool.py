@@ -12,24 +12,27 @@ from typing import Any
 
 from celery.app.task import Context
 
+from jobguard.celery.task import notes
+
 LIBRARY = "celery_aio_pool"
-_OURS = "_jobguard_"
-_TAKEN = "_jobguard_taken"
 
 
 def request_left_by_pool(task: Any) -> Context | None:
     """Return the request of the message that celery-aio-pool is about to run, or None for a direct call."""
     left: Context | None = task._default_request
-    if left is None or left.called_directly or getattr(left, _TAKEN, None) is left.delivery_info:
+    if left is None or left.called_directly or _delivery_noted(left) is left.delivery_info:
         return None
     return left
 
 
+def _delivery_noted(request: Context) -> object:
+    found = notes.noted(request)
+    return found and found.aio_delivery
+
+
 def call_with_request(task: Any, request: Context, call: Callable[[], Any]) -> Any:
     # One object serves all deliveries of a task, so it still has our notes on the last one.
-    for name in [name for name in vars(request) if name.startswith(_OURS)]:
-        delattr(request, name)
-    setattr(request, _TAKEN, request.delivery_info)  # each delivery has its own
+    setattr(request, notes.NAME, notes.Notes(aio_delivery=request.delivery_info))
     task.request_stack.push(request)
     try:
         return call()
@@ -42,7 +45,7 @@ def awaiting_coroutines(call: Callable[..., Any]) -> Callable[..., Any]:
 
     def wait(self: Any, *args: Any, **kwargs: Any) -> Any:
         result = call(self, *args, **kwargs)
-        if not inspect.isawaitable(result) or not hasattr(self.request_stack.top, _TAKEN):
+        if not inspect.isawaitable(result) or _delivery_noted(self.request_stack.top) is None:
             return result
         # Wait here for the coroutine, because jobguard's claim on the run must last until it has ended.
         return sys.modules[LIBRARY].AsyncIOPool.run_in_pool(result)

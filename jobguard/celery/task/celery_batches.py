@@ -14,22 +14,22 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
 
-from jobguard.celery.task import run_without_store
+from jobguard.celery.task import body_end
+from jobguard.celery.task.body_end import BodyEnd
 from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import ClaimedRun, Guard, held_tokens
+from jobguard.celery.task.notes import noted, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import Recorded
+from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.stopping import RunAborted, StoppableBody
 from jobguard.errors import LockLost
 from jobguard.runs.records.header import HEADER
 
 logger = get_logger(__name__)
 
-_PASSED = "_jobguard_passed"
-
-RunBody = Callable[[Callable[[], Any]], Any]
-"""Runs a body under a claim, and records how it ended."""
+Run = ClaimedRun | UnguardedRun
 
 
 def takes_batches(cls: type) -> bool:
@@ -47,20 +47,23 @@ def run_batch(guard: Guard, task: Any, requests: Any, body: Callable[[Any], Any]
     process.mark_guarded(task.name)
     first_of_each = {(each.id, each.request_dict.get("retries")): each for each in reversed(ours)}
     stoppable = StoppableBody(nonce)  # one for all, because they have one body
-    runs: dict[int, ClaimedRun | RunBody | None] = {}  # by the position of their requests
+    runs: dict[int, Run | None] = {}  # by the position of their requests
     gone: dict[int, tuple[ClaimedRun, str]] = {}
     try:
         for position, request in enumerate(requests):
             if _is_ours(request):
-                setattr(request, _PASSED, True)
+                notes_of(request).passed = True
                 # A copy in the same batch has the same nonce, so its claim would pass for a repeated one.
                 is_copy = first_of_each[request.id, request.request_dict.get("retries")] is not request
-                runs[position] = None if is_copy else _claim_run(guard, task, request, stoppable, position)
+                runs[position] = None if is_copy else _claim_run(process, task, request, stoppable, position)
         gone = _gone(process, {at: run for at, run in runs.items() if isinstance(run, ClaimedRun)})
         runs |= dict.fromkeys(gone)
         accepted = [each for position, each in enumerate(requests) if runs.get(position, True)]
-        bodies = [run.run if isinstance(run, ClaimedRun) else run for run in runs.values() if run]
-        return _run_once(bodies, partial(body, accepted)) if accepted else None
+        started = [run for run in runs.values() if run]
+        call = partial(_call_batch, body, accepted)
+        if started:  # the body is called under the first run's claim
+            return body_end.run(process, partial(started[0].call, call), partial(_record_all, started))
+        return call() if accepted else None
     finally:
         for run, reason in gone.values():  # only now, because each may wait for the store
             run.abandon(reason)
@@ -68,27 +71,26 @@ def run_batch(guard: Guard, task: Any, requests: Any, body: Callable[[Any], Any]
 
 
 def _is_ours(request: Any) -> bool:
-    return HEADER in (getattr(request, "request_dict", None) or ()) and not hasattr(request, _PASSED)
+    return HEADER in (getattr(request, "request_dict", None) or ()) and not noted(request)
 
 
 def _claim_run(
-    guard: Guard, task: Any, request: Any, stoppable: StoppableBody, position: int
-) -> ClaimedRun | RunBody | None:
-    process, nonce = guard.own_process(), stoppable.nonce
+    process: PoolProcess, task: Any, request: Any, stoppable: StoppableBody, position: int
+) -> Run | None:
     context = Context(request.request_dict, args=request.args, kwargs=request.kwargs)
     try:
         delivery = Delivery.read(task, context, getattr(context, HEADER))
         # Runs of one job in one batch do not overlap, because one body takes them all.
-        delivery = dataclasses.replace(delivery.with_header(overlap="allow"), nonce=nonce)
+        delivery = dataclasses.replace(delivery.with_header(overlap="allow"), nonce=stoppable.nonce)
         claimed = claim(process, delivery)
         if isinstance(claimed, Claim):
             claimed = dataclasses.replace(claimed, stoppable=stoppable)
-            return guard.claimed_run(process, claimed, delivery, unsent_name=f"{nonce}-{position}")
+            return ClaimedRun.start(process, claimed, delivery, f"{stoppable.nonce}-{position}")
     except (Ignore, Reject):
         return None
     if isinstance(claimed, Recorded):  # a batch's body has no result for a single message
         return None
-    return partial(run_without_store.run, process, claimed.delivery, claimed.why)
+    return UnguardedRun(process, claimed.delivery, claimed.why)
 
 
 def _gone(process: PoolProcess, runs: Mapping[int, ClaimedRun]) -> dict[int, tuple[ClaimedRun, str]]:
@@ -103,38 +105,17 @@ def _gone(process: PoolProcess, runs: Mapping[int, ClaimedRun]) -> dict[int, tup
     return gone
 
 
-def _run_once(runs: Sequence[RunBody], body: Callable[[], Any]) -> Any:
-    """Call the body once, under the first run's claim, and record the same outcome for every run."""
-    outcome = _CalledOnce(body)
+def _call_batch(body: Callable[[Any], Any], requests: list[Any]) -> Any:
+    try:
+        return body(requests)
+    except Reject as reject:
+        # The library takes it for an error, and acknowledges all messages. So none comes again.
+        raise RuntimeError(f"a batch cannot be rejected: {reject.reason}") from reject
+
+
+def _record_all(runs: Sequence[Run], end: BodyEnd) -> None:
     for run in runs:
         try:
-            run(outcome)
+            run.record(end)
         except LockLost as lost:
             logger.warning("a run of a batch does not count: %s", lost)
-        except Exception as error:
-            if error is not outcome.error:
-                raise
-    return outcome()
-
-
-class _CalledOnce:
-    def __init__(self, body: Callable[[], Any]) -> None:
-        self._body: Callable[[], Any] | None = body
-        self._result: Any = None
-        self.error: BaseException | None = None
-
-    def __call__(self) -> Any:
-        if self._body is not None:
-            body, self._body = self._body, None
-            try:
-                self._result = body()
-            except Reject as reject:
-                # The library takes it for an error, and acknowledges all messages. So none comes again.
-                self.error = RuntimeError(f"a batch cannot be rejected: {reject.reason}")
-                raise self.error from reject
-            except BaseException as error:
-                self.error = error
-                raise
-        if self.error is not None:
-            raise self.error
-        return self._result

@@ -12,12 +12,13 @@ from typing import NoReturn
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
 
 from jobguard.celery.task import resend
+from jobguard.celery.task.body_end import How, how_of
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Callers, Event
 from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.rejected import Recorded, reject, reject_other_namespace
-from jobguard.celery.task.stopping import GREEN_LIMIT, StoppableBody
+from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.worker_directory import Activity, WorkerLease
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd.txn import get_op
@@ -89,7 +90,7 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Recorded | Unguar
         raise
     except BaseException as error:
         # The main process sees to the hard limit of a pool process.
-        if type(error).__name__ == GREEN_LIMIT:
+        if how_of(error) is How.TIMED_OUT:
             # Before 5.7, Celery never returns the message to the broker at gevent's limit.
             requeues = delivery.task.acks_late and getattr(delivery.task, "acks_on_timeout", None) is False
             resend.carry_out(claiming, claiming.fate(Event.HARD_LIMIT, celery_requeues=requeues))

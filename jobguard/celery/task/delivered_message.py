@@ -2,6 +2,7 @@
 
 import os
 import secrets
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
@@ -11,6 +12,7 @@ from celery.app.task import Context
 from celery.exceptions import Ignore
 from celery.utils.log import get_logger
 
+from jobguard.celery import current
 from jobguard.celery.task.message_fate import Death, Event, Fate, Message, decide
 from jobguard.celery.task.pool_process import HOST
 from jobguard.runs.keys import Occurrence
@@ -59,6 +61,16 @@ class Delivery:
         setattr(self.request, HEADER, msgspec.to_builtins(ours.header))
         return ours
 
+    def as_run(self, token: int, cluster_id: int, check: Callable[[], None]) -> current.Run:
+        return current.Run(
+            job=self.header.job,
+            nominal_time=self.occurrence.nominal,
+            attempt=self.header.n,
+            fencing_token=token,
+            cluster_id=cluster_id,
+            check_held=check,
+        )
+
     def done_without_claim(self, verdict: Verdict, reason: str, **fields: Any) -> Done:
         fields |= {"task": self.task.name, "nonce": self.nonce, "worker": self.request.hostname or ""}
         return done_without_claim(self.header, self.r, verdict, reason, pid=os.getpid(), **fields)
@@ -79,13 +91,3 @@ def done_without_claim(header: Header, retry: int, verdict: Verdict, reason: str
         host=HOST,
         **fields,
     )
-
-
-def is_the_same_call(request: Context, retry: Any) -> bool:
-    if retry is None:
-        return True
-    asked = tuple(request.args or ()), dict(request.kwargs or {})
-    try:
-        return bool((tuple(retry.args), dict(retry.kwargs)) == asked)
-    except Exception:  # noqa: BLE001 - an array's == gives an array
-        return False

@@ -1,13 +1,7 @@
 """Run the body of a scheduled run: claim the attempt, call the body, and record how it ended.
 
-    claim ──▶ body ──▶ returned            the run ends as "ran"
-      │         ├────▶ raised              the run ends as "failed"
-      │         ├────▶ asked for a retry   the next retry may begin, once Celery has finished this delivery
-      │         ├────▶ Reject(requeue)     give the claim back, because the same message comes again
-      │         ├────▶ Ignore              the run ends as "ran"; if another task replaced this one, that task
-      │         │                          goes on with the run, as a retry does
-      │         └────▶ told to stop        give the claim up as lost, even if the body returned
-      └──▶ rejected: see rejected.py
+    claim ──▶ body ──▶ its end: see body_end.py
+      └──▶ no claim: see message_fate.py
 
 Invariant: no body runs without a claim, unless the store is away and the job's `no_quorum` policy allows it.
 No run is called "ran" if the store rejected that outcome.
@@ -15,7 +9,6 @@ No run is called "ran" if the store rejected that outcome.
 
 import logging
 import os
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -25,32 +18,30 @@ from typing import Any, NoReturn
 import msgspec
 from celery import Celery, signals
 from celery.app.task import Context
-from celery.canvas import Signature
-from celery.exceptions import Ignore, Reject, Retry
 from celery.states import RETRY
 from celery.utils.dispatch import Signal
 from celery.utils.log import get_logger
 from celery.worker.state import revoked
 
 from jobguard.celery import current
-from jobguard.celery.task import call_limit, resend, run_without_store, saved_results
-from jobguard.celery.task.call_limit import CLAIM, REPLACED, RETRIED, SKIPPED
-from jobguard.celery.task.call_limit_option import TurnOption
+from jobguard.celery.task import body_end, resend, saved_results
+from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.claiming import Claim, Unguarded, claim
-from jobguard.celery.task.delivered_message import Delivery, is_the_same_call
+from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Event
-from jobguard.celery.task.pool_process import HOST, PoolProcess
+from jobguard.celery.task.notes import noted, notes_of
+from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import Recorded
-from jobguard.celery.task.stopping import CLAIM_TAKEN, GREEN_KILL, GREEN_LIMIT, RunAborted, raised_by_celery
+from jobguard.celery.task.run_without_store import UnguardedRun
+from jobguard.celery.task.stopping import CLAIM_TAKEN, RunAborted
 from jobguard.celery.task.worker_directory import ActivityReport, WorkerDirectory
-from jobguard.errors import JobguardError, LockLost, NotGuarded, OutcomeUnknown, ServerError, Unavailable
+from jobguard.errors import JobguardError, LockLost, NotGuarded
 from jobguard.etcd.txn import get_prefix_op
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings
-from jobguard.runs.keys import cluster_name
-from jobguard.runs.masking import error_text, kept_text, traceback_text
-from jobguard.runs.records.header import HEADER
-from jobguard.runs.records.run import Done, Outcome, Verdict
+from jobguard.runs.keys import Keys, Occurrence, cluster_name
+from jobguard.runs.masking import traceback_text
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.recovery import DEADLINE_GRACE
 from jobguard.runs.restore import RESTORED, is_from_backup
 from jobguard.runs.transaction_parts import Transaction, Written, kvs
@@ -60,10 +51,6 @@ logger = get_logger(__name__)
 
 _SOON_S = 1.0  # from the claim to the body, if the process does not stand still
 _ASK_S = 1.0
-
-# Notes on a request.
-_OWN_CALL = "_jobguard_own_call"
-_HAND_OVER = "_jobguard_hand_over"  # to call when Celery has finished the delivery
 
 
 class Guard:
@@ -78,66 +65,30 @@ class Guard:
         """Claim a scheduled run and call its body. Raises Ignore if the body must not run."""
         process = self.own_process()
         process.mark_guarded(task.name)
-        delivery = Delivery.read(task, request, header)
+        delivery, notes = Delivery.read(task, request, header), notes_of(request)
         try:
             claimed = claim(process, delivery)
             if isinstance(claimed, Recorded):
                 return claimed.give()
             if isinstance(claimed, Unguarded):
-                return run_without_store.run(process, claimed.delivery, claimed.why, body)
-            setattr(request, CLAIM, claimed)
-            run = self.claimed_run(process, claimed, delivery)
+                unguarded = UnguardedRun(process, claimed.delivery, claimed.why)
+                return body_end.run(process, partial(unguarded.call, body), unguarded.record)
+            notes.claim = claimed
+            run = ClaimedRun.start(process, claimed, delivery, claimed.nonce)
 
             def begin() -> Any:
                 run.ensure_claim(held_tokens(process, [claimed], process.keys.active(delivery.occurrence)))
                 return body()
 
-            return run.run(begin)
+            return body_end.run(process, partial(run.call, begin), run.record)
         finally:
-            if not hasattr(request, _HAND_OVER):
+            if notes.hand_over is None:
                 process.report_end(delivery.nonce)
-
-    def claimed_run(
-        self, process: PoolProcess, claim: Claim, delivery: Delivery, unsent_name: str = ""
-    ) -> "ClaimedRun":
-        """Return an object that runs a body under this claim. Raises Ignore if the run must not start.
-
-        If the store does not answer when the body has ended, the outcome is left in a file called
-        `unsent_name`, and the worker's main process sends it later.
-        """
-        if claim.opened.record.own_call and not delivery.header.own_call:  # an old worker has sent this retry
-            delivery = delivery.as_own_call()
-        run = ClaimedRun(process, claim, delivery, unsent_name or claim.nonce)
-        run.end_if_planned_before_restore()
-        run.end_if_late()
-        return run
-
-    def run_in_turn(
-        self, option: TurnOption, task: Any, request: Context, key: str, body: Callable[[], Any]
-    ) -> Any:
-        return call_limit.run(self.own_process(), option, task, request, key, body)
 
     def reports(self) -> list[ActivityReport]:
         """List the bodies that run in threads or greenlets of this process. A prefork pool has none."""
         process = self._processes.get(os.getpid())
         return process.reports() if process is not None else []
-
-    def on_replace(self, task: Any, request: Context, sig: Any) -> None:
-        """Continue the scheduled run in `sig`, the task that replaces this one under the same task id."""
-        # If `sig` is a workflow, the run ends with this task, because no single task ends a workflow.
-        if type(sig) is Signature:
-            setattr(request, _OWN_CALL, True)
-            sig.set(retries=request.retries + 1)
-            if (header := getattr(request, HEADER, None)) is not None:
-                ours = {**header, "own_call": True}
-                sig.set(headers={**(sig.options.get("headers") or {}), HEADER: ours})
-                setattr(request, REPLACED, True)
-
-    def on_retry(self, request: Context, retry: Retry) -> None:
-        """Note that Celery has published a retry, so the run does not end with this body."""
-        setattr(request, RETRIED, _due(retry.when))
-        if not is_the_same_call(request, retry.sig):
-            setattr(request, _OWN_CALL, True)
 
     def own_process(self) -> PoolProcess:
         process = self._processes.get(os.getpid())
@@ -173,9 +124,8 @@ def after_delivery(task: Any, state: str, **_: Any) -> None:
     # Celery stores "RETRY" for this one. That would overwrite the final result, and callers would wait for
     # ever. The result backend looks for a final result before it writes, but not in one atomic step.
     for request in (task.request, task._default_request):  # the latter in celery-aio-pool
-        hand_over = getattr(request, _HAND_OVER, None)
-        if hand_over is not None:
-            delattr(request, _HAND_OVER)
+        if (notes := noted(request)) and notes.hand_over:
+            hand_over, notes.hand_over = notes.hand_over, None
             hand_over(state)
 
 
@@ -205,7 +155,18 @@ class ClaimedRun:
     process: PoolProcess
     claim: Claim
     delivery: Delivery
-    unsent_name: str  # the name of an outcome that is left to the main process
+    unsent_name: str  # of the file in which the outcome is left to the main process, if the store is down
+
+    @classmethod
+    def start(cls, process: PoolProcess, claim: Claim, delivery: Delivery, unsent_name: str) -> "ClaimedRun":
+        """Return the run whose body may now be called. Raises Ignore if the run must not start."""
+        if claim.opened.record.own_call and not delivery.header.own_call:  # an old worker has sent this retry
+            delivery = delivery.as_own_call()
+        run = cls(process, claim, delivery, unsent_name)
+        run.end_if_planned_before_restore()
+        run.end_if_late()
+        logger.info("%s started on %s, token %d", delivery, claim.attempt.holder, claim.token)
+        return run
 
     def end_if_planned_before_restore(self) -> None:
         """End the run as missed, and raise Ignore, if it was planned before the store was restored.
@@ -230,8 +191,9 @@ class ClaimedRun:
             self._end_unstarted(Verdict.LATE, "its message came to a worker after its start_deadline")
 
     def _end_unstarted(self, verdict: Verdict, reason: str) -> NoReturn:
+        claim = self.claim
         with self.process.recording():
-            self._close(self._done(verdict, reason=reason))
+            self._close(verdict_of(claim.opened.record, claim.attempt, claim.token, verdict, reason=reason))
         resend.drop(self.delivery, self.delivery.fate(Event.OVER), reason)
 
     def ensure_claim(self, held: Mapping[bytes, int] | None) -> None:
@@ -241,119 +203,67 @@ class ClaimedRun:
         if held is not None and held.get(key) != self.claim.token:
             raise RunAborted(CLAIM_TAKEN)
 
-    def run(self, body: Callable[[], Any]) -> Any:
-        claim = self.claim
-        logger.info("%s started on %s, token %d", self.delivery, claim.attempt.holder, claim.token)
-        try:
-            result = self._call(body)
-        except RunAborted as aborted:
-            reason = str(aborted)
-        except Reject as reject:
-            self._record(partial(self._rejected, reject))
-            raise
-        except Ignore:
-            self._record(self._ignored)
-            raise
-        except Exception as error:  # also Retry; if Celery has published that retry, `_record` hands over
-            self._record(partial(self._failed, error))
-            raise
-        except BaseException as error:
-            if self.process.report_file is None:  # the main process records the end of a pool process
-                self._record(partial(self._ended, error))
-            raise
-        else:
-            encoded = saved_results.encode_result(self.delivery.task, self.delivery.request, result)
-            self._record(partial(self._finish, Verdict.RAN, result=encoded))
-            return result
-        return self._abandon_and_raise(reason)
-
-    def _call(self, body: Callable[[], Any]) -> Any:
-        claim, delivery = self.claim, self.delivery
-        run = current.Run(
-            job=delivery.header.job,
-            nominal_time=delivery.occurrence.nominal,
-            attempt=delivery.header.n,
-            fencing_token=claim.token,
-            cluster_id=self.process.client.cluster_id(),
-            check_held=self._check,
-        )
-        watched = self.process.watched(claim.stoppable, claim.lease, may_stop=claim.may_stop)
+    def call(self, body: Callable[[], Any]) -> Any:
+        process, claim = self.process, self.claim
+        check = partial(process.check, self.delivery, claim.stoppable, claim.lease)
+        run = self.delivery.as_run(claim.token, process.client.cluster_id(), check)
+        watched = process.watched(claim.stoppable, claim.lease, may_stop=claim.may_stop)
         with current.within(current.RUN, run), watched:
             return claim.stoppable.call(body)
 
-    def _check(self) -> None:
-        if self.claim.stoppable.flagged:
-            raise LockLost(f"{self.delivery}: {self.claim.stoppable.flagged}")
-        if self.process.directory.is_asked_to_stop(self.claim.nonce):
-            raise LockLost(f"{self.delivery}: {CLAIM_TAKEN}")
-        if not self.process.holds(self.claim.lease):
-            raise LockLost(f"{self.delivery}: the worker's lease has ended")
-
     # --- outcomes ---
 
-    def _record(self, record_outcome: Callable[[], None]) -> None:
-        """Record how the body ended: by `record_outcome`, unless it was stopped, retried or skipped."""
-        with self.process.recording():
-            if self.claim.stoppable.flagged:
+    def record(self, end: BodyEnd) -> None:
+        """Record how the body ended. Raises LockLost if its result must not count."""
+        task, request, notes = self.delivery.task, self.delivery.request, notes_of(self.delivery.request)
+        match end.how:
+            case How.STOPPED:
+                raise self._lost(str(end.value)) from None
+            case How.TIMED_OUT | How.KILLED | How.SHUT_DOWN | How.EXITED if self.process.report_file:
+                pass  # the main process records the end of a pool process
+            case _ if self.claim.stoppable.flagged:
                 # The attempt is lost even if the body returned, because its claim may have ended before.
-                self._abandon_and_raise(self.claim.stoppable.flagged)
-            if hasattr(self.delivery.request, RETRIED):
-                self._hand_over(getattr(self.delivery.request, RETRIED))
-            elif hasattr(self.delivery.request, SKIPPED):
-                self._finish(Verdict.SKIPPED, reason=getattr(self.delivery.request, SKIPPED))
-            else:
-                record_outcome()
+                raise self._lost(self.claim.stoppable.flagged)
+            case _ if notes.retry_at:
+                self._hand_over(notes.retry_at)
+            case _ if notes.skipped:
+                self._finish(Verdict.SKIPPED, reason=notes.skipped)
+            case How.RETURNED:
+                self._finish(Verdict.RAN, result=saved_results.encode_result(task, request, end.value))
+            case How.IGNORED if notes.replaced:
+                self._hand_over(datetime.now(UTC))
+            case How.IGNORED:
+                self._finish(Verdict.RAN, reason="the task ended by Ignore or was replaced by a workflow")
+            case How.RAISED:
+                self._finish(Verdict.FAILED, traceback_text(end.value), error=end.error)
+            case How.REJECTED:
+                self._finish(Verdict.FAILED, error=end.error)
+            case How.HANDED_BACK:
+                self._give_back()
+            case How.TIMED_OUT:
+                self._finish(Verdict.FAILED, reason=f"hard time limit: {end.value}", error=end.error)
+            case How.KILLED if request.id in revoked:
+                self._finish(Verdict.FAILED, reason="terminated by a revoke", error=end.error)
+            case How.KILLED | How.SHUT_DOWN:
+                self.abandon(end.error)
+            case How.EXITED:
+                # Celery would take a BaseException for the body's result, so callers would wait forever, and
+                # a solo worker would crash. LockLost is an ordinary error.
+                raise self._lost(f"the body raised {end.error}")
 
-    def _ended(self, error: BaseException) -> None:
-        """Record that a body in a thread or greenlet ended by a BaseException, such as GreenletExit."""
-        what = type(error).__name__
-        if what == GREEN_LIMIT:
-            self._finish(Verdict.FAILED, reason=f"hard time limit: {error}", error=error_text(error))
-        elif what == GREEN_KILL and self.delivery.request.id in revoked:
-            self._finish(Verdict.FAILED, reason="terminated by a revoke", error=error_text(error))
-        elif raised_by_celery(error):
-            self.abandon(error_text(error))
-        else:
-            # The body itself raised it. Celery would take a BaseException for the body's result, so callers
-            # would wait for ever, and a solo worker would crash. LockLost is an ordinary error.
-            self._abandon_and_raise(f"the body raised {error_text(error)}")
+    def _give_back(self) -> None:
+        keys, delivery, claim = self.process.keys, self.delivery, self.claim
+        step = claim_endings.give_back(
+            keys, delivery.occurrence, attempt=claim.attempt, lease=claim.lease.id, delete_child=False
+        )
+        self._send(step)
+        self._log_end(datetime.now(UTC), "given back", "its message comes again")
+        resend.carry_out(delivery, delivery.fate(Event.HANDED_BACK))
 
-    def _failed(self, error: Exception) -> None:
-        self._finish(Verdict.FAILED, error=error_text(error), traceback=traceback_text(error))
-
-    def _ignored(self) -> None:
-        if hasattr(self.delivery.request, REPLACED):
-            self._hand_over(datetime.now(UTC))
-        else:
-            self._finish(Verdict.RAN, reason="the task ended by Ignore or was replaced by a workflow")
-
-    def _rejected(self, reject: Reject) -> None:
-        if reject.requeue:
-            step = claim_endings.give_back(
-                self.process.keys,
-                self.delivery.occurrence,
-                attempt=self.claim.attempt,
-                lease=self.claim.lease.id,
-                delete_child=False,
-            )
-            self._send(step)
-            self._log_end(datetime.now(UTC), "given back", "its message comes again")
-            resend.carry_out(self.delivery, self.delivery.fate(Event.HANDED_BACK))
-        else:
-            self._finish(Verdict.FAILED, error=kept_text(f"rejected: {reject.reason}"))
-
-    def _finish(
-        self,
-        verdict: Verdict,
-        *,
-        reason: str = "",
-        error: str = "",
-        result: str | None = None,
-        traceback: str = "",
-    ) -> None:
-        done = self._done(verdict, reason=reason, error=error, result=result)
+    def _finish(self, verdict: Verdict, traceback: str = "", **how: Any) -> None:
+        done = verdict_of(self.claim.opened.record, self.claim.attempt, self.claim.token, verdict, **how)
         if self._close(done, traceback):
-            self._log_end(done.finished, verdict, reason or error)
+            self._log_end(done.finished, verdict, done.reason or done.error)
 
     def _close(self, done: Done, traceback: str = "") -> bool:
         """Write the run's verdict. Returns False if the claim is gone or the store does not answer in time.
@@ -386,7 +296,7 @@ class ClaimedRun:
         """Let the next retry begin, due at `eta`, once Celery has finished this delivery."""
         # Connected at the first retry, so that other workers do not pay for a call after every task.
         signals.task_postrun.connect(after_delivery, weak=False, dispatch_uid=__name__)
-        setattr(self.delivery.request, _HAND_OVER, partial(self._end_delivery, eta))
+        notes_of(self.delivery.request).hand_over = partial(self._end_delivery, eta)
 
     def _end_delivery(self, eta: datetime, state: str) -> None:
         try:
@@ -411,7 +321,7 @@ class ClaimedRun:
             claimed=attempt,
             ended=msgspec.structs.replace(attempt, outcome=Outcome.RETRY, ended=datetime.now(UTC)),
             eta=eta,
-            own_call=hasattr(self.delivery.request, _OWN_CALL),
+            own_call=notes_of(self.delivery.request).own_call,
         )
         match self._send(step):
             case Written():
@@ -422,44 +332,20 @@ class ClaimedRun:
                 logger.error("%s: its claim was gone when it asked for a retry", self.delivery)
                 raise LockLost(f"{self.delivery} cannot be retried: its claim was lost")
 
-    def _abandon_and_raise(self, reason: str) -> NoReturn:
+    def _lost(self, reason: str) -> LockLost:
         self.abandon(reason)
-        raise LockLost(f"{self.delivery} was stopped: {reason}")
+        return LockLost(f"{self.delivery} was stopped: {reason}")
 
     def abandon(self, reason: str) -> None:
         """Free the claim, and record the attempt as lost."""
-        attempt = msgspec.structs.replace(
-            self.claim.attempt, outcome=Outcome.LOST, ended=datetime.now(UTC), error=reason
+        step = losing(
+            self.process.keys, self.delivery.occurrence, self.claim.attempt, self.claim.token, reason
         )
-        step = claim_endings.abandon(
-            self.process.keys, self.delivery.occurrence, token=self.claim.token, attempt=attempt
-        )
-        try:
-            self.process.send(step, time.monotonic() + 1.0)
-        except (Unavailable, OutcomeUnknown, ServerError):
-            self.process.leave_unsent(self.unsent_name, step)
+        self.process.send_briefly(self.unsent_name, step, 1.0)
         self._log_end(datetime.now(UTC), "stopped", reason, logging.ERROR)
 
     def _send(self, step: Transaction[Any]) -> Any:
         return self.process.send_or_leave(self.unsent_name, step, self.claim.lease)
-
-    def _done(
-        self, verdict: Verdict, *, reason: str = "", error: str = "", result: str | None = None
-    ) -> Done:
-        attempt = self.claim.attempt
-        return self.claim.opened.record.ended(
-            verdict,
-            nonce=attempt.nonce,
-            finished=datetime.now(UTC),
-            reason=reason,
-            token=self.claim.token,
-            host=HOST,
-            pid=self.process.pid,
-            worker=attempt.worker,
-            started=attempt.since,
-            error=error,
-            result=result,
-        )
 
     def _log_end(self, at: datetime, how: str, why: str, level: int = logging.INFO) -> None:
         attempt, why = self.claim.attempt, why.partition("\n")[0]  # Celery logs an error in full
@@ -471,9 +357,14 @@ class ClaimedRun:
         )
 
 
-def _due(when: object) -> datetime:
-    """Convert a retry's `when` to a time. Celery gives seconds from now, a time, or None for at once."""
-    if isinstance(when, datetime):
-        return when if when.tzinfo else when.replace(tzinfo=UTC)
-    seconds = float(when) if isinstance(when, (int, float)) else 0.0
-    return datetime.now(UTC) + timedelta(seconds=seconds)
+def verdict_of(opened: Open, claim: Active, token: int, verdict: Verdict, **how: Any) -> Done:
+    """Return the verdict of a run that ends now, under this claim. `how` has further fields of `Done`."""
+    who = {"host": claim.host, "pid": claim.pid, "worker": claim.worker, "nonce": claim.nonce}
+    return opened.ended(verdict, token=token, started=claim.since, finished=datetime.now(UTC), **who, **how)
+
+
+def losing(keys: Keys, occurrence: Occurrence, claim: Active, token: int, reason: str) -> Transaction[bool]:
+    """Return the step that frees a claim as lost. The leading beat then decides by the policy `on_lost`."""
+    claimed = {name: getattr(claim, name) for name in Active.__struct_fields__}
+    attempt = Attempt(**claimed, outcome=Outcome.LOST, ended=datetime.now(UTC), error=reason)
+    return claim_endings.abandon(keys, occurrence, token=token, attempt=attempt)

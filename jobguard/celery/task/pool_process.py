@@ -21,6 +21,7 @@ from typing import TypeVar
 from celery.utils.log import get_logger
 
 from jobguard.celery.task.stopping import (
+    CLAIM_TAKEN,
     RunAborted,
     StoppableBody,
     Stopper,
@@ -30,7 +31,7 @@ from jobguard.celery.task.stopping import (
 )
 from jobguard.celery.task.worker_directory import Activity, ActivityReport, WorkerDirectory, WorkerLease
 from jobguard.client import Client
-from jobguard.errors import JobguardError, LeaseNotFound, OutcomeUnknown, ServerError, Unavailable
+from jobguard.errors import JobguardError, LeaseNotFound, LockLost, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd import wire
 from jobguard.etcd.txn import put_op
 from jobguard.host.boot_clock import boottime
@@ -140,6 +141,13 @@ class PoolProcess:
         if not self.holds(lease):
             raise RunAborted("the worker's lease ended before the body began")
 
+    def check(self, call: object, body: StoppableBody, lease: WorkerLease) -> None:
+        """Raise LockLost if the claim or the key of a running body may be gone. The text names `call`."""
+        if body.flagged or self.directory.is_asked_to_stop(body.nonce):
+            raise LockLost(f"{call}: {body.flagged or CLAIM_TAKEN}")
+        if not self.holds(lease):
+            raise LockLost(f"{call}: the worker's lease has ended")
+
     @contextmanager
     def watched(self, body: StoppableBody, lease: WorkerLease, *, may_stop: bool = True) -> Iterator[None]:
         """Report the body of a `with` block to the main process, and let the watchdog thread stop it."""
@@ -220,6 +228,14 @@ class PoolProcess:
     def send(self, step: Transaction[T], give_up_at: float) -> T:
         """Send a transaction until it is answered. At `give_up_at` raises Unavailable or OutcomeUnknown."""
         return step.send(self.client, _left(give_up_at))
+
+    def send_briefly(self, nonce: str, step: Transaction[T], patience_s: float) -> T | None:
+        """Send a transaction. Without an answer in time, leave it to the main process, and return None."""
+        try:
+            return self.send(step, time.monotonic() + patience_s)
+        except (Unavailable, OutcomeUnknown, ServerError):
+            self.leave_unsent(nonce, step)
+            return None
 
     def send_or_leave(self, nonce: str, step: Transaction[T], lease: WorkerLease) -> T | None:
         """Send a transaction. If that takes over a second, have the worker's main process send it, too.

@@ -10,7 +10,7 @@ import msgspec
 from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
 
-from jobguard.celery.message_header import header_kept
+from jobguard.celery.message_header import header_kept, set_header
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Fate
 from jobguard.celery.task.saved_results import store_revoked
@@ -72,7 +72,7 @@ def send(delivery: Delivery, header: Header, after_s: float = 0.0, patience_s: f
     """
     task, request = delivery.task, delivery.request
     again = task.signature_from_request(request)
-    again.set(headers={**(again.options.get("headers") or {}), HEADER: msgspec.to_builtins(header)})
+    set_header(again, msgspec.to_builtins(header))
     # A soft time limit would lose the message, or leave it open whether the broker has it.
     may_strike = patience_s and threading.current_thread() is threading.main_thread()
     try:

@@ -9,19 +9,17 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
 
-from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
 
 from jobguard.celery import current
 from jobguard.celery.task import resend
-from jobguard.celery.task.call_limit import REPLACED, RETRIED
+from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Event
+from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.stopping import GREEN_LIMIT
 from jobguard.celery.task.worker_directory import Activity
 from jobguard.runs import claims
-from jobguard.runs.masking import error_text, kept_text
 from jobguard.runs.records.run import Verdict
 
 logger = get_logger(__name__)
@@ -29,53 +27,37 @@ logger = get_logger(__name__)
 REASON = "unguarded, as the store was away"
 
 
-def run(process: PoolProcess, delivery: Delivery, store_error: str, body: Callable[[], Any]) -> Any:
-    logger.warning("%s runs unguarded: %s", delivery, store_error)
-    started = datetime.now(UTC)
-    # If the process dies now, the main process knows that the body had begun.
-    process.report(Activity.UNSTOPPABLE, delivery.nonce, 0)
+class UnguardedRun:
+    """An attempt that has no claim. It calls the body, and leaves the verdict to the main process."""
 
-    def leave_verdict(verdict: Verdict, error: str = "") -> None:
-        if hasattr(delivery.request, RETRIED):  # the run goes on, however the body has ended
-            return
-        with process.recording():
-            done = delivery.done_without_claim(
-                verdict, f"{REASON}: {store_error}", started=started, error=error
-            )
-            header, occurrence = delivery.header, delivery.occurrence
-            step = claims.record_unguarded(
-                process.keys, occurrence, header.n, delivery.r, done, identity=header.identity
-            )
-            # All runs of a batch have the same nonce.
-            process.leave_unsent(f"{delivery.nonce}-unguarded-{secrets.token_hex(4)}", step)
+    def __init__(self, process: PoolProcess, delivery: Delivery, store_error: str) -> None:
+        logger.warning("%s runs unguarded: %s", delivery, store_error)
+        self._process, self._delivery = process, delivery
+        self._reason, self._started = f"{REASON}: {store_error}", datetime.now(UTC)
 
-    run = current.Run(
-        job=delivery.header.job,
-        nominal_time=delivery.occurrence.nominal,
-        attempt=delivery.header.n,
-        fencing_token=0,
-        cluster_id=0,
-        check_held=lambda: None,
-    )
-    try:
-        with current.within(current.RUN, run):
-            result = body()
-    except Ignore:
-        if not hasattr(delivery.request, REPLACED):
-            leave_verdict(Verdict.RAN)
-        raise
-    except Reject as reject:
-        if reject.requeue:
-            resend.carry_out(delivery, delivery.fate(Event.HANDED_BACK))
-        else:
-            leave_verdict(Verdict.FAILED, kept_text(f"rejected: {reject.reason}"))
-        raise
-    except Exception as error:
-        leave_verdict(Verdict.FAILED, error_text(error))
-        raise
-    except BaseException as error:
-        if type(error).__name__ == GREEN_LIMIT:  # the main process records the hard limit of a pool process
-            leave_verdict(Verdict.FAILED, error_text(error))
-        raise
-    leave_verdict(Verdict.RAN)
-    return result
+    def call(self, body: Callable[[], Any]) -> Any:
+        # If the process dies now, the main process knows that the body had begun.
+        self._process.report(Activity.UNSTOPPABLE, self._delivery.nonce, 0)
+        with current.within(current.RUN, self._delivery.as_run(0, 0, lambda: None)):
+            return body()
+
+    def record(self, end: BodyEnd) -> None:
+        notes = notes_of(self._delivery.request)
+        match end.how:
+            case How.HANDED_BACK:
+                resend.carry_out(self._delivery, self._delivery.fate(Event.HANDED_BACK))
+            case how if notes.retry_at or (how is How.IGNORED and notes.replaced):
+                pass  # the run continues in the next message
+            case How.RETURNED | How.IGNORED:
+                self._leave(Verdict.RAN, "")
+            case How.RAISED | How.REJECTED | How.TIMED_OUT:
+                self._leave(Verdict.FAILED, end.error)
+
+    def _leave(self, verdict: Verdict, error: str) -> None:
+        process, delivery, header = self._process, self._delivery, self._delivery.header
+        done = delivery.done_without_claim(verdict, self._reason, started=self._started, error=error)
+        step = claims.record_unguarded(
+            process.keys, delivery.occurrence, header.n, delivery.r, done, identity=header.identity
+        )
+        # All runs of a batch have the same nonce.
+        process.leave_unsent(f"{delivery.nonce}-unguarded-{secrets.token_hex(4)}", step)

@@ -7,7 +7,7 @@ time even if the main process hangs.
 
 Celery's soft time limit (SIGUSR1) would not do, because a body's `except Exception` catches it.
 
-To add a reason to stop a body, call its `flag` in `Watchdog._look`. guard.py chooses the run's verdict if the
+To add a reason to stop a body, call its `flag` in `Watchdog._look`. body_end.py has the run's verdict if the
 body then ends, and `free_claim` in worker/dead_pool_processes.py if its process had to be killed.
 
 Invariant: a signal stops only the body that it was sent for, and never code outside a body.
@@ -24,15 +24,10 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
-from celery.exceptions import WorkerShutdown, WorkerTerminate
-
 from jobguard.celery.task.worker_directory import LeaseFile, WorkerLease
 from jobguard.host.boot_clock import boottime
 
 RESEND_S = 0.25
-
-#: What gevent's pool raises in a body, by name.
-GREEN_LIMIT, GREEN_KILL = "Timeout", "GreenletExit"
 
 CLAIM_TAKEN = "its claim was taken from it"
 
@@ -170,12 +165,6 @@ class Watchdog:
         self._stopper.interrupt(body)
         if now - body.flagged_at >= lease.grace and body.frame is not None:
             kill_group(os.getpid())
-
-
-def raised_by_celery(error: BaseException) -> bool:
-    """Whether Celery ended a body by this error, for a time limit, a revoke or the worker's shutdown."""
-    what = type(error).__name__
-    return what in (GREEN_LIMIT, GREEN_KILL) or isinstance(error, (WorkerShutdown, WorkerTerminate))
 
 
 @contextmanager

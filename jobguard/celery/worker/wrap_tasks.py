@@ -12,28 +12,28 @@ Invariant: a task that cannot be guarded is an error, and the worker does not st
 
 import sys
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from types import TracebackType
 from typing import Any
 
 from celery import Celery
 from celery.app.task import Context, Task
+from celery.canvas import Signature
 from celery.exceptions import Ignore, Retry
 from celery.utils.imports import symbol_by_name
 
-from jobguard.celery.message_header import header_kept
-from jobguard.celery.task import celery_aio_pool, celery_batches
+from jobguard.celery.message_header import header_kept, set_header
+from jobguard.celery.task import call_limit, celery_aio_pool, celery_batches
 from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.delivered_message import is_the_same_call
 from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.notes import Notes, noted, notes_of
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.runs.records.header import HEADER
 
 _MARK = "__jobguard__"
-_PASSED = "_jobguard_passed"
-_IN_TURN = "_jobguard_in_turn"
-_OF_RETRY = "_jobguard_header_of_retry"
 _NOT_THE_BODY = ("jobguard.celery.", "celery.app.trace")  # modules between the tracer and a body
 
 
@@ -96,18 +96,19 @@ def _wrapped_call(cls: type) -> Callable[..., Any]:
         if (header is None and option is None) or not _is_delivered(request):
             return previous(self, *args, **kwargs)
         guard: Guard = self._jobguard_guard
+        notes = notes_of(request)
 
         def in_turn() -> Any:
-            if option is None or hasattr(request, _IN_TURN):
+            if option is None or notes.in_turn:
                 return previous(self, *args, **kwargs)
-            setattr(request, _IN_TURN, True)
-            name = option.name(args, kwargs)
-            return guard.run_in_turn(option, self, request, name, lambda: previous(self, *args, **kwargs))
+            notes.in_turn = True
+            key, body = option.name(args, kwargs), partial(previous, self, *args, **kwargs)
+            return call_limit.run(guard.own_process(), option, self, request, key, body)
 
         try:
-            if header is None or hasattr(request, _PASSED):
+            if header is None or notes.passed:
                 return in_turn()
-            setattr(request, _PASSED, True)
+            notes.passed = True
             return guard.run(self, request, header, in_turn)
         except Exception as error:
             error.__traceback__ = _traceback_of_body(error)
@@ -154,8 +155,13 @@ def _wrapped_on_replace(cls: type) -> Callable[..., Any]:
 
     def replace(self: Any, sig: Any) -> Any:
         request = _as_delivered(self, self.request)
-        if _is_guarded(request):
-            self._jobguard_guard.on_replace(self, request, sig)
+        # If `sig` is a workflow, the run ends with this task, because no single task ends a workflow.
+        if (notes := _guarded(request)) and type(sig) is Signature:
+            notes.own_call = True
+            sig.set(retries=request.retries + 1)
+            if (header := getattr(request, HEADER, None)) is not None:
+                set_header(sig, {**header, "own_call": True})
+                notes.replaced = True
         with header_kept(request.id, lambda: (sig.options.get("headers") or {}).get(HEADER)):
             return previous(self, sig)
 
@@ -163,26 +169,45 @@ def _wrapped_on_replace(cls: type) -> Callable[..., Any]:
 
 
 def _wrapped_retry(cls: type) -> Callable[..., Any]:
-    """Make a `retry` that tells the guard when Celery has published a retry."""
+    """Make a `retry` that notes when Celery has published a retry."""
     previous = _previous_method(cls, "retry")
 
     def retry(self: Any, *args: Any, **kwargs: Any) -> Any:
         request = _as_delivered(self, self.request)
         try:
-            with header_kept(request.id, lambda: getattr(request, _OF_RETRY, None)):
+            with header_kept(request.id, lambda: (noted(request) or Notes()).retry_header):
                 returned = previous(self, *args, **kwargs)
         except Retry as published:
-            _tell_guard(self, request, published)
+            _note_retry(request, published)
             raise
-        _tell_guard(self, request, returned)  # with throw=False, the body goes on
+        _note_retry(request, returned)  # with throw=False, the body goes on
         return returned
 
     return retry
 
 
-def _tell_guard(task: Any, request: Context, retry: Any) -> None:
-    if _is_guarded(request):
-        task._jobguard_guard.on_retry(request, retry)
+def _note_retry(request: Context, retry: Retry) -> None:
+    if notes := _guarded(request):
+        notes.retry_at = _due(retry.when)
+        notes.own_call |= not _is_the_same_call(request, retry.sig)
+
+
+def _due(when: object) -> datetime:
+    """Convert a retry's `when` to a time. Celery gives seconds from now, a time, or None for at once."""
+    if isinstance(when, datetime):
+        return when if when.tzinfo else when.replace(tzinfo=UTC)
+    seconds = float(when) if isinstance(when, (int, float)) else 0.0
+    return datetime.now(UTC) + timedelta(seconds=seconds)
+
+
+def _is_the_same_call(request: Context, retry: Any) -> bool:
+    if retry is None:
+        return True
+    asked = tuple(request.args or ()), dict(request.kwargs or {})
+    try:
+        return bool((tuple(retry.args), dict(retry.kwargs)) == asked)
+    except Exception:  # noqa: BLE001 - an array's == gives an array
+        return False
 
 
 def _wrapped_signature_from_request(cls: type) -> Callable[..., Any]:
@@ -198,9 +223,9 @@ def _wrapped_signature_from_request(cls: type) -> Callable[..., Any]:
         asked = _as_delivered(self, self.request if request is None else request)
         header = getattr(asked, HEADER, None)
         if header is not None:
-            ours = header if is_the_same_call(asked, signature) else {**header, "own_call": True}
-            signature.set(headers={**(signature.options.get("headers") or {}), HEADER: ours})
-            setattr(asked, _OF_RETRY, ours)
+            ours = header if _is_the_same_call(asked, signature) else {**header, "own_call": True}
+            set_header(signature, ours)
+            notes_of(asked).retry_header = ours
         return signature
 
     return signature_from_request
@@ -214,8 +239,9 @@ def _as_delivered(task: Any, request: Context) -> Context:
     return next((each for each in task.request_stack.stack if each.id == request.id), request)
 
 
-def _is_guarded(request: Context) -> bool:
-    return hasattr(request, _PASSED) or hasattr(request, _IN_TURN)
+def _guarded(request: Context) -> Notes | None:
+    notes = noted(request)
+    return notes if notes and (notes.passed or notes.in_turn) else None
 
 
 def _previous_method(cls: type, name: str) -> Callable[..., Any]:

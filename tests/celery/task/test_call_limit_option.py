@@ -1,10 +1,14 @@
 """The task option `jobguard=`: what it may say, which mistakes are errors, and which key a call gets."""
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
 from celery import Celery, Task
+from celery.app.task import Context
+from celery.exceptions import Retry
 
+from jobguard.celery.task import call_limit
 from jobguard.celery.task.call_limit_option import TurnOption, read_option
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.errors import ConfigurationError
@@ -18,12 +22,12 @@ class NoGuard:
     def run(self, task: Any, request: Any, header: object, body: Any) -> Any:
         return body()
 
-    def run_in_turn(self, option: Any, task: Any, request: Any, name: str, body: Any) -> Any:
-        return ("turn", name, body())
+    def own_process(self) -> None: ...
 
-    def on_replace(self, task: Any, request: Any, sig: Any) -> None: ...
 
-    def on_retry(self, request: Any, retry: Any) -> None: ...
+@pytest.fixture(autouse=True)
+def every_key_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(call_limit, "run", lambda *given: ("turn", given[-2], given[-1]()))
 
 
 @pytest.fixture
@@ -218,3 +222,25 @@ def test_a_delivered_one_takes_its_turn_once_though_it_calls_itself(app: Celery)
     task.push_request(id="1", called_directly=False, is_eager=False, args=(2,), kwargs={})
     assert task(2) == ("turn", "calls(number=2)", "end")
     task.pop_request()
+
+
+def test_a_retry_from_a_copy_of_the_request_carries_none_of_our_notes() -> None:
+    """Celery 5.7 took them for headers. They told the next worker that the retry had its key already."""
+    sent: list[dict[str, Any]] = []
+
+    class Inspected(Task):  # type: ignore[type-arg]
+        def apply_async(self, *_: Any, **options: Any) -> None:
+            sent.append(options.get("headers") or {})
+
+    app = Celery("copies", set_as_current=False)
+
+    @app.task(name="calls", bind=True, base=Inspected, jobguard={"lock": []})
+    def calls(self: Any) -> None:
+        self.retry(throw=False)
+
+    wrap_tasks(app, NoGuard())
+    task = app.tasks["calls"]
+    task.request_stack.push(Context(id="1", called_directly=False, args=(), kwargs={}, delivery_info={}))
+    with suppress(Retry):  # before 5.7, the body's request is that of a plain call
+        task()
+    assert not any(sent)

@@ -11,11 +11,11 @@ import pytest
 from celery import Celery
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
-from jobguard.celery.task import guard, resend
-from jobguard.celery.task.call_limit import CLAIM
+from jobguard.celery.task import call_limit, guard, resend
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.call_limit_queue import Call, HeldKey
 from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import _running_instead
 from jobguard.celery.task.worker_directory import Activity, WorkerLease
@@ -206,7 +206,7 @@ def run_in_turn(
     option = dataclasses.replace(asked, window=window)
 
     def take_turn() -> Any:
-        return guard.run_in_turn(option, locked, request, "locked()", body)
+        return call_limit.run(guard.own_process(), option, locked, request, "locked()", body)
 
     return guard.run(locked, request, header(bench.namespace, occurrence, 1), take_turn)
 
@@ -253,7 +253,7 @@ def test_a_body_that_was_told_to_stop_and_returned_has_not_completed(
     """It has caught RunAborted. With the option `once`, the next attempt would be skipped."""
 
     def swallow() -> None:
-        getattr(locked.request, CLAIM).stoppable.flag("the worker's lease was lost", 0.0)
+        notes_of(locked.request).claim.stoppable.flag("the worker's lease was lost", 0.0)
 
     with pytest.raises(LockLost, match="was stopped"):
         run_in_turn(bench, app, locked, bench.plan("stopped", "locked"), swallow, window=60)

@@ -16,9 +16,10 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded, Terminated, WorkerLostError
 from msgspec.structs import replace
 
-from jobguard.celery.task import claiming, resend, run_without_store
+from jobguard.celery.task import body_end, claiming, resend
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Death, Event, Message, decide
+from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.worker_directory import WorkerLease
 from jobguard.celery.worker.dead_pool_processes import Unstarted
 from jobguard.celery.worker.request import guarded_request
@@ -228,7 +229,8 @@ class Worker:
             raise Reject("not now", requeue=True)
 
         process = self.process(Unavailable("no leader"))
-        self.answers_celery(lambda: run_without_store.run(process, self.delivery(), "no leader", body))
+        run = UnguardedRun(process, self.delivery(), "no leader")
+        self.answers_celery(lambda: body_end.run(process, body, run.record))
 
     def dies(self, left: object, how: type[Exception] = WorkerLostError, *, late: bool = False) -> None:
         delivery, worker = self.delivery(), self

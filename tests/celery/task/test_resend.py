@@ -23,11 +23,13 @@ from celery.utils.dispatch import Signal
 from kombu import Connection, Producer
 from msgspec.structs import replace
 
-from jobguard.celery.task import claiming, rejected, resend, run_without_store
+from jobguard.celery.task import body_end, claiming, rejected, resend
 from jobguard.celery.task.claiming import Claim, Unguarded
 from jobguard.celery.task.delivered_message import Delivery
-from jobguard.celery.task.guard import Guard, after_delivery, keep_receivers_in_one_list
+from jobguard.celery.task.guard import ClaimedRun, Guard, after_delivery, keep_receivers_in_one_list
 from jobguard.celery.task.message_fate import Action, Event
+from jobguard.celery.task.notes import notes_of
+from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.worker_directory import WorkerLease
 from jobguard.celery.worker.dead_pool_processes import Ending, Unstarted
@@ -99,7 +101,8 @@ def test_a_message_keeps_our_header_though_its_task_replaces_the_headers(
     with Celery("again", broker="memory://", set_as_current=False) as app:
         task = app.task(shared=False, name="again.turn", base=Tenants)(turn)
         wrap_tasks(app, Guard(app))
-        request = delivered(PLANNED, called_directly=False, _jobguard_passed=True)
+        request = delivered(PLANNED, called_directly=False)
+        notes_of(request).passed = True
         task.request_stack.push(request)
         if how == "retried":
             with pytest.raises(Retry):
@@ -126,7 +129,10 @@ def test_a_successor_says_whether_a_beat_could_send_it(task: Any) -> None:
     assert says(PLANNED, args=(8,))
     assert says(OWN, args=(7,))
     replacement = task.s(7)
-    Guard(task.app).on_replace(task, delivered(PLANNED), replacement)
+    task.request_stack.push(delivered(PLANNED))
+    notes_of(task.request).passed = True
+    with pytest.raises(Ignore):
+        task.on_replace(replacement)
     assert replacement.options["headers"][HEADER]["own_call"]
 
 
@@ -367,17 +373,17 @@ def test_a_body_may_hand_back_a_message_that_no_beat_can_send(
         )
         process.client.cluster_id = lambda: 1
         process.watched = lambda *_, **__: nullcontext()
-        process.send_or_leave = lambda *_: None
+        process.check = process.send_or_leave = lambda *_: None
         claimed = Claim(
             CLAIMED, 9, Seen(opened, 9, 9), WorkerLease(), StoppableBody("b"), may_stop=False, sent_at=0
         )
         delivery = Delivery.read(task, delivered(ours), ours)
         if has_store:
-            run = Guard(task.app).claimed_run(process, claimed, delivery).run
+            run = ClaimedRun.start(process, claimed, delivery, "b")
         else:
-            run = partial(run_without_store.run, process, delivery, "it is away")
+            run = UnguardedRun(process, delivery, "it is away")
         with pytest.raises(Reject):
-            run(rejects)
+            body_end.run(process, partial(run.call, rejects), run.record)
 
     task.acks_late = acks_late
     hand_back(PLANNED)

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -17,11 +18,12 @@ from celery.exceptions import Ignore, Reject, Retry
 from jobguard import schedules
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send_without_store import OfflineSender
-from jobguard.celery.task import claiming, resend, run_without_store
-from jobguard.celery.task.call_limit import REPLACED, RETRIED
+from jobguard.celery.task import body_end, claiming, notes, resend
 from jobguard.celery.task.claiming import Claim, Unguarded
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.notes import Notes, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
+from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.worker_directory import WorkerDirectory, WorkerLease
 from jobguard.errors import Unavailable
 from jobguard.host.boot_clock import boottime
@@ -172,6 +174,11 @@ def test_a_skipped_retry_ends_the_run_if_the_one_before_ran_unguarded(
     assert (done.verdict, done.r) == (Verdict.SKIPPED, 1)
 
 
+def run_unguarded(process: PoolProcess, delivery: Delivery, body: Callable[[], Any]) -> None:
+    run = UnguardedRun(process, delivery, "it is away")
+    body_end.run(process, partial(run.call, body), run.record)
+
+
 def test_a_body_that_ran_unguarded_has_no_verdict_if_celery_has_published_its_retry(
     stage: Stage, directory: WorkerDirectory
 ) -> None:
@@ -184,7 +191,7 @@ def test_a_body_that_ran_unguarded_has_no_verdict_if_celery_has_published_its_re
         delivery = Delivery.read(SimpleNamespace(name="t"), request, told)
         before = len(directory.unsent())
         with suppress(Retry):
-            run_without_store.run(process, delivery, "it is away", lambda: body(request))
+            run_unguarded(process, delivery, lambda: body(request))
         return len(directory.unsent()) - before
 
     def raise_retry(_: object) -> None:
@@ -192,17 +199,17 @@ def test_a_body_that_ran_unguarded_has_no_verdict_if_celery_has_published_its_re
 
     try:
         assert verdicts(raise_retry) == 1
-        assert verdicts(lambda request: setattr(request, RETRIED, START)) == 0
+        assert verdicts(lambda request: setattr(notes_of(request), "retry_at", START)) == 0
     finally:
         process.client.close()
 
 
 @pytest.mark.parametrize(
-    ("ending", "notes", "verdicts"),
+    ("ending", "noted", "verdicts"),
     [
         (Ignore(), {}, [Verdict.RAN]),
-        (Ignore(), {RETRIED: START}, []),
-        (Ignore(), {REPLACED: True}, []),
+        (Ignore(), {"retry_at": START}, []),
+        (Ignore(), {"replaced": True}, []),
         (Reject("no", requeue=False), {}, [Verdict.FAILED]),
         (Reject("not now", requeue=True), {}, []),
         (gevent.Timeout(), {}, [Verdict.FAILED]),
@@ -211,7 +218,7 @@ def test_a_body_that_ran_unguarded_has_no_verdict_if_celery_has_published_its_re
     ids=["ignored", "retried", "replaced", "rejected", "handed back", "hard limit of gevent", "stopped"],
 )
 def test_a_body_that_ran_unguarded_has_a_verdict_unless_another_message_follows(
-    ending: BaseException, notes: dict[str, object], verdicts: list[Verdict], monkeypatch: pytest.MonkeyPatch
+    ending: BaseException, noted: dict[str, Any], verdicts: list[Verdict], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a beat sends the run again. If it is a retry that no beat can send, its job waits a day."""
     left: list[Done] = []
@@ -222,7 +229,7 @@ def test_a_body_that_ran_unguarded_has_a_verdict_unless_another_message_follows(
         report=lambda *_: None,
         leave_unsent=lambda _, done: left.append(done),
     )
-    request = Context(id="1", retries=1, hostname="w1@test", **notes)
+    request = Context(id="1", retries=1, hostname="w1@test", **{notes.NAME: Notes(**noted)})
     task = SimpleNamespace(name="t", acks_late=False)
     delivery = Delivery.read(task, request, header("default", Occurrence("work", START), 1))
 
@@ -230,7 +237,7 @@ def test_a_body_that_ran_unguarded_has_a_verdict_unless_another_message_follows(
         raise ending
 
     with pytest.raises(type(ending)):
-        run_without_store.run(process, delivery, "it is away", body)
+        run_unguarded(process, delivery, body)
     assert [done.verdict for done in left] == verdicts
 
 
@@ -243,7 +250,7 @@ def test_each_run_of_a_batch_that_ran_unguarded_has_its_verdict(
         told = header(stage.keys.namespace, Occurrence("work", START + timedelta(minutes=number)), 1)
         request = Context(id=str(number), retries=0, hostname="w1@test")
         delivery = replace(Delivery.read(SimpleNamespace(name="t"), request, told), nonce="batch")
-        run_without_store.run(process, delivery, "it is away", lambda: None)
+        run_unguarded(process, delivery, lambda: None)
     process.client.close()
     assert len(directory.unsent()) == 2
 

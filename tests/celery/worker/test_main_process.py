@@ -8,7 +8,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,6 +22,7 @@ from kombu.exceptions import EncodeError
 
 from jobguard.celery.task import guard
 from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.worker_directory import (
     Activity,
@@ -540,8 +541,8 @@ def test_a_retry_is_not_due_before_its_message_may_run(
     main._reports_here = ours.reports
 
     def body() -> None:
-        ours.on_retry(task.request, retry := Retry(when=3000))
-        raise retry
+        notes_of(task.request).retry_at = datetime.now(UTC) + timedelta(seconds=3000)
+        raise Retry
 
     task.push_request(id="1", retries=0)
     with pytest.raises(Retry):

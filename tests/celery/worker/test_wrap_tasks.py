@@ -21,6 +21,7 @@ from celery.worker.request import Request
 
 from jobguard.celery.install import install
 from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.worker_directory import WorkerDirectory
 from jobguard.celery.worker.boot import GuardTasks
 from jobguard.celery.worker.request import GuardedRequest
@@ -291,6 +292,11 @@ def test_a_body_that_is_called_in_another_thread_than_it_is_traced_in_is_guarded
     assert recorder.passed == 2
 
 
+def what_was_noted(request: Any) -> list[str]:
+    notes = notes_of(request)
+    return [asked for asked, noted in (("retry", notes.retry_at), ("replace", notes.replaced)) if noted]
+
+
 @pytest.mark.parametrize("asked", ["retry", "replace"])
 def test_a_coroutine_in_another_thread_can_be_retried_or_replaced(
     recorder: Recorder, monkeypatch: pytest.MonkeyPatch, asked: str
@@ -303,9 +309,6 @@ def test_a_coroutine_in_another_thread_can_be_retried_or_replaced(
 
     pool = SimpleNamespace(run_in_pool=run_in_pool)
     monkeypatch.setitem(sys.modules, "celery_aio_pool", SimpleNamespace(AsyncIOPool=pool))
-    told: list[object] = []
-    monkeypatch.setattr(Guard, "on_retry", lambda _self, request, _: told.append(request))
-    monkeypatch.setattr(Guard, "on_replace", lambda _self, _task, request, _: told.append(request))
     app = Celery("aio", set_as_current=False, broker="memory://")
     install(app)
 
@@ -317,7 +320,7 @@ def test_a_coroutine_in_another_thread_can_be_retried_or_replaced(
     task.request.update({"id": "1", HEADER: HEADERS, "called_directly": False, "delivery_info": {}})
     with pytest.raises((Retry, Ignore)):
         task()
-    assert told == [task.request]
+    assert what_was_noted(task.request) == [asked]
 
 
 def test_a_body_that_calls_its_own_task_is_guarded_once(recorder: Recorder) -> None:
@@ -339,15 +342,12 @@ def test_a_retry_or_replacement_is_noted_though_the_body_has_a_copy_of_its_reque
 ) -> None:
     """Celery makes a copy if a body calls its own task, and in workers like those of its test fixtures."""
     delivered: list[object] = []
-    told: list[object] = []
 
     def run(_guard: object, _task: object, request: object, _header: object, body: Any) -> Any:
         delivered.append(request)
         return body()
 
     monkeypatch.setattr(Guard, "run", run)
-    monkeypatch.setattr(Guard, "on_retry", lambda _self, request, _: told.append(request))
-    monkeypatch.setattr(Guard, "on_replace", lambda _self, _task, request, _: told.append(request))
     app = Celery("nested", set_as_current=False, broker="memory://")
     install(app)
 
@@ -359,7 +359,7 @@ def test_a_retry_or_replacement_is_noted_though_the_body_has_a_copy_of_its_reque
     app.task(shared=False, name="nested", bind=True)(body)
     boot(app)
     trace(app, "nested", **{HEADER: HEADERS})
-    assert told == delivered
+    assert [what_was_noted(request) for request in delivered] == [[asked]]
 
 
 @pytest.mark.covers("T9")

@@ -91,12 +91,10 @@ _BUGS = [
         "03b1dc5 Hand over to a published retry however the body ends: retry(throw=False), or a Retry it "
         "swallows",
         "jobguard.celery.task.guard",
-        "ClaimedRun._record",
+        "ClaimedRun.record",
         r"""
--            if hasattr(self.delivery.request, RETRIED):
--                self._hand_over(getattr(self.delivery.request, RETRIED))
--            elif hasattr(self.delivery.request, SKIPPED):
-+            if hasattr(self.delivery.request, SKIPPED):
+-            case _ if notes.retry_at:
+-                self._hand_over(notes.retry_at)
 """,
         Temper(faults=("kill",), pause_s=40, habits=("retries",)),
     ),
@@ -111,7 +109,7 @@ _BUGS = [
         r"""
 -        if header is not None:
 +        if header is not None and not options.get("headers"):
-             ours = header if is_the_same_call(asked, signature) else {**header, "own_call": True}
+             ours = header if _is_the_same_call(asked, signature) else {**header, "own_call": True}
 """,
         Temper(faults=("kill",), pause_s=40, habits=("retries",)),
     ),
@@ -170,10 +168,10 @@ _BUGS = [
         "A retry with other arguments runs without the store, and ends by Ignore. Its job waits for a day.",
         "83c6ccb Leave no retry to a beat that cannot send it",
         "jobguard.celery.task.run_without_store",
-        "run",
+        "UnguardedRun.record",
         r"""
--        if not hasattr(delivery.request, REPLACED):
-+        if False:
+-            case How.RETURNED | How.IGNORED:
++            case How.RETURNED:
 """,
         Temper(
             faults=("lose_quorum",),

@@ -1,0 +1,39 @@
+"""What jobguard notes on Celery's request while a delivery runs, for the layers around the body to share."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime
+
+from celery.app.task import Context
+
+from jobguard.celery.task.claiming import Claim
+
+
+@dataclass(slots=True)
+class Notes:
+    passed: bool = False  # the guard has seen this delivery of a scheduled run
+    in_turn: bool = False  # it has asked for the key of the task's `jobguard` option
+    claim: Claim | None = None
+    skipped: str = ""  # why it did not get that key
+    retry_at: datetime | None = None  # Celery has published a retry, so the run does not end with this body
+    retry_header: object = None  # our header for that retry
+    replaced: bool = False  # another task continues the run
+    own_call: bool = False  # the retry or replacement is another call than the schedule has
+    hand_over: Callable[[str], None] | None = None  # to call when Celery has stored the task's state
+    aio_delivery: object = None  # in celery-aio-pool, its `delivery_info`, which is new for each delivery
+
+
+NAME = "_jobguard_notes"
+# When Celery copies a request, it takes each attribute that the class lacks for a header of the next retry.
+setattr(Context, NAME, None)
+
+
+def noted(request: Context) -> Notes | None:
+    """Return a request's notes, or None if jobguard has had nothing to do with it."""
+    return getattr(request, NAME, None)
+
+
+def notes_of(request: Context) -> Notes:
+    notes = noted(request) or Notes()
+    setattr(request, NAME, notes)
+    return notes

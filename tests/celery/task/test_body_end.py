@@ -1,0 +1,127 @@
+"""How a body ended, as a value, and what a run with a claim records for each way."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import nullcontext
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from typing import Any
+
+import gevent
+import pytest
+from celery import Celery
+from celery.exceptions import Ignore, Reject, WorkerShutdown
+from celery.states import RETRY
+
+from jobguard.celery.task import body_end, guard
+from jobguard.celery.task.body_end import How
+from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.notes import notes_of
+from jobguard.celery.task.stopping import RunAborted
+from jobguard.celery.worker.main_process import MainProcess
+from jobguard.errors import LockLost
+from jobguard.runs.records.header import header
+from tests.harness.workers import Bench
+
+
+class Timeout(Exception):
+    """An ordinary error with the name of gevent's, as `requests` has one."""
+
+
+ENDINGS: dict[How, BaseException | None] = {
+    How.RETURNED: None,
+    How.IGNORED: Ignore(),
+    How.RAISED: Timeout("slow"),
+    How.REJECTED: Reject("no", requeue=False),
+    How.HANDED_BACK: Reject("not now", requeue=True),
+    How.STOPPED: RunAborted("told to"),
+    How.TIMED_OUT: gevent.Timeout(5),
+    How.KILLED: gevent.GreenletExit(),
+    How.SHUT_DOWN: WorkerShutdown(0),
+    How.EXITED: SystemExit(3),
+}
+
+
+@pytest.mark.parametrize("how", How)
+def test_an_end_is_recorded_while_its_error_is_handled_and_then_goes_on_to_celery(how: How) -> None:
+    """An error of the recording then names the body's error as its context."""
+    error, seen = ENDINGS[how], []
+    process: Any = SimpleNamespace(recording=nullcontext)
+
+    def body() -> str:
+        if error is not None:
+            raise error
+        return "result"
+
+    with pytest.raises(type(error)) if error is not None else nullcontext():
+        assert body_end.run(process, body, lambda end: seen.append((end.how, sys.exception()))) == "result"
+    assert seen == [(how, error)]
+
+
+@pytest.fixture
+def task(bench: Bench, main: MainProcess) -> Iterator[Any]:
+    """A task in a worker without pool processes, while it is called."""
+    app = Celery("endings", set_as_current=False)
+    app.conf.update(jobguard_endpoints=[bench.store.url], jobguard_namespace=bench.namespace)
+    task = app.tasks["celery.backend_cleanup"]
+    task.ours = Guard(app)
+    yield task
+    task.ours.own_process().client.close()
+
+
+def ending(bench: Bench, task: Any, how: How, fact: str) -> tuple[str, bool]:
+    """End a body. Return the verdict or the attempt's outcome, and whether Celery gets LockLost."""
+    occurrence, error, lock_lost = bench.plan(f"{how.name} {fact}", "t"), ENDINGS[how], False
+    task.push_request(id=fact, retries=0)
+    notes = notes_of(task.request)
+
+    def body() -> None:
+        assert notes.claim is not None
+        notes.claim.stoppable.flagged = "told to" if fact == "flagged" else None
+        notes.retry_at = datetime.now(UTC) if fact in ("flagged", "retried") else None
+        notes.skipped = "taken" if fact in ("flagged", "retried", "skipped") else ""
+        notes.replaced = fact == "replaced"
+        if error is not None:
+            raise error
+
+    try:
+        task.ours.run(task, task.request, header(bench.namespace, occurrence, 1), body)
+    except BaseException as raised:  # noqa: BLE001 - each is compared
+        lock_lost = raised is not error
+        assert isinstance(raised, LockLost) == lock_lost  # noqa: PT017
+    guard.after_delivery(task, RETRY)
+    task.pop_request()
+    done, attempt = bench.done(occurrence), bench.attempt(occurrence, 1)
+    assert bench.active(occurrence) is None
+    return done.verdict if done else attempt.outcome if attempt else "given back", lock_lost
+
+
+PLAIN = {
+    How.RETURNED: ("ran", False),
+    How.IGNORED: ("ran", False),
+    How.RAISED: ("failed", False),
+    How.REJECTED: ("failed", False),
+    How.HANDED_BACK: ("given back", False),
+    How.STOPPED: ("lost", True),
+    How.TIMED_OUT: ("failed", False),
+    How.KILLED: ("lost", False),
+    How.SHUT_DOWN: ("lost", False),
+    How.EXITED: ("lost", True),
+}
+STOPPED = {How.STOPPED: ("lost", True)}
+TABLE = {
+    "plain": PLAIN,
+    "revoked": PLAIN | {How.KILLED: ("failed", False)},
+    "replaced": PLAIN | {How.IGNORED: ("retry", False)},
+    "skipped": dict.fromkeys(How, ("skipped", False)) | STOPPED,
+    "retried": dict.fromkeys(How, ("retry", False)) | STOPPED,
+    "flagged": dict.fromkeys(How, ("lost", True)),
+}
+
+
+@pytest.mark.parametrize("fact", TABLE)
+def test_a_run_with_a_claim_ends_as_the_table_says(
+    bench: Bench, task: Any, monkeypatch: pytest.MonkeyPatch, fact: str
+) -> None:
+    monkeypatch.setattr(guard, "revoked", {"revoked"})
+    assert {how: ending(bench, task, how, fact) for how in How} == TABLE[fact]
