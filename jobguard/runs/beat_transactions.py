@@ -1,21 +1,13 @@
-"""Build the transactions by which the leading beat plans, publishes, reopens and ends runs.
-
-claim_endings.py shows these steps beside those of the workers.
-"""
+"""Build the transactions by which the leading beat plans, publishes, reopens and ends runs."""
 
 from collections.abc import Sequence
 from datetime import datetime
 
 import msgspec
 
-from jobguard.etcd.txn import (
-    compare_absent,
-    compare_mod,
-    delete_op,
-    put_op,
-)
-from jobguard.etcd.wire import RequestOp, TxnRequest
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.etcd.txn import compare_absent, compare_mod, delete_op, put_op
+from jobguard.etcd.wire import Compare, RequestOp
+from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Attempt, Done, Open, Verdict
 from jobguard.runs.records.schedule import Cursor
@@ -24,6 +16,7 @@ from jobguard.runs.transaction_parts import (
     Led,
     Seen,
     Transaction,
+    nested,
     next_attempt,
     put_as_leader,
     put_attempt,
@@ -52,6 +45,7 @@ def plan(
     record. If the cursor, the schedule or the operator's pause has changed since, nothing is written. So no
     run is planned twice, even if two beats believe that they lead.
     """
+    records: list[Open | Done] = [*opens, *dones]
     # After a restore from a backup, there may be no runs to write, but only the new cluster in the cursor.
     return put_as_leader(
         fence,
@@ -62,22 +56,16 @@ def plan(
             compare_mod(keys.schedule(job), schedule_mod),
             compare_mod(keys.control(job), control_mod),
         ],
-        [*(_opened(keys, each) for each in opens), *(_ended(keys, each) for each in dones)],
+        [_unless_ended(keys, each) for each in records],
     )
 
 
-def _opened(keys: Keys, record: Open) -> RequestOp:
-    return _unless_ended(keys, record.occurrence, put_op(keys.open(record.occurrence), encode(record)))
-
-
-def _ended(keys: Keys, record: Done) -> RequestOp:
-    return _unless_ended(keys, record.occurrence, put_op(keys.done(record.occurrence), encode(record)))
-
-
-def _unless_ended(keys: Keys, occurrence: Occurrence, put: RequestOp) -> RequestOp:
+def _unless_ended(keys: Keys, record: Open | Done) -> RequestOp:
     # While the store is away, a beat may publish a run whose record it or another beat can write only later.
     # By then, the run may have ended.
-    return RequestOp(request_txn=TxnRequest(compare=(compare_absent(keys.done(occurrence)),), success=(put,)))
+    done = keys.done(record.occurrence)
+    key = keys.open(record.occurrence) if isinstance(record, Open) else done
+    return nested((compare_absent(done),), (put_op(key, encode(record)),))
 
 
 def note(keys: Keys, fence: Fence, seen: Seen[Open], record: Open) -> Transaction[Led]:
@@ -125,11 +113,10 @@ def reopen(
     """
     record = next_attempt(seen.record, lost=seen.record.lost + 1, not_before=not_before)
     occurrence, key = record.occurrence, keys.open(record.occurrence)
-    seen_still = [compare_absent(keys.active(occurrence)), compare_mod(key, seen.mod_revision)]
     also = list(put_attempt(keys, occurrence, attempt))
     if attempt is not None and attempt.ended is not None:
         also.append(tell_callers(keys, seen.record, f"lost: {attempt.error}", attempt.ended))
-    return put_as_leader(fence, key, record, seen_still, also)
+    return put_as_leader(fence, key, record, _unclaimed_as_seen(keys, seen), also)
 
 
 def close(
@@ -144,10 +131,9 @@ def close(
     ]
     if done.verdict is not Verdict.UNCLAIMED:  # a worker without jobguard may store a result of such a run
         also.append(tell_callers(keys, seen.record, f"{done.verdict}: {done.reason}", done.finished))
-    return put_as_leader(
-        fence,
-        keys.done(occurrence),
-        done,
-        [compare_absent(keys.active(occurrence)), compare_mod(keys.open(occurrence), seen.mod_revision)],
-        also,
-    )
+    return put_as_leader(fence, keys.done(occurrence), done, _unclaimed_as_seen(keys, seen), also)
+
+
+def _unclaimed_as_seen(keys: Keys, seen: Seen[Open]) -> tuple[Compare, ...]:
+    run = seen.record.occurrence
+    return compare_absent(keys.active(run)), compare_mod(keys.open(run), seen.mod_revision)

@@ -15,8 +15,6 @@ and no completed call is recorded. Then no other call can start until this one l
 from dataclasses import dataclass
 from datetime import datetime
 
-import msgspec
-
 from jobguard.etcd.txn import (
     compare_absent,
     compare_created,
@@ -28,10 +26,10 @@ from jobguard.etcd.txn import (
     prefix_end,
     put_op,
 )
-from jobguard.etcd.wire import Compare, KeyValue, TxnResponse
+from jobguard.etcd.wire import Compare, TxnResponse
 from jobguard.host.struct_types import study
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import Record, decode, encode
+from jobguard.runs.records.encoding import Record, decode_known, encode
 from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
 
 KEY_OF_RUN = "-key"
@@ -124,11 +122,8 @@ def enter(
 
     In the result, `ours` is None if the call did not enter.
     """
-    place, line, completed = (
-        keys.turn(turn.name, lease, turn.nonce),
-        keys.turns(turn.name),
-        keys.completed(turn.name),
-    )
+    place = keys.turn(turn.name, lease, turn.nonce)
+    line, completed = keys.turns(turn.name), keys.completed(turn.name)
     unused: tuple[Compare, ...] = ()
     if old_completion is not None:
         unused = (compare_mod(completed, old_completion) if old_completion else compare_absent(completed),)
@@ -137,19 +132,15 @@ def enter(
     return Transaction(
         compare=(compare_absent(place), *unused, *free),
         success=(put_op(place, encode(turn), lease), *reads),
-        failure=(get_op(place), *reads),
+        failure=reads,
         read=lambda answer: _read_queue(answer, place),
     )
 
 
 def look(keys: Keys, name: str, place: bytes) -> Transaction[TurnQueue]:
     """Read the queue of the lock `name`. `place` is the key of the caller's own entry, if it has one."""
-    return Transaction(
-        compare=(),
-        success=(get_op(place), get_prefix_op(keys.turns(name)), get_op(keys.completed(name))),
-        failure=(),
-        read=lambda answer: _read_queue(answer, place),
-    )
+    reads = (get_prefix_op(keys.turns(name)), get_op(keys.completed(name)))
+    return Transaction(compare=(), success=reads, failure=(), read=lambda answer: _read_queue(answer, place))
 
 
 def begin(place: bytes, token: int, turn: Turn, *, lease: int) -> Transaction[bool]:
@@ -197,14 +188,10 @@ def complete(keys: Keys, place: bytes, token: int, completed: Completed, *, leas
 
 
 def _read_queue(answer: TxnResponse, place: bytes) -> TurnQueue:
-    found = sorted(kvs(answer, 1), key=lambda kv: kv.create_revision)
-    turns = tuple(QueuedTurn(kv.key, int(kv.create_revision), _turn(kv)) for kv in found)
+    found = sorted(kvs(answer, -2), key=lambda kv: kv.create_revision)
+    turns = tuple(
+        QueuedTurn(kv.key, int(kv.create_revision), next(decode_known([kv.value], Turn), None))
+        for kv in found
+    )
     ours = next((each for each in turns if each.key == place), None)
-    return TurnQueue(int(answer.revision), turns, ours, see(first(answer, 2), Completed))
-
-
-def _turn(kv: KeyValue) -> Turn | None:
-    try:
-        return decode(kv.value, Turn)
-    except msgspec.DecodeError:
-        return None
+    return TurnQueue(int(answer.revision), turns, ours, see(first(answer, -1), Completed))

@@ -1,17 +1,5 @@
 """Finish a run, hand it over to a retry, or take it from its worker.
 
-The keys that a run has in the store are its state, so each step of its life is one transaction:
-
-    plan ──▶ open ──claim──▶ open + running + active ──finish──▶ done
-              │                      │       ▲
-            settle   retry, abandon, │       │
-              │      lease expiry    │     claim
-              ▼                      ▼       │
-             done                open + running ──close──▶ done
-                                  (after a loss, reopen brings it to the next attempt)
-
-claims.py has the steps claim and settle. beat_transactions.py has plan, reopen and close.
-
 The key `active` is attached to the worker's lease, and its create_revision is the fencing token. The key
 `running` stays from the first claim to the verdict. So a run that waits for a rerun or a retry still counts
 as running, and the job's overlap policy can hold back other runs.
@@ -35,16 +23,18 @@ from jobguard.etcd.txn import (
     get_op,
     put_op,
 )
-from jobguard.etcd.wire import RequestOp, TxnRequest, TxnResponse
+from jobguard.etcd.wire import RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.run import Attempt, Done, Open, Verdict
 from jobguard.runs.transaction_parts import (
+    Ops,
     Seen,
     Transaction,
     Written,
     first,
+    nested,
     next_attempt,
     next_retry,
     only_if,
@@ -59,9 +49,6 @@ from jobguard.runs.transaction_parts import (
 @dataclass(frozen=True, slots=True)
 class Gone:
     """The worker no longer has its claim on the run, which was lost, given back or released."""
-
-    holder: Active | None = None
-    done: Done | None = None
 
 
 def finish(
@@ -82,31 +69,25 @@ def finish(
     """
     late = _without_claim(done)
     failed = msgspec.structs.replace(attempt, traceback=traceback) if attempt and traceback else None
-    active = keys.active(occurrence)
+    active, ended = keys.active(occurrence), put_verdict(keys, occurrence, done)
+    ended_late = put_verdict(keys, occurrence, late)
+    without_lease = (_without_lease(keys, occurrence, attempt, ended_late),) if attempt else ()
 
     def read(answer: TxnResponse) -> Written | Gone:
         if answer.succeeded:
             return Written(answer.revision)
-        holder, verdict = see(first(answer, 0), Active), see(first(answer, 1), Done)
+        verdict = see(first(answer, 0), Done)
         if verdict and verdict.record.nonce == done.nonce and verdict.record.verdict is done.verdict:
             return Written(verdict.mod_revision)
-        written = answer.responses[2].response_txn if attempt else None
+        written = answer.responses[1].response_txn if attempt else None
         if written and written.succeeded and late.verdict is done.verdict:
             return Written(answer.revision)
-        return Gone(holder.record if holder else None, verdict.record if verdict else None)
+        return Gone()
 
     return Transaction(
         compare=(compare_created(active, token),),
-        success=(
-            delete_op(active),
-            *put_verdict(keys, occurrence, done),
-            *put_attempt(keys, occurrence, failed),
-        ),
-        failure=(
-            get_op(active),
-            get_op(keys.done(occurrence)),
-            *((_end_unless_changed(keys, occurrence, late, attempt),) if attempt else ()),
-        ),
+        success=(delete_op(active), *ended, *put_attempt(keys, occurrence, failed)),
+        failure=(get_op(keys.done(occurrence)), *without_lease),
         read=read,
     )
 
@@ -118,18 +99,11 @@ def _without_claim(done: Done) -> Done:
     return msgspec.structs.replace(done, verdict=Verdict.UNRECORDED, reason=f"{done.verdict}, but too late")
 
 
-def _end_unless_changed(keys: Keys, occurrence: Occurrence, done: Done, attempt: Attempt) -> RequestOp:
-    own = keys.attempt(occurrence, attempt.n, attempt.r)
-    return RequestOp(
-        request_txn=TxnRequest(
-            compare=(
-                compare_absent(keys.active(occurrence)),
-                compare_value(own, encode(attempt)),
-                *open_at(keys, occurrence, attempt.n, attempt.r),
-            ),
-            success=put_verdict(keys, occurrence, done),
-        )
-    )
+def _without_lease(keys: Keys, occurrence: Occurrence, attempt: Attempt, writes: Ops) -> RequestOp:
+    """Do `writes` if the claim's lease has expired, but the attempt is not recorded as lost or released."""
+    untouched = compare_value(keys.attempt(occurrence, attempt.n, attempt.r), encode(attempt))
+    still_open = open_at(keys, occurrence, attempt.n, attempt.r)
+    return nested((compare_absent(keys.active(occurrence)), untouched, *still_open), writes)
 
 
 def retry(
@@ -156,21 +130,15 @@ def retry(
     def read(answer: TxnResponse) -> Written | Gone:
         if answer.succeeded:
             return Written(answer.revision)
-        before, late = see(first(answer, 1), Attempt), answer.responses[2].response_txn
+        before, late = see(first(answer, 0), Attempt), answer.responses[1].response_txn
         if before and before.record.nonce == ended.nonce and before.record.outcome == "retry":
             return Written(before.mod_revision)
-        if late and late.succeeded:
-            return Written(answer.revision)
-        holder = see(first(answer, 0), Active)
-        return Gone(holder.record if holder else None)
+        return Written(answer.revision) if late and late.succeeded else Gone()
 
-    without_lease = TxnRequest(
-        compare=(compare_absent(active), compare_value(own, encode(claimed)), *still_open), success=writes
-    )
     return Transaction(
         compare=(compare_created(active, token), *still_open),
         success=(delete_op(active), *writes),
-        failure=(get_op(active), get_op(own), RequestOp(request_txn=without_lease)),
+        failure=(get_op(own), _without_lease(keys, occurrence, claimed, writes)),
         read=read,
     )
 
@@ -183,11 +151,8 @@ def abandon(keys: Keys, occurrence: Occurrence, *, token: int, attempt: Attempt)
     finish. Returns False if the claim was gone already.
     """
     active = keys.active(occurrence)
-    return only_if(
-        (compare_created(active, token),),
-        delete_op(active),
-        put_op(keys.attempt(occurrence, attempt.n, attempt.r), encode(attempt)),
-    )
+    lost = put_attempt(keys, occurrence, attempt)
+    return only_if((compare_created(active, token),), delete_op(active), *lost)
 
 
 def give_back(

@@ -143,12 +143,7 @@ def _compare_open(
 
 
 def _read_claim(
-    answer: TxnResponse,
-    keys: Keys,
-    occurrence: Occurrence,
-    attempt: Attempt,
-    overlap: str,
-    identity: str,
+    answer: TxnResponse, keys: Keys, occurrence: Occurrence, attempt: Attempt, overlap: str, identity: str
 ) -> Claimed | Rejected:
     if answer.succeeded:
         seen = see(first(answer, -1), Open)

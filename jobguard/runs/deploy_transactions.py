@@ -1,21 +1,11 @@
 """Build the transactions by which the leading beat activates the schedule in its code."""
 
-from jobguard.etcd.txn import (
-    compare_mod,
-    delete_op,
-    put_op,
-)
+from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Cursor, Deploy, Identity, StoredSchedule
-from jobguard.runs.transaction_parts import (
-    Fence,
-    Led,
-    Transaction,
-    only_if,
-    put_as_leader,
-)
+from jobguard.runs.transaction_parts import Fence, Led, Transaction, only_if, put_as_leader
 
 
 def register(

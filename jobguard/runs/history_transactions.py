@@ -2,27 +2,13 @@
 
 from collections.abc import Mapping, Sequence
 
-from jobguard.etcd.txn import (
-    compare_mod,
-    compare_none,
-    delete_op,
-    delete_prefix_op,
-    prefix_end,
-    put_op,
-)
-from jobguard.etcd.wire import KeyValue, RequestOp, TxnRequest
+from jobguard.etcd.txn import compare_mod, compare_none, delete_op, delete_prefix_op, prefix_end, put_op
+from jobguard.etcd.wire import KeyValue
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.job_summary import JobDays, JobSummary, Summarised
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.transaction_parts import (
-    Fence,
-    Led,
-    Seen,
-    Transaction,
-    only_if,
-    put_as_leader,
-)
+from jobguard.runs.transaction_parts import Fence, Led, Seen, Transaction, nested, only_if, put_as_leader
 
 
 def trim(
@@ -36,13 +22,13 @@ def trim(
     opened = keys.prefix("open", job)
     nothing_open = compare_none(opened, prefix_end(opened))
     # When an operator removes a schedule, a copy stays under removed/<job> for the runs that are still open.
-    unused = TxnRequest(compare=(nothing_open,), success=(delete_op(keys.removed(job)),))
+    unused = nested((nothing_open,), (delete_op(keys.removed(job)),))
     return only_if(
         (fence.holds(),),
         *(delete_op(keys.done(each)) for each in occurrences),
         *(delete_prefix_op(keys.attempts(each)) for each in occurrences),
         *((delete_op(keys.summary(job)), delete_op(keys.days(job))) if forget_job else ()),
-        RequestOp(request_txn=unused),
+        unused,
     )
 
 

@@ -44,14 +44,8 @@ class Today(Day, frozen=True, kw_only=True, omit_defaults=True):
     took: dict[int, int] = {}  # how many runs took how long, see `_STEPS`
 
     def closed(self) -> Day:
-        return Day(
-            date=self.date,
-            ran=self.ran,
-            bad=self.bad,
-            other=self.other,
-            median=_quantile(self.took, 0.5),
-            slow=_quantile(self.took, 0.95),
-        )
+        middle, slow = _quantile(self.took, 0.5), _quantile(self.took, 0.95)
+        return Day(date=self.date, ran=self.ran, bad=self.bad, other=self.other, median=middle, slow=slow)
 
 
 class Pace(msgspec.Struct, frozen=True, kw_only=True):

@@ -150,7 +150,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Write this, then look again."""
+    """Apply this transaction, then read the job again."""
 
     transaction: Transaction[bool]
 
@@ -287,7 +287,7 @@ def _with_my_times(known: OnceJob | None, me: Candidate) -> OnceJob:
 
 
 def _with_survivor(now: Situation, job: OnceJob, me: Candidate) -> OnceJob:
-    """Say in the first run that this process survived its loss, if it did not when it began to wait."""
+    """Count this process as a survivor of the first run, unless that was done when it began to wait."""
     if not me.survived or _waits(now, me):
         return job
     run = msgspec.structs.replace(job.runs[0], survived=job.runs[0].survived + 1)
@@ -336,13 +336,9 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
         reason = "its host died or lost its lease, and no other one stood by"
     else:
         reason = "the hosts that waited for its turn have gone"
-    done = _done(run, me, verdict, reason=reason, n=run.tries + 1, lost=lost, error=run.error)
-    ended = _change(
-        keys,
-        now,
-        msgspec.structs.replace(known, runs=known.runs[1:]),
-        put_op(keys.done(done.occurrence), encode(done)),
-    )
+    how = {"reason": reason, "n": run.tries + 1, "lost": lost, "error": run.error}
+    done = _put_verdict(keys, me.job, run.nominal, verdict, me.nonce, me.holder.since, **how)
+    ended = _change(keys, now, msgspec.structs.replace(known, runs=known.runs[1:]), done)
     if run.is_given_up:
         return ended
     waiting = keys.prefix("once-hosts", known.job, "waiting", stamp(run.nominal))
@@ -350,22 +346,20 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
 
 
 def _skip(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate, **why: Any) -> Transaction[bool]:
-    done = _done(OnceRun(nominal=me.nominal), me, Verdict.SKIPPED, **why)
-    return _change(keys, now, _with_my_times(known, me), put_op(keys.done(done.occurrence), encode(done)))
+    done = _put_verdict(keys, me.job, me.nominal, Verdict.SKIPPED, me.nonce, me.holder.since, **why)
+    return _change(keys, now, _with_my_times(known, me), done)
 
 
-def _done(run: OnceRun, me: Candidate, verdict: Verdict, **how: Any) -> Done:
-    """Return the verdict of a run that this process ends and has not run itself."""
-    return Done(
-        job=me.job.job,
-        nominal=run.nominal,
-        verdict=verdict,
-        nonce=me.nonce,
-        finished=me.holder.since,
-        task=me.job.task,
-        trigger="host",
-        **how,
-    )
+def _put_verdict(
+    keys: Keys, job: OnceJob, nominal: datetime, verdict: Verdict, nonce: str, at: datetime, **how: Any
+) -> RequestOp:
+    how |= {"task": job.task, "trigger": "host"}
+    done = Done(job=job.job, nominal=nominal, verdict=verdict, nonce=nonce, finished=at, **how)
+    return put_op(keys.done(done.occurrence), encode(done))
+
+
+def _ran_on(holder: OnceHolder) -> dict[str, Any]:
+    return {"host": holder.host, "pid": holder.pid, "started": holder.since}
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,26 +391,10 @@ def end(
         failed = msgspec.structs.replace(run, gave_up=True, failed=run.failed + 1, error=error)
         changed = msgspec.structs.replace(known, runs=(failed, *rest))
         return Ending(_change(keys, now, changed, left), again=True)
-    done = Done(
-        job=known.job,
-        nominal=run.nominal,
-        verdict=Verdict.FAILED if error else Verdict.RAN,
-        nonce=me.nonce,
-        finished=at,
-        task=me.job.task,
-        trigger="host",
-        n=run.tries + 1,
-        lost=run.lost,
-        token=me.token,
-        host=me.holder.host,
-        pid=me.holder.pid,
-        started=me.holder.since,
-        error=error,
-        output=output,
-    )
-    changed = msgspec.structs.replace(known, runs=rest)
-    written = _change(keys, now, changed, left, put_op(keys.done(done.occurrence), encode(done)))
-    return Ending(written, again=False)
+    verdict = Verdict.FAILED if error else Verdict.RAN
+    how = {"n": run.tries + 1, "lost": run.lost, "token": me.token, "error": error, "output": output}
+    done = _put_verdict(keys, me.job, run.nominal, verdict, me.nonce, at, **how, **_ran_on(me.holder))
+    return Ending(_change(keys, now, msgspec.structs.replace(known, runs=rest), left, done), again=False)
 
 
 def release(keys: Keys, now: Situation, reason: str, at: datetime, *, end: bool) -> Transaction[bool]:
@@ -427,23 +405,10 @@ def release(keys: Keys, now: Situation, reason: str, at: datetime, *, end: bool)
     run, *rest = known.runs
     writes = [delete_op(holder_key(keys, known.job))]
     if end:
-        done = Done(
-            job=known.job,
-            nominal=run.nominal,
-            verdict=Verdict.RELEASED,
-            nonce="",  # no process may take this verdict for its own
-            finished=at,
-            reason=reason,
-            task=known.task,
-            trigger="host",
-            n=holder.record.n,
-            lost=run.lost,
-            token=int(holder.create_revision),
-            host=holder.record.host,
-            pid=holder.record.pid,
-            started=holder.record.since,
-        )
-        writes.append(put_op(keys.done(done.occurrence), encode(done)))
+        how = {"n": holder.record.n, "lost": run.lost, "token": int(holder.create_revision)}
+        how |= _ran_on(holder.record)
+        # It has no nonce, because no process may take this verdict for its own.
+        writes.append(_put_verdict(keys, known, run.nominal, Verdict.RELEASED, "", at, reason=reason, **how))
     else:
         rest.insert(0, msgspec.structs.replace(run, gave_up=True, error=reason))
     return _change(keys, now, msgspec.structs.replace(known, runs=tuple(rest)), *writes)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Generic, Never, TypeVar, overload
+from typing import TYPE_CHECKING, Generic, TypeVar, overload
 
 import msgspec
 
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 R = TypeVar("R", bound=Record)
+Ops = tuple[RequestOp, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,8 +26,8 @@ class Transaction(Generic[T]):
     """A transaction, and how to `read` its answer. If the answer is lost, it may be sent again."""
 
     compare: tuple[Compare, ...]
-    success: tuple[RequestOp, ...]
-    failure: tuple[RequestOp, ...]
+    success: Ops
+    failure: Ops
     read: Callable[[TxnResponse], T]
 
     def send(self, client: "EtcdClient", timeout: float | None = None) -> T:
@@ -37,6 +38,11 @@ class Transaction(Generic[T]):
 def only_if(compare: Sequence[Compare], *writes: RequestOp) -> Transaction[bool]:
     """Return a transaction that does `writes` if all of `compare` holds. Its result says whether it did."""
     return Transaction(tuple(compare), writes, (), lambda answer: answer.succeeded)
+
+
+def nested(compare: tuple[Compare, ...], success: Ops, failure: Ops = ()) -> RequestOp:
+    """Return a transaction that is one operation of another one."""
+    return RequestOp(request_txn=TxnRequest(compare=compare, success=success, failure=failure))
 
 
 TOGETHER = 60
@@ -55,13 +61,8 @@ def together(steps: Sequence[Transaction[T]]) -> Transaction[list[T]]:
         whole = (msgspec.structs.replace(each, header=answer.header) for each in inner if each)
         return [step.read(each) for step, each in zip(steps, whole, strict=True)]
 
-    nested = (TxnRequest(compare=each.compare, success=each.success, failure=each.failure) for each in steps)
-    return Transaction(
-        compare=(),
-        success=tuple(RequestOp(request_txn=each) for each in nested),
-        failure=(),
-        read=read,
-    )
+    ops = tuple(nested(each.compare, each.success, each.failure) for each in steps)
+    return Transaction(compare=(), success=ops, failure=(), read=read)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,17 +99,12 @@ class Deposed:
 
 
 @dataclass(frozen=True, slots=True)
-class Moved(Generic[T]):
-    """Another process changed the record first, so nothing was written.
-
-    `now` is the changed record, or None if the transaction has not read it.
-    """
-
-    now: T | None = None
+class Moved:
+    """Another process changed the record first, so nothing was written. Read it again."""
 
 
-Led = Written | Deposed | Moved[Never]
-"""What became of a step of the leading beat. Moved means that another process was faster: read again."""
+Led = Written | Deposed | Moved
+"""What became of a step of the leading beat."""
 
 
 def put_as_leader(
@@ -190,7 +186,7 @@ def next_retry(record: Open, r: int, *, due: datetime, own_call: bool) -> Open:
     )
 
 
-def put_verdict(keys: Keys, occurrence: Occurrence, done: Done) -> tuple[RequestOp, ...]:
+def put_verdict(keys: Keys, occurrence: Occurrence, done: Done) -> Ops:
     return (
         delete_op(keys.open(occurrence)),
         delete_op(keys.running(occurrence)),
@@ -198,7 +194,7 @@ def put_verdict(keys: Keys, occurrence: Occurrence, done: Done) -> tuple[Request
     )
 
 
-def put_attempt(keys: Keys, occurrence: Occurrence, attempt: Attempt | None) -> tuple[RequestOp, ...]:
+def put_attempt(keys: Keys, occurrence: Occurrence, attempt: Attempt | None) -> Ops:
     if attempt is None:
         return ()
     return (put_op(keys.attempt(occurrence, attempt.n, attempt.r), encode(attempt)),)

@@ -3,18 +3,11 @@
 from collections.abc import Sequence
 from datetime import datetime
 
-from jobguard.etcd.txn import (
-    delete_op,
-    put_op,
-)
+from jobguard.etcd.txn import delete_op, put_op
 from jobguard.host.struct_types import structs_in, study
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, encode
-from jobguard.runs.transaction_parts import (
-    Fence,
-    Transaction,
-    only_if,
-)
+from jobguard.runs.transaction_parts import Fence, Transaction, only_if
 
 RECOVERED = "recovered"
 

@@ -230,15 +230,10 @@ class Leader:
             return None
         # Ask only once. If the client finds a restored store before this plan is written, the runs in it must
         # still count as from the old one, because they may have happened there.
-        cluster, client = definitions.cluster, self.client
+        cluster = definitions.cluster
+        seen, ahead = self.client.store_replaced_at, self.client.clock_offset()
         older = is_from_backup(cursor.record, cluster)
-        elsewhere = may_have_run_until(
-            cursor.record,
-            cluster,
-            replaced_at=client.store_replaced_at,
-            clock_offset=client.clock_offset(),
-            now=now,
-        )
+        elsewhere = may_have_run_until(cursor.record, cluster, replaced_at=seen, clock_offset=ahead, now=now)
         until = elsewhere if older and elsewhere else now
         found = job.due(cursor.record.nominal, self._plan_until(name, cursor.record.nominal, until))
         if found.upto is None and not older:

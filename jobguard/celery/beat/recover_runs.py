@@ -151,6 +151,9 @@ class Upkeep:
             received_at=self._received_at.get(occurrence),
             pace=self.pace,
         )
+        if attempt is not None:
+            ended, error = attempt.ended or self.leader.clock(), attempt.error or LEASE_EXPIRED
+            attempt = msgspec.structs.replace(attempt, outcome=Outcome.LOST, ended=ended, error=error)
         self._carry_out(step, opened, attempt)
 
     def _read(self) -> OpenRuns:
@@ -221,32 +224,20 @@ class Upkeep:
             return False  # if no beat knows the job, the run ends as late
         return True
 
-    def _rerun(self, opened: Seen[Open], attempt: Attempt | None, not_before: datetime, reason: str) -> None:
-        leader = self.leader
-        step = beat_transactions.reopen(
-            leader.keys, leader.fence, opened, attempt=self._lost(attempt, reason), not_before=not_before
-        )
+    def _rerun(self, opened: Seen[Open], lost: Attempt | None, not_before: datetime, reason: str) -> None:
+        leader, keys, fence = self.leader, self.leader.keys, self.leader.fence
+        step = beat_transactions.reopen(keys, fence, opened, attempt=lost, not_before=not_before)
         if isinstance(leader.send(step), Written):
             name = occurrence_text(opened.record.occurrence)
             logger.warning("jobguard: %s: %s; attempt %d follows", name, reason, opened.record.n + 1)
             self._reran = self._reran or not_before <= leader.clock()
 
-    def _end(self, opened: Seen[Open], attempt: Attempt | None, verdict: Verdict, reason: str) -> None:
+    def _end(self, opened: Seen[Open], lost: Attempt | None, verdict: Verdict, reason: str) -> None:
         leader = self.leader
         if verdict is Verdict.UNCLAIMED:
             reason += f" ({self._unguarded_workers(opened.record)})"
         now, nonce = leader.clock(), secrets.token_hex(8)
         done = opened.record.ended(verdict, reason=reason, finished=now, nonce=nonce)
-        step = beat_transactions.close(leader.keys, leader.fence, opened, done, self._lost(attempt, reason))
+        step = beat_transactions.close(leader.keys, leader.fence, opened, done, lost)
         if isinstance(leader.send(step), Written):
             logger.warning("jobguard: %s: %s, %s", occurrence_text(opened.record.occurrence), verdict, reason)
-
-    def _lost(self, attempt: Attempt | None, reason: str) -> Attempt | None:
-        if attempt is None:
-            return None
-        return msgspec.structs.replace(
-            attempt,
-            outcome=Outcome.LOST,
-            ended=attempt.ended or self.leader.clock(),
-            error=attempt.error or LEASE_EXPIRED,
-        )

@@ -462,8 +462,8 @@ class Scheduler(celery.beat.Scheduler):  # type: ignore[misc]
             record.occurrence,
             record.n,
             record.overlap,
-            self._identity,
-            record.published,
+            identity=self._identity,
+            published=record.published,
             without_store=self._offline is not None,
         )
         changed = {

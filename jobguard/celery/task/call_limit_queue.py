@@ -184,7 +184,7 @@ class Call:
         return line
 
     def _record_turn(self, ours: QueuedTurn, lease: WorkerLease) -> bool:
-        """Write since when this call holds the key, because its entry says only when it began to wait.
+        """Record when this call got the key. Until now, its entry has the time when its wait began.
 
         Returns False if the entry is gone.
         """

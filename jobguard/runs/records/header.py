@@ -37,30 +37,10 @@ class Header(Record, frozen=True, kw_only=True):
         return f"{self.job} {self.nominal} attempt {self.n}.{r} [{task_id}]"
 
 
-def header(
-    namespace: str,
-    occurrence: Occurrence,
-    n: int,
-    overlap: str = "skip",
-    identity: str = "",
-    published: int = 0,
-    *,
-    without_store: bool = False,
-) -> dict[str, Any]:
-    """Build the message header `jobguard` for attempt `n` of a run, in types that all serializers know."""
-    built: dict[str, Any] = msgspec.to_builtins(
-        Header(
-            job=occurrence.job,
-            nominal=occurrence.stamp,
-            n=n,
-            ns=namespace,
-            overlap=overlap,
-            identity=identity,
-            published=published,
-            without_store=without_store,
-        )
-    )
-    return built
+def header(namespace: str, run: Occurrence, n: int, overlap: str = "skip", **fields: Any) -> dict[str, Any]:
+    """Build the header for attempt `n` of a run, with more `fields`, in types that all serializers know."""
+    built = Header(job=run.job, nominal=run.stamp, n=n, ns=namespace, overlap=overlap, **fields)
+    return dict(msgspec.to_builtins(built))
 
 
 def read_header(value: object) -> Header | None:
