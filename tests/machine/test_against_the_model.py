@@ -1,11 +1,11 @@
 """The state machine gives the same answers as a simple list of all versions."""
 
 import msgspec
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from jobguard_store.machine.apply import Machine
-from jobguard_store.machine.commands import Command, Origin, Range, Txn, decode, encode
+from jobguard_store.machine.commands import Command, Origin, Put, Range, Txn, decode, encode
 from jobguard_store.machine.txn import writes
 from tests.machine.commands import TERM, commands, histories, ranges, txns
 from tests.machine.model import Model, plain
@@ -28,6 +28,9 @@ def test_answers_and_events_equal_the_models(history: list[Command]) -> None:
 
 
 @settings(max_examples=200, deadline=None)
+@example(
+    [Txn(success=(Put(b"a", b"1"), Put(b"a", b"2")))], [Range(key=b"a", range_end=b"b", min_mod_revision=2)]
+)
 @given(histories, st.lists(ranges, min_size=5, max_size=10))
 def test_ranges_of_the_newest_state_equal_the_models(history: list[Command], asked: list[Range]) -> None:
     machine, model = Machine(), Model()

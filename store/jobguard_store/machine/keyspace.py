@@ -136,14 +136,14 @@ class Keyspace:
             return None
         if revision == self._writes[0][0] and len(self._writes) == self._writes.maxlen:
             return None  # because some writes of that revision may be forgotten
-        found = []
+        found = {}  # by key, because a key may have been put twice in one revision
         for written, key in reversed(self._writes):
             if written < revision:
                 break
             record = self._records.get(key) if key in span else None
             if record is not None and record.mod_revision == written:
-                found.append(record)
-        return sorted(found, key=attrgetter("key"))
+                found[key] = record
+        return sorted(found.values(), key=attrgetter("key"))
 
 
 # --- answering a range: fetch, filter, sort, cut, remove values --------------------------------------
