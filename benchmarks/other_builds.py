@@ -1,9 +1,10 @@
 """Find the builds of our store that are measured beside today's: on Python 3.14, and as it was released."""
 
 import sys
-import zipfile
 from dataclasses import dataclass
 from pathlib import Path
+
+from tests.harness import releases
 
 ROOT = Path(__file__).resolve().parent.parent
 NEWER_PYTHON = ROOT / ".venv" / "python3.14" / "bin" / "python"  # `make bench` installs it
@@ -27,13 +28,8 @@ def on_newer_python() -> list[OtherBuild]:
     return [OtherBuild(ON_NEWER_PYTHON, (str(NEWER_PYTHON), *NODE))]
 
 
-def released(folder: Path) -> OtherBuild:
-    """The released store on this Python, unpacked below `folder`."""
-    unpacked = folder / "released"
-    if not unpacked.exists():
-        (wheel,) = (ROOT / "tests" / "released").glob("*.whl")
-        with zipfile.ZipFile(wheel) as packed:
-            packed.extractall(unpacked)
+def released() -> OtherBuild:
+    """The store of the first release, on this Python."""
     # Without the safe path, Python would import what is in the current folder first: today's build.
-    environment = ("PYTHONSAFEPATH=1", f"PYTHONPATH={unpacked}")
+    environment = ("PYTHONSAFEPATH=1", f"PYTHONPATH={releases.build(releases.RELEASES[0])}")
     return OtherBuild(RELEASED, ("env", *environment, sys.executable, *NODE))

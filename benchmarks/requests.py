@@ -13,7 +13,7 @@ KEYS_PUT = 100_000  # a put draws from so many, and they need not be there
 
 
 def put(session: Session) -> None:
-    others = [*on_newer_python(), released(session.folder)]
+    others = [*on_newer_python(), released()]
     for subject, cluster in session.turns(others=others):
         leads = leader(cluster)
         follower = next(node for node in cluster.nodes if node is not leads)

@@ -107,7 +107,7 @@ def main() -> None:
     asked = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="jobguard-stalls-") as name, ExitStack() as stack:
         folder = Path(name)
-        builds = {"today": (), "released": released(folder).program}
+        builds = {"today": (), "released": released().program}
         clusters = {
             build: stack.enter_context(two_of_three(folder / build, program))
             for build, program in builds.items()

@@ -1,6 +1,6 @@
 """Say what a build offers to users' programs, scripts and dashboards, in lines that can be read and compared.
 
-    python tests/released/surface.py        # of the jobguard that this interpreter imports, of any build
+    python tests/released/surface.py > tests/released/COMMIT/surface.txt      # when COMMIT is released
 
 Users may rely on each line, so a later build has it, too. Lines with "needs" or "may be missing" are the
 opposite: what was released must not get new ones.
@@ -36,13 +36,12 @@ MODULES = (
 )
 """What users import: all that the documentation names, and what it takes to use that."""
 
-INTERNAL = (
-    "jobguard.Client.endpoints",
+GIVE_INTERNALS = (
     "jobguard.schedules.Actor.audit",
     "jobguard.schedules.Definition.record",
     "jobguard.schedules.Definition.times",
 )
-"""Public by their names alone: the library's other modules use them."""
+"""These methods stay, with their arguments. The classes of their results are internal, and may change."""
 
 PUBLIC = {name: getattr(jobguard, name) for name in jobguard.__all__}
 """For annotations with names that a module imports for type checkers alone."""
@@ -50,8 +49,11 @@ PUBLIC = {name: getattr(jobguard, name) for name in jobguard.__all__}
 FAMILIES = ("builtins", "collections.abc", "celery.schedules", "jobguard.errors")
 
 PROTOCOLS = (
+    "__aenter__",
+    "__bool__",
     "__call__",
     "__contains__",
+    "__delitem__",
     "__enter__",
     "__getitem__",
     "__iter__",
@@ -146,8 +148,8 @@ def _thing(name: str, thing: Any, answers: dict[type, None]) -> Iterator[str]:
     yield from (f"{name} is a {base.__name__}" for base in thing.__mro__[1:] if _is_family(base))
     for each in sorted(_members(thing)):
         member = getattr(thing, each, None)  # some are there only once the object is
-        if f"{name}.{each}" not in INTERNAL:
-            yield _called(f"{name}.{each}", member) if callable(member) else f"{name}.{each}"
+        yield _called(f"{name}.{each}", member) if callable(member) else f"{name}.{each}"
+        if f"{name}.{each}" not in GIVE_INTERNALS:
             yield from _given(f"{name}.{each}", member, answers)
 
 
@@ -292,11 +294,13 @@ def rest() -> Iterator[str]:
     """What GET /api/v1/openapi.json says."""
     from jobguard import Client
     from jobguard.error_codes import KINDS
+    from jobguard.testing import node
     from jobguard_webui import create_app
 
-    app = create_app(Client(["http://127.0.0.1:1"]), token="not asked by anyone here")
-    asked = {"Authorization": "Bearer not asked by anyone here"}
-    document = app.test_client().get("/api/v1/openapi.json", headers=asked).json
+    with node() as url, Client([url], timeout=30) as client:
+        app = create_app(client, token="not asked by anyone here")
+        asked = {"Authorization": "Bearer not asked by anyone here"}
+        document = app.test_client().get("/api/v1/openapi.json", headers=asked).json
     assert document is not None
     for path, methods in document["paths"].items():
         for method, operation in methods.items():

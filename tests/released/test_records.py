@@ -1,4 +1,4 @@
-"""What the released build has stored opens whole: a node's file, and a backup."""
+"""What each released build has stored opens whole: a node's file, and a backup."""
 
 import json
 import subprocess
@@ -11,17 +11,20 @@ from typing import Any
 import pytest
 
 from jobguard import Client
+from tests.harness.releases import RELEASES
 from tests.harness.stores import Cluster, make
 from tests.released.readings import FLAGS, keys_of, readings
 
 HERE = Path(__file__).parent
-KEYS, READINGS = ((HERE / name).read_text().splitlines() for name in ("keys.txt", "readings.txt"))
 
 
-@pytest.fixture(scope="module")
-def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("released")
-    with tarfile.open(HERE / "records.tar.xz") as packed:
+@pytest.fixture(scope="module", params=RELEASES)
+def recorded(request: pytest.FixtureRequest) -> Path:
+    return HERE / str(request.param)
+
+
+def unpack(archive: Path, folder: Path) -> Path:
+    with tarfile.open(archive) as packed:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # which Python 3.11.2 lacks
         packed.extractall(folder)
     return folder
@@ -33,8 +36,9 @@ def restored(request: pytest.FixtureRequest) -> bool:
 
 
 @pytest.fixture(scope="module")
-def client(data: Path, restored: bool) -> Iterator[Client]:
+def client(recorded: Path, restored: bool, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
     """Of today's node, on what the released one left."""
+    data = unpack(recorded / "records.tar.xz", tmp_path_factory.mktemp("released"))
     if not restored:
         cluster = make("jobguard", data, extra=FLAGS)
     else:
@@ -59,19 +63,22 @@ def restore(cluster: Cluster, backup: Path) -> None:
     )
 
 
-def test_every_key_is_there_with_its_value_and_revision(client: Client, restored: bool) -> None:
+def test_every_key_is_there_with_its_value_and_revision(
+    client: Client, recorded: Path, restored: bool
+) -> None:
     """A restored store is another one, and begins later, so that its tokens are larger."""
     store, *keys = keys_of(client)
-    assert (store == KEYS[0]) is not restored
-    assert int(store.split()[1]) >= int(KEYS[0].split()[1])
-    assert keys == KEYS[1:]
+    released_store, *released_keys = (recorded / "keys.txt").read_text().splitlines()
+    assert (store == released_store) is not restored
+    assert int(store.split()[1]) >= int(released_store.split()[1])
+    assert keys == released_keys
 
 
-def test_operators_see_what_they_saw(client: Client) -> None:
+def test_operators_see_what_they_saw(client: Client, recorded: Path) -> None:
     """Schedules, pauses, runs with verdicts and attempts, locks, configuration, audit. More may be told."""
-    told = list(readings(client))
-    assert len(told) == len(READINGS)
-    for before, now in zip(READINGS, told, strict=True):
+    told, released = list(readings(client)), (recorded / "readings.txt").read_text().splitlines()
+    assert len(told) == len(released)
+    for before, now in zip(released, told, strict=True):
         (kind, item), (kind_now, item_now) = before.split(" ", 1), now.split(" ", 1)
         assert (kind_now, without_more(json.loads(item_now), json.loads(item))) == (kind, json.loads(item))
 

@@ -1,4 +1,4 @@
-"""Programs, scripts and dashboards that were written for the released build find all they use in today's."""
+"""Programs, scripts and dashboards that were written for a released build find all they use in today's."""
 
 import subprocess
 import sys
@@ -6,20 +6,26 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.releases import RELEASES
 from tests.released import surface
 
 HERE = Path(__file__).parent
-RELEASED = (HERE / "surface.txt").read_text().splitlines()
 
 
-def test_all_that_was_released_is_still_there() -> None:
-    """`surface.txt` stays as it is: what today's build offers besides needs no line there."""
+@pytest.fixture(scope="module")
+def todays() -> list[str]:
     said = subprocess.run(
         [sys.executable, surface.__file__], capture_output=True, text=True, timeout=110, check=False
     )
     assert said.returncode == 0, said.stderr
-    lost = surface.lost(RELEASED, said.stdout.splitlines())
-    assert not lost, "users of the released build would miss this:\n" + "\n".join(lost)
+    return said.stdout.splitlines()
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+def test_all_that_was_released_is_still_there(commit: str, todays: list[str]) -> None:
+    """`surface.txt` stays as it is: what today's build offers besides needs no line there."""
+    lost = surface.lost((HERE / commit / "surface.txt").read_text().splitlines(), todays)
+    assert not lost, f"users of {commit} would miss this:\n" + "\n".join(lost)
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,9 @@
-"""Beats and workers of the released build run beside today's: upgraded in either order, and back."""
+"""Beats and workers of each released build run beside today's: upgraded in either order, and back."""
 
 import json
 import os
 import subprocess
 import sys
-import zipfile
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -20,7 +19,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.schedules import Actor
-from tests.harness import redis_broker
+from tests.harness import redis_broker, releases
 from tests.harness.beats import BeatProcess
 from tests.harness.commands import JOBGUARD
 from tests.harness.stores import Node, eventually, make
@@ -91,12 +90,9 @@ def wait_until_it_leads(beat: BeatProcess) -> None:
     eventually(lambda: beat.leads, PATIENCE_S, f"the lead of {beat.name}")
 
 
-@pytest.fixture
-def released(tmp_path: Path) -> Path:
-    (wheel,) = HERE.glob("*.whl")
-    with zipfile.ZipFile(wheel) as packed:
-        packed.extractall(tmp_path / "released")
-    return tmp_path / "released"
+@pytest.fixture(params=releases.RELEASES)
+def released(request: pytest.FixtureRequest) -> Path:
+    return releases.build(request.param)
 
 
 @pytest.fixture
@@ -196,6 +192,7 @@ report()
 """
 
 
+@pytest.mark.parametrize("released", releases.RELEASES[:1], indirect=True)  # which knew no such jobs
 def test_a_released_beat_leaves_alone_what_hosts_start_themselves(
     project: Project, released: Path, node: Node, store: Client
 ) -> None:

@@ -2,11 +2,13 @@
 
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py        # FOLDER: where this file is
 
-CHECKOUT is one of the released commit, with a virtual environment of its own. Its beat, worker and library
-write the records; only verdicts that take a disaster are written here, with the library's record types.
+CHECKOUT is one of d8a38081, so the imports below are those of that commit. Its beat, worker and library write
+the records; only verdicts that take a disaster are written here, with the library's record types.
+For the next release, move this file into its folder, and add what that release stores.
 """
 
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -14,34 +16,37 @@ import tempfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-HERE = Path(__file__).parent
-sys.path[:0] = [os.getcwd(), str(HERE)]
+import msgspec
 
-from jobguard.records import Attempt, Keys, Occurrence, Open, Verdict, encode  # noqa: E402
+HERE = Path(__file__).parent
+sys.path[:0] = [os.getcwd(), str(HERE.parent)]
+
+from jobguard.runs.stored_records import Attempt, Keys, Occurrence, Open, Verdict, encode  # noqa: E402
 from readings import FLAGS, keys_of, readings  # noqa: E402
-from tests.faces import run_of  # noqa: E402
-from tests.stores import eventually, running  # noqa: E402
 
 from jobguard import Client, Config, schedules  # noqa: E402
-from jobguard.operate import Actor, put_config  # noqa: E402
-from tests import broker  # noqa: E402
+from jobguard.operate import people  # noqa: E402
+from jobguard.operate.config import put_config  # noqa: E402
+from tests.harness import redis_broker  # noqa: E402
+from tests.harness.sample_records import run_of  # noqa: E402
+from tests.harness.stores import eventually, running  # noqa: E402
 
 FIRST = datetime(2026, 11, 24, 2, tzinfo=UTC)
-ANN = Actor(by="ann", via="cli", reason="customers asked")
+ANN = schedules.Actor(by="ann", via="cli", reason="customers asked")
 MONTHS_S = 9_000_000
 """Of leases that are to be there when the data is read: a new leader gives each its full time."""
 
 
 def write(folder: Path) -> None:
     journal = folder / "journal"
+    shutil.copy(HERE.parent / "app.py", folder)  # failed runs store a traceback, which names this file
     with (
         running("jobguard", folder / "store", extra=FLAGS) as store,
         Client(store.endpoints, timeout=30) as client,
     ):
-        with broker.running(folder) as redis:
+        with redis_broker.running(folder) as redis:
             environment = {
                 **os.environ,
-                "PYTHONPATH": str(HERE),
                 "TEST_BROKER": redis.url,
                 "TEST_STORE": store.endpoints[0],
                 "TEST_JOURNAL": str(journal),
@@ -59,12 +64,10 @@ def write(folder: Path) -> None:
                 process.terminate()
                 process.wait(60)
         by_hand(client)
+        by_programs(client)
         disasters(client)
         leftovers(client, store.endpoints[0])
-        # Leases of beat and worker end after them; two stay.
-        eventually(
-            lambda: len({kv.lease for kv in client.prefix("").kvs if kv.lease}) == 2, 60, "the others' end"
-        )
+        eventually(lambda: only_long_leases_are_left(client), 60, "the end of the beat's and worker's leases")
         record(client)
         backup = [sys.executable, "-m", "jobguard_store", "backup", "--endpoints", store.endpoints[0]]
         subprocess.run([*backup, str(folder / "backup")], check=True, timeout=60)
@@ -86,6 +89,8 @@ def by_hand(client: Client) -> None:
     schedules.add(client, "nightly/Zürich", nightly, actor=ANN)
     schedules.add(client, "poll", schedules.Definition(task="app.poll", every_seconds=90), actor=ANN)
     schedules.change(client, "poll", schedules.Definition(task="app.poll", every_seconds=60), actor=ANN)
+    shifted = schedules.Definition(task="app.poll", every_seconds=3600, offset_seconds=420)
+    schedules.add(client, "hourly", shifted, actor=ANN)
     once = schedules.Definition(task="app.move", at=datetime(2199, 1, 1, tzinfo=UTC))
     schedules.add(client, "move", once, actor=ANN)
     schedules.add(client, "gone", once, actor=ANN)
@@ -95,6 +100,8 @@ def by_hand(client: Client) -> None:
     schedules.pause(client, "work", actor=ANN)
     schedules.resume(client, "work", actor=ANN)
     schedules.trigger(client, "work", actor=ANN)
+    schedules.trigger(client, "hourly", actor=ANN, key="a request that may be repeated")
+    people.add(client, "bob", "viewer", actor=ANN)
     window = FIRST - timedelta(days=2), FIRST
     count = schedules.preview_backfill(client, "nightly/Zürich", *window).count
     schedules.backfill(client, "nightly/Zürich", *window, count=count, actor=ANN)
@@ -102,6 +109,19 @@ def by_hand(client: Client) -> None:
     config = Config("digest", client=client)
     config["limits/per day"] = {"mails": 5000, "note": "süß"}
     config.close()
+
+
+class Database(msgspec.Struct, frozen=True):
+    host: str = ""
+    port: int = 5432
+
+
+def by_programs(client: Client) -> None:
+    """What users' own programs store: a job that hosts start themselves, and configuration with types."""
+    client.once("rollup", every="1d", zone="UTC")(lambda: None)()
+    database = client.config("db", Database)
+    database.update(host="db1", port=5433)
+    database.close()
 
 
 def disasters(client: Client) -> None:
@@ -148,6 +168,10 @@ def leftovers(client: Client, url: str) -> None:
     subprocess.run(
         [sys.executable, "-c", f"import os, sys, jobguard; {take}; os._exit(0)", url], check=True, timeout=60
     )
+
+
+def only_long_leases_are_left(client: Client) -> bool:
+    return all(client.time_to_live(kv.lease).TTL > 3600 for kv in client.prefix("").kvs if kv.lease)
 
 
 def record(client: Client) -> None:

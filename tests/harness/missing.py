@@ -1,0 +1,12 @@
+"""Errors for what a test needs and this machine cannot provide.
+
+pytest skips the test, with the message as the reason (see tests/conftest.py). A script ends with the message.
+"""
+
+
+class MissingProgram(SystemExit):
+    """A program is not installed and cannot be fetched."""
+
+
+class MissingHistory(SystemExit):
+    """A released commit is not in this copy of the repository."""

@@ -1,0 +1,50 @@
+"""Build the released commits from the git history, once, below the virtual environment."""
+
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.harness.missing import MissingHistory
+
+ROOT = Path(__file__).parents[2]
+RELEASES = ("581d5ca", "d8a38081")
+"""Oldest first. Each has a folder in tests/released with what it offered and what it stored."""
+
+
+def build(commit: str) -> Path:
+    """Return a folder for PYTHONPATH in which the commit's wheel is installed. Raises MissingHistory."""
+    folder = Path(sys.prefix) / "released" / commit
+    if folder.exists():
+        return folder
+    folder.parent.mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".building-") as workplace:
+        source, installed = Path(workplace, "source.tar"), Path(workplace, "installed")
+        _export(commit, source)
+        pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
+        subprocess.run([*pip, "install", "--no-deps", "--target", installed, source], check=True, timeout=280)
+        try:
+            installed.rename(folder)
+        except OSError:  # another test has built it meanwhile
+            if not folder.is_dir():
+                raise
+    return folder
+
+
+def _export(commit: str, archive: Path) -> None:
+    if shutil.which("git") is None:
+        raise MissingHistory(f"The release {commit} cannot be built: this machine has no git")
+    command = ["git", "archive", "--prefix=jobguard/", f"--output={archive}", commit]
+    exported = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+    if exported.returncode:
+        reason = exported.stderr.partition("\n")[0]
+        raise MissingHistory(f"The release {commit} is not in this copy's git history ({reason})")
+
+
+if __name__ == "__main__":
+    for each in RELEASES:
+        try:
+            build(each)
+        except MissingHistory as missing:
+            print(f"{missing}. The tests that need it cannot run.")
