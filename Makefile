@@ -16,7 +16,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test bounds chaos chaos-celery hosts late-writers sim fuzz parity check up bench failover isolation scale viewers clean help
+.PHONY: demo quick test bounds chaos chaos-celery hosts late-writers sim fuzz parity check up bench failover isolation scale viewers clean help
 
 help:
 	@echo "Try it"
@@ -26,13 +26,14 @@ help:
 	@echo ""
 	@echo "Change it"
 	@echo "  make check         check formatting, lint and types"
+	@echo "  make quick         run the tests that need no Debian package and no broker, within a minute"
 	@echo "  make test          run the tests (ARGS=tests/raft for a part)"
 	@echo "  make bounds        run the tests that depend on other packages, with the lowest and the newest allowed versions"
 	@echo "                     (ARGS=\"--only lowest tests/cli\" for a part)"
 	@echo "  make sim           simulate clusters of the store in trouble (SEED=N replays one; ARGS=--whole simulates whole members,"
 	@echo "                     ARGS=--fleet beats, workers and their broker; ARGS=\"--histories N\" goes on until N histories"
 	@echo "                     were long enough to count)"
-	@echo "  make fuzz          send garbage to every decoder (SEED=N repeats a round)"
+	@echo "  make fuzz          run the tests that draw their input with new seeds, such as garbage for every decoder (SEED=N repeats a round)"
 	@echo "  make parity        compare more random requests with a real etcd (TIMES=20 as many as in make test; SEED=N for others)"
 	@echo "  make chaos         kill, stop, cut off and replace nodes of the store under load, and check what clients were told"
 	@echo "                     (ARGS=--seed=N repeats the faults of a run)"
@@ -73,9 +74,16 @@ $(NEWER): pyproject.toml constraints.txt
 demo: $(READY)
 	@$(BIN)/jobguard demo $(ARGS)
 
+# The order of a set must not decide a result. tests/harness/seeds.py seeds the rest.
+quick test bounds: export PYTHONHASHSEED = 0
+
+quick: $(READY)
+	@$(BIN)/python -m pytest -p tests.harness.quick --quiet --numprocesses 4 --dist loadfile $(ARGS)
+
 # The first time, one process compiles the tests while the packages arrive. Otherwise each of the eight does.
 test: $(READY)
-	@test -d tests/__pycache__ || $(BIN)/python -m pytest --collect-only >/dev/null & $(BIN)/python -m tests.harness.debian && wait
+	@test -d tests/__pycache__ || $(BIN)/python -m pytest --collect-only >/dev/null & \
+		$(BIN)/python -m tests.harness.debian && $(BIN)/python -m tests.harness.releases && wait
 	@echo "Running the tests (10 to 15 minutes: real nodes, workers and brokers are started and killed)"
 	@$(BIN)/python -m pytest --numprocesses 8 --dist loadfile --no-loadscope-reorder $(ARGS)
 

@@ -13,10 +13,11 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from hypothesis import HealthCheck, settings
 
 from tests.harness.folders import ON_DISK, prefer_memory
 from tests.harness.members import run
+from tests.harness.missing import MissingHistory, MissingProgram
+from tests.harness.seeds import seed_hypothesis
 from tests.harness.stores import Cluster, Kind, etcd, running
 
 # In the background of a shell without job control SIGINT is ignored, and stays so in all processes we start.
@@ -29,10 +30,7 @@ if sys.platform == "linux":
 os.environ.setdefault("GOMAXPROCS", "1")
 os.environ.setdefault("GOGC", "400")
 prefer_memory()
-
-# No example fails for how long it took: the host may have stood still meanwhile.
-settings.register_profile("any host", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("any host")
+seed_hypothesis()
 
 # Click before 8.2 would show tests stderr as a part of stdout.
 if "mix_stderr" in signature(CliRunner).parameters:
@@ -135,9 +133,15 @@ def _locked(path: Path, how: int) -> Iterator[None]:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Show with a failure how the logs end that the test's processes wrote into its folder."""
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Skip a test if the machine lacks what it needs. With a failure, show how its processes' logs end."""
     report = yield
+    strict = item.config.getoption("--require-programs")
+    excused = MissingHistory if strict else (MissingHistory, MissingProgram)
+    if call.excinfo and call.excinfo.errisinstance(excused):
+        report.outcome, report.longrepr = "skipped", (str(item.path), None, str(call.excinfo.value))
     folder = getattr(item, "funcargs", {}).get("tmp_path")
     if report.failed and folder is not None:
         for path in sorted(folder.rglob("*.log")):
@@ -159,6 +163,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--rewrite",
         action="store_true",
         help="accept what the scenarios say now: write it into their files, and review the diff",
+    )
+    parser.addoption(
+        "--require-programs", action="store_true", help="fail a test whose program is missing, do not skip it"
     )
     parser.addoption("--seed", type=int, help="replay this one simulated history instead of the usual ones")
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.__main__ import FAMILIES
-from tests.harness import debian
+from tests.harness import debian, releases
 
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE_S = 400.0
@@ -24,6 +24,7 @@ pytestmark = pytest.mark.timeout(2 * PATIENCE_S + 60)  # dozens of processes, on
 @contextmanager
 def benchmark(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """The process, and a word that it and all it starts have in their environment."""
+    releases.build(releases.RELEASES[0])  # so that the test is skipped if the benchmark could not build it
     mark = f"JOBGUARD_TEST_MARK={uuid.uuid4()}"
     name, _, value = mark.partition("=")
     process = subprocess.Popen(
@@ -46,12 +47,8 @@ def benchmark(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
 
 
 def with_wrk() -> dict[str, str]:
-    unpacked = debian.program(*debian.WRK)
-    libraries = unpacked.glob("lib/*-linux-*")
-    return {
-        "PATH": f"{unpacked / 'bin'}:{os.environ['PATH']}",
-        "LD_LIBRARY_PATH": ":".join(map(str, libraries)),
-    }
+    path = f"{debian.program(*debian.WRK) / 'bin'}:{os.environ['PATH']}"
+    return {"PATH": path, **debian.environment("wrk")}
 
 
 def marked(mark: str) -> list[int]:

@@ -13,6 +13,7 @@ from tests.celery.ledger_outbox import STEPS, Effect
 NOON = datetime(2026, 11, 24, 12, tzinfo=UTC)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_each_effect_happens_once_through_kills_pauses_and_copies(tmp_path: Path) -> None:
     report = run(seconds=60, seed=1, folder=tmp_path, faults_min=25, copies_min=100)
@@ -23,6 +24,7 @@ def test_each_effect_happens_once_through_kills_pauses_and_copies(tmp_path: Path
     assert report.verdicts["ran"] >= 200
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_a_guard_that_lets_copies_run_is_found(tmp_path: Path) -> None:
     """The other plants take more than their share of a test run: make chaos-celery ARGS=--plant=…"""

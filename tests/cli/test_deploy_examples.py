@@ -1,7 +1,5 @@
 """The files in examples/deploy are understood by the programs that read them, and name real options."""
 
-import shutil
-import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -12,6 +10,7 @@ import yaml
 
 from jobguard.settings import Settings
 from jobguard_store.__main__ import store
+from tests.harness import systemd
 
 DEPLOY = Path(__file__).resolve().parents[2] / "examples" / "deploy"
 
@@ -28,11 +27,8 @@ def test_kubernetes_knows_each_field(resource: Any) -> None:
     kubernetes_validate.validate(resource, kubernetes_validate.latest_version(), strict=True)
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
 def test_systemd_accepts_the_units() -> None:
-    units = [str(each) for each in (DEPLOY / "systemd").glob("*.service")]
-    told = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, timeout=60)
-    assert (told.returncode, told.stderr) == (0, "")
+    systemd.verify((DEPLOY / "systemd").glob("*.service"))
 
 
 def environments() -> Iterator[Any]:

@@ -1,8 +1,6 @@
 """The crontab, timer and CronJob in examples/run are understood by the programs that read them."""
 
 import shlex
-import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +9,7 @@ import yaml
 
 from jobguard.cli.run import run
 from jobguard.jobs.host_times import host_times
+from tests.harness import systemd
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "run"
 
@@ -33,8 +32,5 @@ def test_each_line_is_understood(line: str) -> None:
         assert host_times(cron_fields=asked["cron"] or "", every=asked["every"] or "")
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
 def test_systemd_accepts_the_timer() -> None:
-    units = [str(EXAMPLES / name) for name in ("backup.timer", "backup.service")]
-    told = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, timeout=60)
-    assert (told.returncode, told.stderr) == (0, "")
+    systemd.verify([EXAMPLES / "backup.timer", EXAMPLES / "backup.service"])

@@ -90,6 +90,7 @@ def test_json_is_the_body_of_the_api(client: Client, run: Run) -> None:
     assert [each["subject"] for each in body["attention"]] == first
 
 
+@pytest.mark.slow
 def test_a_store_that_does_not_answer_is_exit_code_6(run: Run) -> None:
     told = run("status", "--endpoints", "http://127.0.0.1:1")
     assert told.exit_code == 6

@@ -5,7 +5,6 @@ import logging
 import os
 import socket
 import ssl
-import subprocess
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +12,12 @@ from typing import Any
 
 import pytest
 import trustme
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+    load_pem_private_key,
+)
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
@@ -179,8 +184,9 @@ def test_links_that_are_turned_as_kubernetes_does_are_followed(authority: Author
 
 
 def encrypted(pair: Pair) -> None:
-    command = ["openssl", "pkey", "-in", str(pair.key), "-aes128", "-passout", "pass:p", "-out"]
-    subprocess.run([*command, f"{pair.key}.new"], check=True, timeout=30, capture_output=True)
+    key = load_pem_private_key(pair.key.read_bytes(), password=None)
+    locked = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"p"))
+    Path(f"{pair.key}.new").write_bytes(locked)
     os.replace(f"{pair.key}.new", pair.key)
 
 

@@ -1,4 +1,4 @@
-"""`make fuzz`: the properties of this folder for as long as one likes, each round with examples of its own.
+"""`make fuzz`: run the tests that draw their input again and again, each round with a new seed.
 
 A round that breaks ends the run, with the smallest example found and the command that repeats the round.
 """
@@ -9,9 +9,8 @@ import secrets
 import subprocess
 import sys
 import time
-from pathlib import Path
 
-TIMES = 5  # as many examples in a round as in `make test`
+TIMES = 5  # the tests of this folder draw so many times their usual number of examples
 
 
 def main() -> int:
@@ -29,15 +28,9 @@ def main() -> int:
 
 def play(seed: int) -> int:
     quiet = ["-q", "--no-header", "--show-capture=no", "--timeout=900", "-x"]
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        str(Path(__file__).parent),
-        *quiet,
-        f"--hypothesis-seed={seed}",
-    ]
-    ended = subprocess.run(command, env={**os.environ, "FUZZ_TIMES": str(TIMES)}, check=False).returncode
+    command = [sys.executable, "-m", "pytest", "-m", "hypothesis or seeded", *quiet]
+    asked = {"FUZZ_TIMES": str(TIMES), "JOBGUARD_TEST_SEED": str(seed), "PYTHONHASHSEED": str(seed)}
+    ended = subprocess.run(command, env={**os.environ, **asked}, check=False).returncode
     if ended:
         print(f"Again: make fuzz SEED={seed}")
     return ended

@@ -1,8 +1,4 @@
-"""What a broken or hostile sender sends: bytes and documents that were valid once.
-
-Place in the house   tests/fuzz -> garbage
-Gives                strategies; `fuzzed`, a property's settings: the same examples each time, or ever new
-"""
+"""What a broken or hostile sender sends: bytes and documents that were valid once."""
 
 import os
 from collections.abc import Callable, Iterable
@@ -12,18 +8,14 @@ from typing import Any
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 
-# `make fuzz` sets it: more examples, and others in each round.
-ROUND = int(os.environ.get("FUZZ_TIMES", "0"))
+TIMES = int(os.environ.get("FUZZ_TIMES", "1"))  # `make fuzz` draws more examples
 NUMBER_MAX = 2**63 - 1
 
 
 def fuzzed(examples: int, *, shrink: bool = True) -> Callable[[Any], Any]:
     """`shrink`: whether a failure is made small by trying again and again; a node that hangs takes long."""
     decorate: Callable[[Any], Any] = settings(
-        max_examples=examples * (ROUND or 1),
-        derandomize=not ROUND,
-        database=None,
-        deadline=None,
+        max_examples=examples * TIMES,
         print_blob=True,
         phases=[Phase.explicit, Phase.generate, *([Phase.shrink] if shrink else [])],
         suppress_health_check=list(HealthCheck),

@@ -10,7 +10,7 @@ from typing import Any
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, sync_playwright
 
-from tests.harness.debian import CHROMIUM, program
+from tests.harness.debian import CHROMIUM, environment, program
 
 AXE = {
     "runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"],
@@ -32,14 +32,9 @@ def launched() -> Iterator[Browser]:
     with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
         fonts = Path(folder, "fonts.conf")
         fonts.write_text(FONTS.format(root=root, cache=folder))
-        libraries = [*root.glob("usr/lib/*-linux-*"), *root.glob("usr/lib/*-linux-*/pulseaudio")]
         browser = playwright.chromium.launch(
             executable_path=binary,
-            env={
-                **os.environ,
-                "LD_LIBRARY_PATH": ":".join(map(str, libraries)),
-                "FONTCONFIG_FILE": str(fonts),
-            },
+            env={**os.environ, **environment("chromium-headless-shell"), "FONTCONFIG_FILE": str(fonts)},
         )
         yield browser
         browser.close()

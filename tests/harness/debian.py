@@ -5,12 +5,15 @@ and leaves the package lists of the system as they are.
 """
 
 import atexit
+import os
 import shutil
 import subprocess
 import sys
 import tempfile
 from functools import cache
 from pathlib import Path
+
+from tests.harness.missing import MissingProgram
 
 ETCD_3_4 = ("etcd-server", "usr/bin/etcd")
 ETCD_NOW = ("etcd-server", "usr/bin/etcd", "sid")  # the newest that Debian has
@@ -23,6 +26,8 @@ WRK = ("wrk", "usr")
 NGINX = ("nginx", "usr/sbin/nginx")
 FAKETIME = ("libfaketime", "usr/lib")
 CHROMIUM = ("chromium-headless-shell", "usr/lib/chromium/chromium-headless-shell")
+SYSTEMD_ANALYZE = ("systemd", "usr/bin/systemd-analyze")
+CURL = ("curl", "usr/bin/curl")
 _WITH = {  # unpacked into the same folder
     "rabbitmq-server": (
         *("erlang-asn1", "erlang-base", "erlang-crypto", "erlang-eldap", "erlang-ftp", "erlang-inets"),
@@ -33,44 +38,58 @@ _WITH = {  # unpacked into the same folder
     "wrk": ("libluajit-5.1-2",),
     "chromium-headless-shell": ("fonts-liberation",),
 }
-_WITH_WHAT_IS_MISSING = {"chromium-headless-shell", "nginx"}  # need libraries that many machines have
+_WITH_ALL_DEPENDENCIES = {"chromium-headless-shell", "curl", "nginx", "systemd"}
+_failures: dict[Path, str] = {}  # so that a thousand tests do not each ask apt again
 
 
 def program(package: str, path: str, suite: str = "") -> Path:
-    """Return where `path` of a package is, and fetch the package at first. Raises SystemExit if that fails.
+    """Return where `path` of a package is, and fetch the package the first time. Raises MissingProgram.
 
     `suite` is the Debian release to take it from, by default that of this machine.
     """
     folder = Path(sys.prefix) / "debian" / "-".join(filter(None, (package, suite)))
+    if not folder.exists() and folder not in _failures:
+        try:
+            _fetch(package, folder, suite)
+        except (OSError, subprocess.SubprocessError) as error:
+            _failures[folder] = " ".join(str(getattr(error, "stderr", None) or error).split())
     if not folder.exists():
-        print(f"Fetching Debian's package {package}, which the tests need (once)", flush=True)
-        _fetch(package, folder, suite)
+        raise MissingProgram(f"Debian's package {package} cannot be fetched: {_failures[folder]}")
     return folder / path
 
 
+def environment(package: str) -> dict[str, str]:
+    """Return the variables with which a program finds the libraries that were unpacked with it."""
+    root = program(package, "")
+    patterns = ("lib/*-linux-*", "usr/lib/*-linux-*", "usr/lib/*/pulseaudio", "usr/lib/*/systemd")
+    return {"LD_LIBRARY_PATH": ":".join(str(each) for pattern in patterns for each in root.glob(pattern))}
+
+
 def _fetch(package: str, folder: Path, suite: str) -> None:
+    if shutil.which("apt-get") is None:
+        raise OSError("this machine has no apt-get")
+    print(f"Fetching Debian's package {package}, which the tests need (once)", flush=True)
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".fetching-") as workplace:
         unpacked = Path(workplace, "unpacked")
-        try:
-            apt = _apt(suite)
-            needed = {package, *_WITH.get(package, ())}
-            if package in _WITH_WHAT_IS_MISSING:
-                told = _run(*apt, "--simulate", "--no-install-recommends", "install", *needed, cwd=workplace)
-                needed |= {line.split()[1] for line in told.splitlines() if line.startswith("Inst ")}
-            _run(*apt, "download", *needed, cwd=workplace)
-            for archive in Path(workplace).glob("*.deb"):
-                _run("dpkg-deb", "--extract", str(archive), str(unpacked), cwd=workplace)
-        except (OSError, subprocess.CalledProcessError) as error:
-            told = (getattr(error, "stderr", None) or str(error)).strip()
-            raise SystemExit(
-                f"Debian's package {package}, which the tests need, cannot be had: {told}"
-            ) from None
+        needed = {package, *_WITH.get(package, ())}
+        if package in _WITH_ALL_DEPENDENCIES:
+            # The machine has all that apt itself needs. That includes libc, which must match its loader.
+            needed = _with_dependencies(*needed) - _with_dependencies("apt")
+        _run(*_apt(suite), "download", *needed, cwd=workplace)
+        for archive in Path(workplace).glob("*.deb"):
+            _run("dpkg-deb", "--extract", str(archive), str(unpacked), cwd=workplace)
         try:
             unpacked.rename(folder)
         except OSError:  # another test run has fetched it meanwhile
             if not folder.is_dir():
                 raise
+
+
+def _with_dependencies(*packages: str) -> set[str]:
+    """Return what apt would install for these packages on an empty machine."""
+    plan = _run(*_apt(""), "--simulate", "--no-install-recommends", "install", *packages, cwd="/")
+    return {line.split()[1] for line in plan.splitlines() if line.startswith("Inst ")}
 
 
 @cache
@@ -81,6 +100,7 @@ def _apt(suite: str) -> tuple[str, ...]:
     lists = Path(workplace, "lists")
     (lists / "partial").mkdir(parents=True)
     apt: tuple[str, ...] = ("apt-get", "--quiet", "-o", f"Dir::State::Lists={lists}")
+    apt += ("-o", f"Dir::State::status={os.devnull}")  # what is installed must not change what is fetched
     # Images of containers switch this cache off, and each call would read all lists again.
     apt += ("-o", f"Dir::Cache={workplace}", "-o", "Dir::Cache::pkgcache=packages.bin")
     if suite:
@@ -105,19 +125,11 @@ def _run(*command: str, cwd: str) -> str:
 
 
 if __name__ == "__main__":
-    if shutil.which("curl") is None:
-        raise SystemExit("curl, which runs the examples of docs/rest.md, is missing: apt-get install curl")
     for each in (
-        ETCD_3_4,
-        ETCD_NOW,
-        ETCDCTL,
-        STRACE,
-        LIBUNWIND,
-        PROMETHEUS,
-        RABBITMQ,
-        WRK,
-        CHROMIUM,
-        NGINX,
-        FAKETIME,
+        *(ETCD_3_4, ETCD_NOW, ETCDCTL, STRACE, LIBUNWIND, PROMETHEUS, RABBITMQ),
+        *(WRK, CHROMIUM, NGINX, FAKETIME, SYSTEMD_ANALYZE, CURL),
     ):
-        program(*each)
+        try:
+            program(*each)
+        except MissingProgram as missing:
+            print(f"{missing}. The tests that need it cannot run.")

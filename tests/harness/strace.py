@@ -10,10 +10,10 @@ from tests.harness.stores import Node
 def trace_syncs(node: Node, *options: str) -> subprocess.Popen[bytes]:
     """Attach strace to all threads of a node. A SIGINT ends it, and lets the node go on."""
     assert node.process is not None
-    program, libraries = debian.program(*debian.STRACE), debian.program(*debian.LIBUNWIND)
+    program = debian.program(*debian.STRACE)
     trace = ("--follow-forks", "--trace=fsync,fdatasync", f"--attach={node.process.pid}")
     return subprocess.Popen(
         [str(program), *trace, *options],
-        env={**os.environ, "LD_LIBRARY_PATH": ":".join(map(str, libraries.glob("*-linux-*")))},
+        env={**os.environ, **debian.environment("libunwind8")},
         stderr=subprocess.PIPE,
     )

@@ -6,11 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from hypothesis import HealthCheck, given, seed, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-# To look further: another seed, and so many times the usual number of sequences.
-SEED = int(os.environ.get("JOBGUARD_TEST_SEED", "20261124"))
+# To look further: so many times the usual number of sequences.
 FACTOR = int(os.environ.get("JOBGUARD_TEST_FACTOR", "1"))
 
 S = TypeVar("S")
@@ -43,7 +42,7 @@ def check(
         suppress_health_check=list(HealthCheck),
     )
     started = time.monotonic()
-    seed(SEED)(configured(given(sequences)(agreed)))()
+    configured(given(sequences)(agreed))()
     TALLY.requests += sent if requests else 0
     TALLY.seconds += time.monotonic() - started
     assert sent >= requests * FACTOR, f"only {sent} requests"

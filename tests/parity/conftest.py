@@ -5,8 +5,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.harness.gateway import Gateway
+from tests.harness.seeds import SEED
 from tests.harness.stores import etcd, nodes
-from tests.parity.agreement import FACTOR, SEED, TALLY
+from tests.parity.agreement import FACTOR, TALLY
 
 
 def pytest_report_header() -> str:

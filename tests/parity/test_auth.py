@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 import bcrypt
 import pytest
-from hypothesis import HealthCheck, given, seed, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, as_, disable, enable, enabled, raw, token
@@ -33,7 +33,7 @@ from tests.harness.api_requests import (
 )
 from tests.harness.gateway import PATIENCE_S, Gateway, b64
 from tests.harness.stores import etcd, nodes
-from tests.parity.conftest import FACTOR, SEED
+from tests.parity.agreement import FACTOR
 from tests.parity.replay import WHOLE_STORE
 
 pytestmark = pytest.mark.covers("E23")
@@ -336,4 +336,4 @@ def test_generated_calls_of_several_users_are_answered_as_etcd_answers(
     configured = settings(
         max_examples=EXAMPLES * FACTOR, deadline=None, database=None, suppress_health_check=list(HealthCheck)
     )
-    seed(SEED)(configured(given(sequences)(agree)))()
+    configured(given(sequences)(agree))()

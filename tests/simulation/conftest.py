@@ -1,13 +1,15 @@
-"""Choose the histories to run: some fixed seeds, some new ones, or the one that was asked for."""
+"""Choose the histories to run: some fixed seeds, some drawn ones, or the one that was asked for."""
 
-import secrets
+from random import Random
 
 import pytest
+
+from tests.harness.seeds import SEED
 
 # None of them is that of a past bug, as a seed leads elsewhere once the code has changed: each bug that these
 # histories found has a test of its own in `tests/raft`, which says "Found by the simulation".
 FIXED = range(600)
-FRESH = 500  # about twelve seconds
+DRAWN = 500  # about twelve seconds
 
 
 @pytest.fixture
@@ -17,6 +19,6 @@ def fixed_seeds(request: pytest.FixtureRequest) -> list[int]:
 
 
 @pytest.fixture
-def fresh_seeds(request: pytest.FixtureRequest) -> list[int]:
+def drawn_seeds(request: pytest.FixtureRequest) -> list[int]:
     asked: int | None = request.config.getoption("--seed")
-    return [secrets.randbelow(1 << 48) for _ in range(FRESH)] if asked is None else [asked]
+    return Random(SEED).sample(range(1 << 48), DRAWN) if asked is None else [asked]

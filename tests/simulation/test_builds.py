@@ -3,15 +3,16 @@
 If a history breaks, the failure names its seed. Replay it with MixedWorld(seed).run().
 """
 
-import secrets
 from collections import Counter
+from random import Random
 
 import pytest
 
+from tests.harness.seeds import SEED
 from tests.simulation.builds import BuiltNode, MixedWorld
 
 FIXED = range(30)
-FRESH = 10
+DRAWN = 10
 
 
 def run(seed: int, node: type[BuiltNode] = BuiltNode) -> Counter[str]:
@@ -30,9 +31,10 @@ def test_no_node_reads_an_unknown_entry_and_the_upgrade_ends() -> None:
     assert seen["new commands"] > 500, seen
 
 
-def test_nor_in_new_histories() -> None:
-    for _ in range(FRESH):
-        run(secrets.randbelow(1 << 48))
+@pytest.mark.seeded
+def test_nor_in_drawn_histories() -> None:
+    for seed in Random(SEED).sample(range(1 << 48), DRAWN):
+        run(seed)
 
 
 class ReadsOn(BuiltNode):

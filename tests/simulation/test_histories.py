@@ -7,6 +7,8 @@ its N.
 from collections import Counter
 from dataclasses import dataclass, field
 
+import pytest
+
 from jobguard_store.raft import Limits
 from tests.simulation.replay import replayable
 from tests.simulation.temper import Temper
@@ -65,8 +67,9 @@ def test_the_promises_hold(fixed_seeds: list[int]) -> None:
     assert set(seen.crashed_at) == STEPS_OF_A_READY, "a crash between any two steps"
 
 
-def test_the_promises_hold_in_new_histories(fresh_seeds: list[int]) -> None:
-    run(fresh_seeds)
+@pytest.mark.seeded
+def test_the_promises_hold_in_drawn_histories(drawn_seeds: list[int]) -> None:
+    run(drawn_seeds)
 
 
 def test_the_same_seed_is_the_same_history() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from jobguard import Client
 from jobguard_webui import create_app
-from tests.harness.debian import NGINX, program
+from tests.harness.debian import NGINX, environment, program
 from tests.harness.ports import free_ports
 from tests.harness.stores import Kind, eventually
 from tests.webui.conftest import TOKEN, served
@@ -52,7 +52,8 @@ def port(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
             "http://127.0.0.1:8000", url
         )
         (tmp_path / "nginx.conf").write_text(MAIN.format(server=server))
-        nginx = subprocess.Popen([program(*NGINX), "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"])
+        command = [program(*NGINX), "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"]
+        nginx = subprocess.Popen(command, env=environment("nginx"))
         try:
             eventually(lambda: ask(port, "GET", "/jobs/livez")[0] == 200, what="an answer from nginx")
             yield port

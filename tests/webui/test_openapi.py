@@ -18,6 +18,7 @@ from jobguard.error_codes import KINDS
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.schedule import Deploy
 from jobguard_webui.api.openapi import PLACE, PREFIX, describe
+from tests.harness import debian
 from tests.harness.sample_records import NOW, put, queue
 from tests.webui.conforming import Document, Mismatch
 from tests.webui.conftest import TOKEN, served
@@ -126,6 +127,7 @@ def test_the_page_names_every_route_and_every_error(app: Flask) -> None:
 def test_its_examples_run(client: Client, app: Flask, tmp_path: Path) -> None:
     blocks = re.findall(r"```console\n(.*?)```", PAGE, re.DOTALL)
     script = "\n".join(re.sub(r"^\$ ", "", block, flags=re.MULTILINE) for block in blocks)
+    path = f"{debian.program(*debian.CURL).parent}:{os.environ['PATH']}"
     installed = Deploy(version=42, registered=NOW, by="h1")
     put(client, Keys(client.namespace).deploy(), installed)
     fail(client, "digest", "billing")
@@ -133,7 +135,7 @@ def test_its_examples_run(client: Client, app: Flask, tmp_path: Path) -> None:
         ran = subprocess.run(
             ["bash", "-euo", "pipefail", "-c", script.replace("http://127.0.0.1:8000", url)],
             cwd=tmp_path,
-            env={"PATH": os.environ["PATH"], "JOBGUARD_WEB_TOKEN": TOKEN},
+            env={"PATH": path, **debian.environment("curl"), "JOBGUARD_WEB_TOKEN": TOKEN},
             capture_output=True,
             text=True,
             timeout=180,

@@ -4,15 +4,16 @@
 """
 
 import inspect
-import secrets
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from random import Random
 from typing import Any
 
 import pytest
 
+from tests.harness.seeds import SEED
 from tests.simulation.whole import bugs
 from tests.simulation.whole.world import Temper, live
 
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.covers("R12", "S1")
 
 COMING_AND_GOING = Temper(clients=3, pause=0.1, change_pause=2.0, many_keys=-1)
 FIXED = range(2)
-FRESH = 2
+DRAWN = 2
 
 
 def test_answers_to_clients_stay_true() -> None:
@@ -29,9 +30,10 @@ def test_answers_to_clients_stay_true() -> None:
     assert seen["members changed"], seen
 
 
-def test_answers_stay_true_in_new_histories() -> None:
-    for _ in range(FRESH):
-        live(secrets.randbelow(1 << 48))
+@pytest.mark.seeded
+def test_answers_stay_true_in_drawn_histories() -> None:
+    for seed in Random(SEED).sample(range(1 << 48), DRAWN):
+        live(seed)
 
 
 def test_the_same_seed_is_the_same_history() -> None:
