@@ -12,7 +12,9 @@ from celery import _state
 
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.task.worker_directory import WorkerDirectory
-from jobguard.celery.worker.main_process import MainProcess, advertisement
+from jobguard.celery.worker.main_process import MainProcess
+from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
 from jobguard.settings import Settings
@@ -130,8 +132,8 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worke
 def main(bench: Bench, directory: WorkerDirectory) -> Iterator[MainProcess]:
     """What jobguard does in a worker's main process, here without a worker. It has a lease."""
     settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=10)
-    main = MainProcess(settings, directory, advertisement("w1@test", "prefork", 1))
+    main = MainProcess(Shared(settings, directory, "w1@test"), advertisement("w1@test", "prefork", 1))
     main.start()
-    until(lambda: main._lease.id, "it has a lease")
+    until(lambda: main.shared.lease.id, "it has a lease")
     yield main
     main.stop()

@@ -13,6 +13,8 @@ from jobguard.celery.beat.entries import Job
 from jobguard.celery.beat.install_definitions import Definitions
 from jobguard.celery.beat.plan_and_publish import Leader, Sent
 from jobguard.celery.beat.recover_runs import Upkeep
+from jobguard.celery.task.worker_directory import WorkerLease
+from jobguard.celery.worker.shared import Shared
 from jobguard.client import Client
 from jobguard.jobs.policy import policy_of
 from jobguard.jobs.times import Every
@@ -25,6 +27,7 @@ from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.recovery import Workers
 from jobguard.runs.transaction_parts import Fence
+from jobguard.settings import Settings
 
 START = datetime(2026, 11, 24, 2, tzinfo=UTC)
 
@@ -173,3 +176,10 @@ def finish(stage: Stage, claimed: Claimed, *, too_late: bool = False) -> None:
 def operators(stage: Stage) -> Client:
     """The stage's namespace as the CLI sees it."""
     return Client(stage.client.urls, namespace=stage.keys.namespace, timeout=30)
+
+
+def shared_of(client: Client, keys: Keys, lease: int = 0, directory: Any = None) -> Shared:
+    """Return what a part of a worker's main process needs to talk to the store by this client."""
+    shared = Shared(Settings(endpoints=client.urls, namespace=keys.namespace), directory, "w1@test")
+    shared.client, shared.lease = client, WorkerLease(lease)
+    return shared

@@ -12,7 +12,9 @@ from celery.app.task import Context
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.task.call_limit_queue import Call
 from jobguard.celery.task.worker_directory import LeaseFile, WorkerDirectory, WorkerLease
-from jobguard.celery.worker.main_process import MainProcess, advertisement
+from jobguard.celery.worker.main_process import MainProcess
+from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.client import Client
 from jobguard.etcd.txn import put_op
 from jobguard.etcd.wire import TxnRequest, encode
@@ -130,7 +132,7 @@ def test_a_transaction_that_is_left_while_the_one_before_it_is_sent_stays(
 ) -> None:
     key = stage.keys.key("test")
     settings = Settings(endpoints=stage.client.urls, namespace=stage.keys.namespace)
-    main = MainProcess(settings, directory, advertisement("w1@test", "prefork", 1))
+    main = MainProcess(Shared(settings, directory, "w1@test"), advertisement("w1@test", "prefork", 1))
     first, second = (encode(TxnRequest(success=(put_op(key, value),))) for value in ("1", "2"))
     known = Client.txn_until_known
 
@@ -143,6 +145,6 @@ def test_a_transaction_that_is_left_while_the_one_before_it_is_sent_stays(
     directory.leave_unsent("n", first)
     monkeypatch.setattr(Client, "txn_until_known", meanwhile)
     for left, value in (({"n": second}, b"1"), ({}, b"2"), ({}, b"2")):
-        main._send_unsent()
+        main.outbox.send_unsent()
         kv = stage.client.get(key)
         assert (directory.unsent(), kv and kv.value) == (left, value)

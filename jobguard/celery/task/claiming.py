@@ -6,7 +6,6 @@ If there is no claim, message_fate.py decides what happens to the message.
 import logging
 import time
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import NoReturn
 
 from celery.exceptions import Ignore, SoftTimeLimitExceeded
@@ -16,7 +15,7 @@ from jobguard.celery.task.body_end import How, how_of
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Callers, Event
-from jobguard.celery.task.pool_process import HOST, PoolProcess
+from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import Recorded, reject, reject_other_namespace
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.worker_directory import Activity, WorkerLease
@@ -105,7 +104,7 @@ def _send_claim(
             lease = process.lease_to_claim_on(give_up_at)
         except (Unavailable, ServerError) as error:
             return _without_store(process, delivery, error)
-        attempt = _attempt(process, delivery)
+        attempt = delivery.attempt(process.pid, process.incarnation)
         # Report the nonce before the claim is sent. The worker's main process frees every claim whose nonce
         # no process reports.
         process.report(Activity.CLAIMING, attempt.nonce, lease.id)
@@ -143,20 +142,6 @@ def _send_claim(
             _leave_unclaimed(delivery, Unavailable("the worker's lease ended while it waited for the store"))
         body = StoppableBody(attempt.nonce)
         return Claim(attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at)
-
-
-def _attempt(process: PoolProcess, delivery: Delivery) -> Attempt:
-    return Attempt(
-        n=delivery.header.n,
-        r=delivery.r,
-        host=HOST,
-        pid=process.pid,
-        nonce=delivery.nonce,
-        since=datetime.now(UTC),
-        worker=delivery.request.hostname or "",
-        child=process.incarnation,
-        task_id=delivery.request.id,
-    )
 
 
 def _take_back(process: PoolProcess, delivery: Delivery, attempt: Attempt, lease: int) -> None:

@@ -1,6 +1,5 @@
 """A delivery: one arrival of a message that asks a worker to run an attempt of a scheduled run."""
 
-import os
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -15,9 +14,11 @@ from celery.utils.log import get_logger
 from jobguard.celery import current
 from jobguard.celery.task.message_fate import Death, Event, Fate, Message, decide
 from jobguard.celery.task.pool_process import HOST
-from jobguard.runs.keys import Occurrence
+from jobguard.runs import claims
+from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.header import HEADER, Header, read_header
-from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.run import Attempt, Done, Verdict
+from jobguard.runs.transaction_parts import Transaction
 
 logger = get_logger(__name__)
 
@@ -38,6 +39,12 @@ class Delivery:
             logger.error("%s[%s] not run: unreadable jobguard header %r", task.name, request.id, value)
             raise Ignore("its jobguard header cannot be read: is a newer version publishing?")
         return cls(task, request, header, header.occurrence)
+
+    @classmethod
+    def of(cls, task: Any, request: Context) -> "Delivery | None":
+        """Read a request in the main process. Returns None if it has no readable `jobguard` header."""
+        header = read_header(getattr(request, HEADER, None))
+        return cls(task, request, header, header.occurrence) if header else None
 
     @property
     def r(self) -> int:
@@ -71,23 +78,25 @@ class Delivery:
             check_held=check,
         )
 
-    def done_without_claim(self, verdict: Verdict, reason: str, **fields: Any) -> Done:
-        fields |= {"task": self.task.name, "nonce": self.nonce, "worker": self.request.hostname or ""}
-        return done_without_claim(self.header, self.r, verdict, reason, pid=os.getpid(), **fields)
+    def attempt(self, pid: int, child: str) -> Attempt:
+        """Return the record by which a process claims this delivery's attempt."""
+        return Attempt(
+            **self._fields(), pid=pid, child=child, task_id=self.request.id, since=datetime.now(UTC)
+        )
+
+    def done_without_claim(self, verdict: Verdict, reason: str, **more: Any) -> Done:
+        run = {"job": self.header.job, "nominal": self.occurrence.nominal, "task": self.task.name}
+        return Done(**self._fields() | run | more, verdict=verdict, reason=reason, finished=datetime.now(UTC))
+
+    def _fields(self) -> dict[str, Any]:
+        worker = self.request.hostname or ""
+        return {"n": self.header.n, "r": self.r, "host": HOST, "worker": worker, "nonce": self.nonce}
+
+    def ending_unguarded(self, keys: Keys, done: Done) -> Transaction[bool]:
+        """Return the step that records the verdict of a body that ran without the store."""
+        return claims.record_unguarded(
+            keys, self.occurrence, done.n, done.r, done, identity=self.header.identity
+        )
 
     def __str__(self) -> str:
         return self.header.text(self.r, self.request.id)
-
-
-def done_without_claim(header: Header, retry: int, verdict: Verdict, reason: str, **fields: Any) -> Done:
-    return Done(
-        job=header.job,
-        nominal=header.occurrence.nominal,
-        verdict=verdict,
-        finished=datetime.now(UTC),
-        reason=reason,
-        n=header.n,
-        r=retry,
-        host=HOST,
-        **fields,
-    )

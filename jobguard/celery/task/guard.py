@@ -9,6 +9,7 @@ No run is called "ran" if the store rejected that outcome.
 
 import logging
 import os
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -338,10 +339,10 @@ class ClaimedRun:
 
     def abandon(self, reason: str) -> None:
         """Free the claim, and record the attempt as lost."""
-        step = losing(
+        step = abandoning(
             self.process.keys, self.delivery.occurrence, self.claim.attempt, self.claim.token, reason
         )
-        self.process.send_briefly(self.unsent_name, step, 1.0)
+        self.process.send_briefly(self.unsent_name, step, time.monotonic() + 1.0)
         self._log_end(datetime.now(UTC), "stopped", reason, logging.ERROR)
 
     def _send(self, step: Transaction[Any]) -> Any:
@@ -363,7 +364,9 @@ def verdict_of(opened: Open, claim: Active, token: int, verdict: Verdict, **how:
     return opened.ended(verdict, token=token, started=claim.since, finished=datetime.now(UTC), **who, **how)
 
 
-def losing(keys: Keys, occurrence: Occurrence, claim: Active, token: int, reason: str) -> Transaction[bool]:
+def abandoning(
+    keys: Keys, occurrence: Occurrence, claim: Active, token: int, reason: str
+) -> Transaction[bool]:
     """Return the step that frees a claim as lost. The leading beat then decides by the policy `on_lost`."""
     claimed = {name: getattr(claim, name) for name in Active.__struct_fields__}
     attempt = Attempt(**claimed, outcome=Outcome.LOST, ended=datetime.now(UTC), error=reason)

@@ -229,10 +229,10 @@ class PoolProcess:
         """Send a transaction until it is answered. At `give_up_at` raises Unavailable or OutcomeUnknown."""
         return step.send(self.client, _left(give_up_at))
 
-    def send_briefly(self, nonce: str, step: Transaction[T], patience_s: float) -> T | None:
+    def send_briefly(self, nonce: str, step: Transaction[T], give_up_at: float) -> T | None:
         """Send a transaction. Without an answer in time, leave it to the main process, and return None."""
         try:
-            return self.send(step, time.monotonic() + patience_s)
+            return self.send(step, give_up_at)
         except (Unavailable, OutcomeUnknown, ServerError):
             self.leave_unsent(nonce, step)
             return None

@@ -22,7 +22,7 @@ from jobguard.celery.task.saved_results import (
     is_readable,
     is_settled,
 )
-from jobguard.errors import JobguardError, OutcomeUnknown, ServerError, Unavailable
+from jobguard.errors import JobguardError
 from jobguard.runs import claims
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.encoding import encode
@@ -220,12 +220,7 @@ def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] 
     # If the beat has sent another copy since, that one may still be in the queue. Without this check, copies
     # would pile up there.
     while opened is not None and _is_last_message(delivery, opened.record):
-        step = claims.wait(process.keys, opened)
-        try:
-            opened = process.send(step, until)
-        except (Unavailable, OutcomeUnknown, ServerError):
-            process.leave_unsent(delivery.nonce, step)
-            return
+        opened = process.send_briefly(delivery.nonce, claims.wait(process.keys, opened), until)
 
 
 def _is_last_message(delivery: Delivery, record: Open) -> bool:
@@ -237,11 +232,8 @@ def _skip(process: PoolProcess, delivery: Delivery, refused: Rejected) -> NoRetu
     header, reason = delivery.header, _running_instead(process, refused)
     _log_first_skip(header.job)
     blocked_by = refused.other and refused.other.nominal
-    done = delivery.done_without_claim(Verdict.SKIPPED, reason, blocked_by=blocked_by)
+    done = delivery.done_without_claim(Verdict.SKIPPED, reason, pid=process.pid, blocked_by=blocked_by)
     at = claims.retry_to_settle(refused.waiting, header.n, delivery.r)
     step = claims.settle(process.keys, delivery.occurrence, header.n, at, done, identity=header.identity)
-    try:
-        process.send(step, time.monotonic() + process.settings.timeout)
-    except (Unavailable, OutcomeUnknown, ServerError):
-        process.leave_unsent(delivery.nonce, step)
+    process.send_briefly(delivery.nonce, step, time.monotonic() + process.settings.timeout)
     resend.drop(delivery, delivery.fate(Event.OVER), f"skipped: {reason}")

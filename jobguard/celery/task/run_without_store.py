@@ -19,7 +19,6 @@ from jobguard.celery.task.message_fate import Event
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.worker_directory import Activity
-from jobguard.runs import claims
 from jobguard.runs.records.run import Verdict
 
 logger = get_logger(__name__)
@@ -54,10 +53,10 @@ class UnguardedRun:
                 self._leave(Verdict.FAILED, end.error)
 
     def _leave(self, verdict: Verdict, error: str) -> None:
-        process, delivery, header = self._process, self._delivery, self._delivery.header
-        done = delivery.done_without_claim(verdict, self._reason, started=self._started, error=error)
-        step = claims.record_unguarded(
-            process.keys, delivery.occurrence, header.n, delivery.r, done, identity=header.identity
+        process, delivery = self._process, self._delivery
+        fields = {"pid": process.pid, "started": self._started, "error": error}
+        step = delivery.ending_unguarded(
+            process.keys, delivery.done_without_claim(verdict, self._reason, **fields)
         )
         # All runs of a batch have the same nonce.
         process.leave_unsent(f"{delivery.nonce}-unguarded-{secrets.token_hex(4)}", step)

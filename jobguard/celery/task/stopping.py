@@ -8,7 +8,7 @@ time even if the main process hangs.
 Celery's soft time limit (SIGUSR1) would not do, because a body's `except Exception` catches it.
 
 To add a reason to stop a body, call its `flag` in `Watchdog._look`. body_end.py has the run's verdict if the
-body then ends, and `free_claim` in worker/dead_pool_processes.py if its process had to be killed.
+body then ends, and `free_claim` in worker/reaper.py if its process had to be killed.
 
 Invariant: a signal stops only the body that it was sent for, and never code outside a body.
 """

@@ -4,26 +4,23 @@ Invariant: in a process that is no worker, this module starts no thread and open
 """
 
 import os
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from celery import bootsteps, current_app, signals
-from celery.app.task import Context
 from celery.app.trace import build_tracer
-from celery.utils.log import get_logger
-from celery.worker.state import revoked
 
 from jobguard.celery.startup_errors import in_one_sentence
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.worker_directory import WorkerDirectory
 from jobguard.celery.worker import remote_control
-from jobguard.celery.worker.main_process import MainProcess, advertisement
+from jobguard.celery.worker.main_process import MainProcess
+from jobguard.celery.worker.revoked_messages import on_revoked
+from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.jobs.policy import policy_of
-from jobguard.runs.records.header import HEADER, read_header
 from jobguard.settings import Settings
-
-logger = get_logger(__name__)
 
 _MAINTAIN_S = 0.5
 _MAIN = "jobguard_main"
@@ -71,17 +68,17 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         pool = worker.pool_cls.__module__.rpartition(".")[2]
         self._guard = Guard(app)
         entry = advertisement(worker.hostname, pool, worker.concurrency or 0, remote_control.asked_at(app))
-        main = MainProcess(settings, directory, entry, self._guard.reports)
+        main = MainProcess(Shared(settings, directory, worker.hostname, self._guard.reports), entry)
         try:
             wrap_tasks(app, self._guard, main)
         except CannotGuard:
             directory.remove()
             raise
         setattr(worker, _MAIN, main)
-        remote_control.tell_serves(app, main.serves)
-        signals.task_revoked.connect(_on_revoked(main), weak=False, dispatch_uid=__name__)
+        remote_control.tell_serves(app, main.entry.serves)
+        signals.task_revoked.connect(partial(on_revoked, main.shared), weak=False, dispatch_uid=__name__)
         signals.worker_shutting_down.connect(
-            lambda **_: main.takes_no_more(), weak=False, dispatch_uid=__name__
+            lambda **_: main.entry.takes_no_more(), weak=False, dispatch_uid=__name__
         )
 
     def include(self, worker: Any) -> bool:
@@ -137,16 +134,3 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
         if self._timer is not None:  # from an earlier connection to the broker
             self._timer.cancel()
         self._timer = hub.call_repeatedly(_MAINTAIN_S, maintain)
-
-
-def _on_revoked(main: MainProcess) -> Callable[..., None]:
-    def receive(request: Context, terminated: bool = False, expired: bool = False, **_: object) -> None:
-        header = read_header(getattr(request, HEADER, None))
-        # If `terminated` is set, the body may have begun. If it has a claim, the store does not let us
-        # end the run here. Celery also sets `terminated` for messages that were not revoked. They are
-        # delivered again, so their runs stay open.
-        if header is not None and (not terminated or request.id in revoked):
-            why = "its message expired" if expired else "its task was revoked"
-            main.never_started(header, request, f"{why} before a worker started it", terminated=terminated)
-
-    return receive

@@ -12,7 +12,7 @@ from typing import Any
 
 from celery import signals
 
-from jobguard.celery.worker.dead_pool_processes import NamespaceStore
+from jobguard.celery.worker.shared import Shared
 from jobguard.etcd.txn import put_op
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.header import HEADER
@@ -27,8 +27,8 @@ _KEPT_MAX = 50
 class OtherBeatMessages:
     """The messages that beats without jobguard sent this worker, the latest for each task and arguments."""
 
-    def __init__(self, store: NamespaceStore, worker: str) -> None:
-        self._store, self._worker = store, worker
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
         self._latest: dict[tuple[str, str], BeatMessage] = {}
         self._written: tuple[int, tuple[BeatMessage, ...]] = (0, ())
 
@@ -54,12 +54,12 @@ class OtherBeatMessages:
             del self._latest[next(iter(self._latest))]
         self._latest[key] = message
 
-    def write(self, lease: int) -> None:
-        """Write the noted messages to the store, on this lease, if there are new ones."""
-        now = lease, tuple(self._latest.copy().values())
-        if not lease or not now[1] or now == self._written:
-            return
-        entry = OtherBeats(worker=self._worker, messages=now[1])
-        key = self._store.keys.other_beats(self._worker)
-        self._store.client.txn(success=[put_op(key, encode(entry), lease)])
-        self._written = now
+    def write(self) -> float:
+        """Write the noted messages to the store, on the worker's lease, if there are new ones."""
+        shared = self._shared
+        lease, messages = now = shared.lease.id, tuple(self._latest.copy().values())
+        if lease and messages and now != self._written:
+            entry = OtherBeats(worker=shared.name, messages=messages)
+            shared.client.txn(success=[put_op(shared.keys.other_beats(shared.name), encode(entry), lease)])
+            self._written = now
+        return WRITE_S

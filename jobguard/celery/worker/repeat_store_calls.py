@@ -18,6 +18,7 @@ logger = get_logger(__name__)
 Work = Callable[[], float | None]
 """Does a piece of work. Returns in how many seconds to call it again, or None when it is done."""
 
+LOOK_S = 0.5  # between two looks at whether there is something to do
 AGAIN_S = 1.0
 AFTER_BUG_S = 10.0
 _TOGETHER_S = 0.5

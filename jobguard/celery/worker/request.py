@@ -22,9 +22,9 @@ from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Death, Fate
 from jobguard.celery.task.saved_results import is_settled
 from jobguard.celery.worker import remote_control
-from jobguard.celery.worker.dead_pool_processes import Ending, Unstarted
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.runs.records.header import HEADER, Header, read_header
+from jobguard.celery.worker.reaper import Ending, Left, Unstarted
+from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import Done, Verdict
 
 logger = get_logger(__name__)
@@ -57,7 +57,7 @@ class GuardedRequest:
         began = self.time_start
         if began is None or time.time() - began < _HANGS_S:
             return False
-        if not self._main.unclaimed_runs.is_guarded(None, self.task_name):
+        if not self._main.unclaimed_runs.is_guarded(None, self.task.name):
             return False
         if not self._hangs:
             logger.error(
@@ -77,44 +77,38 @@ class GuardedRequest:
             self._main.unclaimed_runs.taken(self)
         super().acknowledge()  # type: ignore[misc]
 
-    def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> Any:
+    def on_failure(self: Any, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> Any:
         """If the pool process died, free its claim, and only then let Celery handle the failure."""
-        header, exc = _header(self), _unwrapped(exc_info.exception)
-        proceed = super().on_failure  # type: ignore[misc]
-        if return_ok or not isinstance(
-            exc, _PROCESS_IS_GONE
-        ):  # the body raised it, perhaps about another process
-            return proceed(exc_info, send_failed_event, return_ok)
-        if header is None:
-            if getattr(self.task, OPTION, None) is None:  # type: ignore[attr-defined]
-                return proceed(exc_info, send_failed_event, return_ok)
+        exc = _unwrapped(exc_info.exception)
+        proceed = partial(super().on_failure, exc_info, send_failed_event, return_ok)  # type: ignore[misc]
+        if return_ok or not isinstance(exc, _PROCESS_IS_GONE):
+            return proceed()  # the body raised it, perhaps about another process
+        delivery, reason = Delivery.of(self.task, self._context), f"{type(exc).__name__}: {exc}"
+        reap = partial(self._main.reaper.process_ended, self.worker_pid, delivery)
+        if delivery is None:
+            if getattr(self.task, OPTION, None) is None:
+                return proceed()
             # Free the key before Celery goes on. It may return the message to the broker, and the next
             # delivery would be dropped as a second one.
-            self._main.process_of_call_ended(self, lambda _: proceed(exc_info, send_failed_event, return_ok))
-            return None
+            return reap(Ending.LOST, reason, lambda _: proceed())
         # After a time limit or a revoke, Celery need not wait, because the run has failed in any case.
-        found_late = partial(self._found_late, header)
+        found_late = partial(self._found_late, delivery)
         if isinstance(exc, TimeLimitExceeded) and not self._repeats_after_limit():
-            reason = f"hard time limit: {exc}"
-            self._main.process_ended(header, self, Ending.STOPPED, reason, late=found_late)
-            return proceed(exc_info, send_failed_event, return_ok)
+            reap(Ending.STOPPED, f"hard time limit: {exc}", late=found_late)
+            return proceed()
         # Terminated alone is no proof of a revoke. Billiard raises it for any death of a process that was
         # ever sent that signal.
-        revoked = self._already_revoked and not self._already_cancelled  # type: ignore[attr-defined]
-        if isinstance(exc, Terminated) and revoked:
-            self._main.process_ended(header, self, Ending.STOPPED, "terminated by a revoke")
-            return proceed(exc_info, send_failed_event, return_ok)
+        if isinstance(exc, Terminated) and self._already_revoked and not self._already_cancelled:
+            reap(Ending.STOPPED, "terminated by a revoke")
+            return proceed()
 
-        def then(left: Done | Unstarted | None) -> None:
-            if self._leave_to_others(exc, header, left):
-                return
-            proceed(exc_info, send_failed_event, return_ok)
-            if not isinstance(left, Unstarted):
-                self._fail_cancelled(exc)
+        def then(left: Left) -> None:
+            if not self._leave_to_others(exc, delivery, left):
+                proceed()
+                if not isinstance(left, Unstarted):
+                    self._fail_cancelled(exc)
 
-        reason = f"{type(exc).__name__}: {exc}"
-        self._main.process_ended(header, self, Ending.LOST, reason, then, found_late)
-        return None
+        return reap(Ending.LOST, reason, then, found_late)
 
     def _repeats_after_limit(self) -> bool:
         """Whether Celery alone would deliver the task again and again after a hard time limit.
@@ -135,7 +129,7 @@ class GuardedRequest:
         """Turn off Celery's `retry_on_worker_lost` for scheduled runs. The leading beat repeats them."""
         # A retry by Celery would first wait until the attempt before it has ended. A lost attempt never does,
         # so the callers would wait for ever.
-        if _header(self) is not None:
+        if Delivery.of(self.task, self._context):  # type: ignore[attr-defined]
             return False
         return super()._retry_worker_lost(exc, exc_info)  # type: ignore[misc, no-any-return]
 
@@ -152,23 +146,21 @@ class GuardedRequest:
             store = self.store_errors
             self.task.backend.mark_as_failure(self.id, lost, request=self._context, store_result=store)
 
-    def _leave_to_others(
-        self: Any, exc: BaseException, header: Header, left: Done | Unstarted | None
-    ) -> bool:
+    def _leave_to_others(self: Any, exc: BaseException, delivery: Delivery, left: Left) -> bool:
         """Let another delivery give the result, if one can. Returns False if Celery must handle `exc`."""
         task, death = self.task, Death.OTHERWISE
         match left:
-            case Done(n=header.n, verdict=Verdict.RAN | Verdict.FAILED) if not is_settled(
-                task, self._context
-            ):
-                death = Death.AFTER_VERDICT
-                logger.warning("%s: outcome was recorded before its process died; delivering it again", self)
+            case Done(n=delivery.header.n, verdict=Verdict.RAN | Verdict.FAILED):
+                if not is_settled(task, delivery.request):
+                    death = Death.AFTER_VERDICT
+                    logger.warning(
+                        "%s: outcome was recorded before its process died; delivering it again", self
+                    )
             case Unstarted() if not (isinstance(exc, Terminated) or self._is_withdrawn()):
-                death, header = Death.BEFORE_BODY if left.resend else Death.NOT_NEEDED, left.header(header)
+                death = Death.BEFORE_BODY if left.resend else Death.NOT_NEEDED
         task_ready(self)
-        fate = self._carry_out(
-            death, header, self._goes_back or (task.acks_late and task.reject_on_worker_lost)
-        )
+        requeues = self._goes_back or (task.acks_late and task.reject_on_worker_lost)
+        fate = self._carry_out(death, delivery, left, requeues)
         if fate.callers is Callers.ERROR:
             return False
         if isinstance(left, Unstarted):
@@ -180,21 +172,21 @@ class GuardedRequest:
             self.acknowledge()
         return True
 
-    def _found_late(self: Any, header: Header, left: Done | Unstarted | None) -> None:
+    def _found_late(self: Any, delivery: Delivery, left: Left) -> None:
         """Look after a message whose run is still open, although Celery has reported the call as failed."""
         if isinstance(left, Unstarted) and left.resend and not self._is_withdrawn():
-            self._carry_out(Death.FOUND_LATE, left.header(header), self._goes_back)
+            self._carry_out(Death.FOUND_LATE, delivery, left, self._goes_back)
 
     def _is_withdrawn(self: Any) -> bool:
         return bool(self._already_cancelled or self._already_revoked)
 
-    def _carry_out(self: Any, death: Death, header: Header, celery_requeues: bool) -> Fate:
-        delivery = Delivery(self.task, self._context, header, header.occurrence)
+    def _carry_out(self: Any, death: Death, delivery: Delivery, left: Left, celery_requeues: bool) -> Fate:
+        if isinstance(left, Unstarted) and left.own_call:
+            delivery = delivery.with_header(own_call=True)
         unacknowledged = self.task.acks_late and not self.acknowledged
         fate = delivery.fate(death, unacknowledged=unacknowledged, celery_requeues=celery_requeues)
-        return resend.carry_out(
-            delivery, fate, tell_beat=partial(self._main.give_up, header, self), patience_s=0
-        )
+        give_up = partial(self._main.reaper.give_up, delivery)
+        return resend.carry_out(delivery, fate, tell_beat=give_up, patience_s=0)
 
 
 def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
@@ -224,11 +216,6 @@ def guarded_request(base: type, main: MainProcess) -> type:
         base._main = main
         return base
     return type(f"Guarded{base.__name__}", (GuardedRequest, base), {"_main": main})
-
-
-def _header(request: Any) -> Header | None:
-    value = request.request_dict.get(HEADER)
-    return None if value is None else read_header(value)
 
 
 def _unwrapped(exc: BaseException) -> BaseException:

@@ -15,7 +15,7 @@ from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.recover_runs import Upkeep
 from jobguard.celery.beat.send_as_leader import LeadershipEnded, Stale
 from jobguard.celery.beat.trim_history import HistoryLimits, HistoryTrimmer
-from jobguard.celery.worker.dead_pool_processes import NamespaceStore, lose_unstarted
+from jobguard.celery.worker.reaper import lose_unstarted
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.jobs.policy import policy_of
@@ -34,7 +34,7 @@ from jobguard.runs.records.schedule import Control, Cursor, Identity
 from jobguard.runs.recovery import LEASE_EXPIRED, Workers
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.transaction_parts import TOGETHER, see
-from tests.celery.stage import START, Stage, finish, job, operators
+from tests.celery.stage import START, Stage, finish, job, operators, shared_of
 
 # --- planning ---
 
@@ -976,7 +976,10 @@ def test_a_retry_that_no_process_can_begin_is_lost(stage: Stage) -> None:
     stage.retry(stage.claim(1), eta_s=60, own_call=True)
     header = Header(job="work", nominal=stage.open()[0].occurrence.stamp, n=1)
     attempt = Attempt(n=1, r=1, host="h1", pid=7, nonce="main", since=stage.now)
-    lose_unstarted(NamespaceStore(stage.client, stage.keys), header, attempt, stage.client.grant(60).id)
+    assert (
+        lose_unstarted(shared_of(stage.client, stage.keys, stage.client.grant(60).id), header, attempt)
+        is None
+    )
     stage.upkeep(leader)
     assert [n for _, n, _ in stage.sent] == [1, 2]
     (record,) = stage.open()

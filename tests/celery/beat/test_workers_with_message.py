@@ -331,7 +331,8 @@ def test_a_worker_does_not_have_a_message_whose_process_hangs(
     runs = SimpleNamespace(is_guarded=lambda _, task: task in guarded)
 
     class Taken:
-        id, acknowledged, request_dict, worker_pid, task_name = "1", False, {HEADER: {}}, 7, WORK
+        id, acknowledged, request_dict, worker_pid = "1", False, {HEADER: {}}, 7
+        task = SimpleNamespace(name=WORK)
         time_start = time.time() - 30
 
     taken = guarded_request(Taken, SimpleNamespace(unclaimed_runs=runs))()  # type: ignore[arg-type]

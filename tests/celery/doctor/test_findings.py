@@ -22,7 +22,7 @@ from jobguard import schedules
 from jobguard.celery.doctor.app import WorkerReports, check_app, turns
 from jobguard.celery.doctor.broker import redelivered_after
 from jobguard.celery.doctor.workers_of_other_projects import without_remote_control
-from jobguard.celery.worker.main_process import advertisement
+from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.cli import main
 from jobguard.client import Client
 from jobguard.doctor import Finding, check_store, clock_change, diagnosis

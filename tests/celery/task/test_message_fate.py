@@ -21,7 +21,7 @@ from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Death, Event, Message, decide
 from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.worker_directory import WorkerLease
-from jobguard.celery.worker.dead_pool_processes import Unstarted
+from jobguard.celery.worker.reaper import Unstarted
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import Unavailable
 from jobguard.jobs.policy import policy_of
@@ -194,6 +194,7 @@ class Worker:
             lease_to_claim_on=lambda _: WorkerLease(1, 1.0, 1.0),
             client=SimpleNamespace(txn=unavailable, store_replaced_at=changes.get("replaced_at", 0.0)),
             send=send,
+            send_briefly=send,
             pid=1,
             directory=SimpleNamespace(leave_rejected=nothing),
             incarnation="a",
@@ -256,9 +257,10 @@ class Worker:
             if late:
                 too_late(left)
 
-        main: Any = SimpleNamespace(
+        reaper = SimpleNamespace(
             process_ended=process_ended, give_up=lambda *_: self.did.append(Action.GIVE_UP)
         )
+        main: Any = SimpleNamespace(reaper=reaper)
         guarded_request(Request, main)().on_failure(SimpleNamespace(exception=how()))
 
 

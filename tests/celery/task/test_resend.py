@@ -32,7 +32,7 @@ from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.worker_directory import WorkerLease
-from jobguard.celery.worker.dead_pool_processes import Ending, Unstarted
+from jobguard.celery.worker.reaper import Ending, Unstarted
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.errors import OutcomeUnknown, Unavailable
@@ -319,7 +319,7 @@ def test_only_the_last_message_of_a_waiting_run_makes_the_beat_send_another(
     opened = Open(n=1, r=0, job="work", nominal=START, task="again.turn", overlap="wait", published=published)
     answers = [Rejected(RejectionReason.OVERLAP, "another one runs", waiting=Seen(opened, 7)), None]
     process = pool_process(Unavailable("it is away"))
-    process.send = lambda *_: answers.pop(0)
+    process.send = process.send_briefly = lambda *_: answers.pop(0)
     ours = header("default", Occurrence("work", START), 1, "wait", published=before)
     delivery = Delivery.read(task, delivered(ours, retries=0), ours)
     with pytest.raises(Ignore):
@@ -420,7 +420,7 @@ def died(task: Any, ours: dict[str, Any], how: Exception) -> Any:
         told.ending = report[2]
         told.then, told.late = (*report[4:], late)[:2] if len(report) > 4 else (None, late)
 
-    main: Any = SimpleNamespace(process_ended=process_ended, give_up=lambda *call: told.lost.append(call))
+    main: Any = SimpleNamespace(reaper=SimpleNamespace(process_ended=process_ended, give_up=told.lost.append))
     request = guarded_request(Request, main)(task, ours)
     request.on_failure(SimpleNamespace(exception=how))
     told.request = request

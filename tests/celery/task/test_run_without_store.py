@@ -225,6 +225,7 @@ def test_a_body_that_ran_unguarded_has_a_verdict_unless_another_message_follows(
     monkeypatch.setattr(claims, "record_unguarded", lambda *given, **_: given[-1])
     process: Any = SimpleNamespace(
         keys=Keys("default"),
+        pid=1,
         recording=nullcontext,
         report=lambda *_: None,
         leave_unsent=lambda _, done: left.append(done),

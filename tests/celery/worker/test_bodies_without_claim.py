@@ -12,15 +12,17 @@ from celery.exceptions import Ignore, Reject, Retry
 from celery.worker.request import Request, create_request_cls
 
 from jobguard.celery.doctor.app import past_the_guard
+from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.worker import bodies_without_claim
-from jobguard.celery.worker.dead_pool_processes import Ending
-from jobguard.celery.worker.main_process import MainProcess, advertisement
+from jobguard.celery.worker.main_process import MainProcess
+from jobguard.celery.worker.reaper import Ending
 from jobguard.celery.worker.request import guarded_request
+from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.runs import claims
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.header import Header, header
+from jobguard.runs.records.header import header
 from jobguard.runs.records.run import Attempt, Open, Verdict
 from jobguard.runs.records.worker import Worker
 from jobguard.settings import Settings
@@ -34,7 +36,7 @@ MESSAGE = SimpleNamespace(
 )
 
 
-def deliver(main: MainProcess, bench: Bench, occurrence: Occurrence, retries: int = 0) -> Any:
+def deliver(main: MainProcess, bench: Bench, occurrence: Occurrence, retries: int = 0, **more: str) -> Any:
     """Make a request as Celery does when a pool process has taken the message."""
     app = Celery(set_as_current=False, broker="memory://")
 
@@ -44,8 +46,17 @@ def deliver(main: MainProcess, bench: Bench, occurrence: Occurrence, retries: in
     pool = SimpleNamespace(apply_async=None)
     made = create_request_cls(guarded_request(Request, main), task, pool, "w1@test", None, app=app)
     told = header(bench.namespace, occurrence, 1)
-    headers = {"id": "1", "task": "t", "retries": retries, "jobguard": told}
-    return made(MESSAGE, app=app, task=task, headers=headers, body=([], {}, {}), decoded=True, on_ack=print)
+    headers = {"id": "1", "task": "t", "retries": retries, "jobguard": told, **more}
+    return made(
+        MESSAGE,
+        app=app,
+        task=task,
+        headers=headers,
+        hostname="w1@test",
+        body=([], {}, {}),
+        decoded=True,
+        on_ack=print,
+    )
 
 
 def end(request: Any, error: Exception | None = None) -> None:
@@ -96,7 +107,7 @@ def test_a_message_that_a_library_takes_out_of_celerys_hands_is_noted_too(
 def test_a_message_that_celery_discards_has_not_run_past_the_guard(
     main: MainProcess, bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Celery acknowledges an expired or revoked message itself. `never_started` ends its run.
+    """Celery acknowledges an expired or revoked message itself. `on_revoked` ends its run.
 
     If that took two seconds, as when the store was away, the worker said that the task ran past the guard.
     """
@@ -122,8 +133,9 @@ def test_such_a_body_whose_process_dies_is_not_started_again(main: MainProcess, 
     """It may have begun without a report. If it were guarded, we would know, and send its message again."""
     main.unclaimed_runs.tasks = ("t",)
     occurrence, told = bench.plan("escaped", "t"), list[object]()
-    request, ours = deliver(main, bench, occurrence), Header(job="escaped", nominal=occurrence.stamp, n=1)
-    main.process_ended(ours, request, Ending.LOST, "killed", told.append)
+    request = deliver(main, bench, occurrence)
+    ours = Delivery.of(request.task, request._context)
+    main.reaper.process_ended(None, ours, Ending.LOST, "killed", told.append)
     assert bench.verdict(occurrence).verdict is Verdict.UNCLAIMED
     until(lambda: told, "Celery goes on")
     assert told == [None]
@@ -153,10 +165,10 @@ def test_what_was_guarded_is_left_alone(main: MainProcess, bench: Bench, caplog:
     foreign = deliver(main, bench, stranger)
     foreign.request_dict["jobguard"]["ns"] = "another"
     end(foreign)
-    main._directory.mark_guarded(POOL_PROCESS, "t")
+    main.shared.directory.mark_guarded(POOL_PROCESS, "t")
     end(deliver(main, bench, refused), Ignore())
     done = []
-    main._background.add(lambda: done.append(1))
+    main.shared.background.add(lambda: done.append(1))
     until(lambda: done, "whatever was to do before is done")
     assert opened(bench, claimed)
     assert opened(bench, refused)
@@ -166,21 +178,33 @@ def test_what_was_guarded_is_left_alone(main: MainProcess, bench: Bench, caplog:
     assert "past the guard" not in caplog.text
 
 
-def test_a_body_in_a_greenlet_is_guarded_by_the_workers_own_process(main: MainProcess, bench: Bench) -> None:
+def test_a_body_in_a_greenlet_is_guarded_by_the_workers_own_process(
+    main: MainProcess, bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Celery gives the greenlet's id in place of the process's."""
-    main._directory.mark_guarded(os.getpid(), "t")
+    main.shared.directory.mark_guarded(os.getpid(), "t")
     refused, added = deliver(main, bench, bench.plan("refused", "t")), list[object]()
-    main.unclaimed_runs._add_work = lambda *work: added.append(work)
+    monkeypatch.setattr(main.shared.background, "add", lambda *work: added.append(work))
     end(refused, Ignore())
     assert added == []
 
 
+def test_a_guarded_task_is_known_under_a_shadow_name(main: MainProcess, bench: Bench) -> None:
+    """A run that the guard had left open, for example to wait for its turn, ended as unclaimed."""
+    main.shared.directory.mark_guarded(POOL_PROCESS, "t")
+    waiting, done = bench.plan("waiting", "t"), []
+    end(deliver(main, bench, waiting, shadow="nightly report"), Ignore())
+    main.shared.background.add(lambda: done.append(1))
+    until(lambda: done, "whatever was to do before is done")
+    assert bench.done(waiting) is None
+
+
 def test_a_process_says_once_what_it_guards(main: MainProcess, bench: Bench) -> None:
     settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace)
-    process = PoolProcess(settings, main._directory)
+    process = PoolProcess(settings, main.shared.directory)
     process.mark_guarded("a/strange ☃ name" * 20)
-    assert main._directory.is_guarded(os.getpid(), "a/strange ☃ name" * 20)
-    assert main._directory.is_guarded(None, "a/strange ☃ name" * 20)
-    main._forget(os.getpid())
-    assert not main._directory.is_guarded(None, "a/strange ☃ name" * 20)
+    assert main.shared.directory.is_guarded(os.getpid(), "a/strange ☃ name" * 20)
+    assert main.shared.directory.is_guarded(None, "a/strange ☃ name" * 20)
+    main.shared.directory.forget(os.getpid())
+    assert not main.shared.directory.is_guarded(None, "a/strange ☃ name" * 20)
     process.client.close()

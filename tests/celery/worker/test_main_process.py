@@ -21,6 +21,7 @@ from celery.states import RETRY
 from kombu.exceptions import EncodeError
 
 from jobguard.celery.task import guard
+from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
@@ -31,11 +32,14 @@ from jobguard.celery.task.worker_directory import (
     WorkerDirectory,
     WorkerLease,
 )
-from jobguard.celery.worker import boot, dead_pool_processes
-from jobguard.celery.worker.dead_pool_processes import Ending, Unstarted
-from jobguard.celery.worker.main_process import MainProcess, advertisement
+from jobguard.celery.worker import claim_audit, reaper, revoked_messages
+from jobguard.celery.worker.lease_keeper import LeaseKeeper
+from jobguard.celery.worker.main_process import MainProcess
+from jobguard.celery.worker.reaper import Ending, Unstarted
 from jobguard.celery.worker.repeat_store_calls import BackgroundWork
 from jobguard.celery.worker.request import guarded_request
+from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.client import Client
 from jobguard.errors import ServerError, Unavailable
 from jobguard.etcd.wire import LeaseTimeToLiveResponse, TxnRequest, encode, int64
@@ -43,7 +47,7 @@ from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Claimed
 from jobguard.runs.keys import Occurrence, task_id
-from jobguard.runs.records.header import Header, header, read_header
+from jobguard.runs.records.header import header
 from jobguard.runs.records.run import Attempt, Done, Outcome, Verdict
 from jobguard.runs.transaction_parts import see
 from jobguard.session import State
@@ -57,22 +61,22 @@ def test_each_reason_for_which_there_is_no_lease_is_said_once(
 ) -> None:
     """The store answers slowly at first, and then says what is wrong, such as a password."""
     settings = Settings(endpoints=(f"http://127.0.0.1:{refusing_port()}",))
-    main = MainProcess(settings, directory, advertisement("w1@test", "prefork", 1))
+    main = MainProcess(Shared(settings, directory, "w1@test"), advertisement("w1@test", "prefork", 1))
     answers = [Unavailable(text) for text in ("timed out", "wrong password", "timed out", "wrong password")]
 
     def session(*_: Any) -> None:
         raise answers.pop(0)
 
-    monkeypatch.setattr("jobguard.celery.worker.main_process.Session", session)
+    monkeypatch.setattr("jobguard.celery.worker.lease_keeper.Session", session)
     while answers:
-        main._have_lease()
+        main.keeper.have_lease()
     said = [record.args[0] for record in caplog.records if "others run" in record.msg]
     assert [str(each) for each in said] == ["timed out", "wrong password"]
 
 
 def claim(bench: Bench, main: MainProcess, report: ReportFile, child: str = "") -> Occurrence:
     """Claim a run for the process of this report."""
-    lease = main._lease.id
+    lease = main.shared.lease.id
     occurrence = bench.plan("work", "run_once")
     attempt = Attempt(n=1, r=0, host="here", pid=1, nonce="a" * 32, since=datetime.now(UTC), child=child)
     report.write(Activity.NOTHING, attempt.nonce, lease)
@@ -82,11 +86,23 @@ def claim(bench: Bench, main: MainProcess, report: ReportFile, child: str = "") 
     return occurrence
 
 
+TASK = SimpleNamespace(name="run_once")
+SOME_RUN = Occurrence("work", datetime(2026, 11, 24, 2, tzinfo=UTC))
+
+
+def request_of(run: Occurrence, retries: int = 0) -> Context:
+    return Context(id="1", retries=retries, hostname="w1@test", jobguard=header("default", run, 1))
+
+
+def delivery(run: Occurrence, retries: int = 0) -> Delivery | None:
+    return Delivery.of(TASK, request_of(run, retries))
+
+
 @pytest.fixture
 def report(main: MainProcess) -> Iterator[ReportFile]:
     process = subprocess.Popen(["sleep", "600"])
     try:
-        yield ReportFile(main._directory.path / f"child-{process.pid}", create=True)
+        yield ReportFile(main.shared.directory.path / f"child-{process.pid}", create=True)
     finally:
         process.kill()
         process.wait()
@@ -99,10 +115,10 @@ def test_a_worker_that_ends_its_last_tasks_is_no_consumer_any_more(bench: Bench,
         found = bench.client.prefix(bench.keys.prefix("consumers")).kvs
         return [bench.keys.parts(kv.key)[1] for kv in found]
 
-    main._worker = msgspec.structs.replace(main._worker, broker="redis://old/0")
-    main._advertised = (0, ())
+    main.entry._worker = msgspec.structs.replace(main.entry._worker, broker="redis://old/0")
+    main.entry._written = (0, ())
     until(lambda: brokers() == ["redis://old/0"], "it takes messages there")
-    main.takes_no_more()
+    main.entry.takes_no_more()
     until(lambda: brokers() == [], "it takes none")
     assert bench.client.get(bench.keys.worker("w1@test"))  # and guards
 
@@ -117,8 +133,8 @@ def test_a_body_is_not_stopped_because_a_node_is_behind(
         return LeaseTimeToLiveResponse(ID=int64(id), TTL=int64(3), keys=())
 
     monkeypatch.setattr(Client, "time_to_live", behind)
-    main._compare_claims()
-    assert main._directory.asked_to_stop() == []
+    main._audit()
+    assert main.shared.directory.asked_to_stop() == []
 
 
 def test_a_retry_that_another_worker_has_just_begun_is_not_given_back(
@@ -126,23 +142,23 @@ def test_a_retry_that_another_worker_has_just_begun_is_not_given_back(
 ) -> None:
     """The attempt before it was on our lease when we listed the lease's keys."""
     occurrence = bench.plan("work", "run_once")
-    theirs, ours = bench.client.grant(60).id, main._lease.id
+    theirs, ours = bench.client.grant(60).id, main.shared.lease.id
     attempt = Attempt(n=1, r=0, host="there", pid=1, nonce="b" * 32, since=datetime.now(UTC))
     step = claims.claim(bench.keys, occurrence, attempt, lease=theirs)
     assert isinstance(step.read(bench.client.txn(step.compare, step.success, step.failure)), Claimed)
     active = bench.keys.active(occurrence)
-    monkeypatch.setattr(main, "_keys_on", lambda lease: (active,) if lease == ours else ())
-    main._compare_claims()
+    monkeypatch.setattr(claim_audit, "keys_on", lambda _, lease: (active,) if lease == ours else ())
+    main._audit()
     assert bench.client.get(active)
 
 
 def test_a_body_whose_claim_is_gone_is_stopped(bench: Bench, main: MainProcess, report: ReportFile) -> None:
     occurrence = claim(bench, main, report)
-    main._compare_claims()
-    assert main._directory.asked_to_stop() == []
+    main._audit()
+    assert main.shared.directory.asked_to_stop() == []
     bench.client.delete(bench.keys.active(occurrence))
-    main._compare_claims()
-    assert main._directory.asked_to_stop() == ["a" * 32]
+    main._audit()
+    assert main.shared.directory.asked_to_stop() == ["a" * 32]
 
 
 def test_a_dead_process_is_remembered_until_celery_has_read_its_last_words(
@@ -153,33 +169,32 @@ def test_a_dead_process_is_remembered_until_celery_has_read_its_last_words(
     If nothing was known of the process by then, a run that it had left open ended as unclaimed.
     """
     waiting: list[Callable[[], None]] = []
-    main._in_loop = waiting.append
-    directory = main._directory
+    main.reaper.in_loop = waiting.append
+    directory = main.shared.directory
     (pid,) = directory.reports()
     directory.mark_guarded(pid, "t")
     os.kill(pid, signal.SIGKILL)
-    until(lambda: not dead_pool_processes.is_running(pid), "it is dead")
+    until(lambda: not reaper.is_running(pid), "it is dead")
     for _ in range(4):
-        main._forget_dead_processes()
+        main.reaper.forget_dead_processes()
     assert directory.is_guarded(pid, "t")
     waiting.pop()()
-    main._forget_dead_processes()
+    main.reaper.forget_dead_processes()
     assert directory.reports() == {}
     assert not directory.is_guarded(pid, "t")
 
 
 def test_a_body_that_ended_since_its_report_was_read_has_lost_nothing(
-    main: MainProcess, report: ReportFile, caplog: pytest.LogCaptureFixture
+    main: MainProcess, report: ReportFile
 ) -> None:
     """Its claim ended with it. A worker of threads logged now and then that a body had lost its claim."""
-    lease = main._lease.id
+    lease = main.shared.lease.id
     reports = [
         ActivityReport(incarnation, Activity.UNSTOPPABLE, nonce * 32, lease)
         for incarnation, nonce in (("", "b"), (report.incarnation, "c"))
     ]
-    main._stop_bodies_without_claim(reports, set(), lease)
-    assert main._directory.asked_to_stop() == []
-    assert "has lost its claim" not in caplog.text
+    assert claim_audit._stop_bodies_without_claim(main.shared, reports, set(), lease) == []
+    assert main.shared.directory.asked_to_stop() == []
 
 
 def test_bodies_have_their_grace_when_the_lease_is_lost_while_the_keeper_looks_at_it(
@@ -187,7 +202,7 @@ def test_bodies_have_their_grace_when_the_lease_is_lost_while_the_keeper_looks_a
 ) -> None:
     """The keeper took a lease that was long over for the current one, and killed bodies unasked."""
     settings = Settings(endpoints=(f"http://127.0.0.1:{refusing_port()}",))
-    main = MainProcess(settings, directory, advertisement("w1@test", "prefork", 1))
+    main = MainProcess(Shared(settings, directory, "w1@test"), advertisement("w1@test", "prefork", 1))
     before = WorkerLease(7, boottime() + 8, 10)
     answers = iter(((before.expires_at, State.HELD), (0.0, State.LOST)))
 
@@ -198,10 +213,10 @@ def test_bodies_have_their_grace_when_the_lease_is_lost_while_the_keeper_looks_a
         deadline = property(lambda _: next(answers)[0])
         state = property(lambda _: next(answers)[1])
 
-    main._lease, main._session = before, Lost()  # type: ignore[assignment]
-    main._publish_lease()
-    assert main._lease == WorkerLease()
-    assert main._kill_at[before.id] > before.expires_at - 8
+    main.shared.lease, main.shared.session = before, Lost()  # type: ignore[assignment]
+    main.keeper._publish_lease()
+    assert main.shared.lease == WorkerLease()
+    assert main.keeper._kill_at[before.id] > before.expires_at - 8
 
 
 @pytest.mark.covers("O6")
@@ -209,14 +224,14 @@ def test_the_key_of_a_killed_process_is_free_before_its_message_goes_back(
     bench: Bench, main: MainProcess, report: ReportFile
 ) -> None:
     """Otherwise the message, delivered again at once, finds that key and is dropped as a second delivery."""
-    ((pid, _),) = main._directory.reports().items()
-    lease, held = main._lease.id, []
+    ((pid, _),) = main.shared.directory.reports().items()
+    lease, held = main.shared.lease.id, []
     key = bench.keys.turn("invoice()", lease, "a" * 32)
     report.write(Activity.STOPPABLE, "a" * 32, lease)
     bench.client.put(key, b"{}", lease)
 
     class Request:
-        task, request_dict, worker_pid = SimpleNamespace(jobguard={"lock": []}), {}, pid
+        task, request_dict, worker_pid, _context = SimpleNamespace(jobguard={"lock": []}), {}, pid, Context()
 
         def on_failure(self, *_: Any) -> None:
             held.append(bench.client.get(key))
@@ -231,15 +246,15 @@ def test_what_celery_cannot_say_of_a_dead_process_does_not_end_the_worker(
     main: MainProcess, report: ReportFile, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Celery 5.5 and 5.6 cannot store that a body raised SystemExit."""
-    ((pid, _),) = main._directory.reports().items()
+    ((pid, _),) = main.shared.directory.reports().items()
     calls: list[Callable[[], None]] = []
-    main._in_loop = calls.append
+    main.reaper.in_loop = calls.append
 
     def fail(_: object) -> None:
         raise EncodeError("SystemExit is not JSON serializable")
 
     os.kill(pid, signal.SIGKILL)
-    main.process_of_call_ended(SimpleNamespace(worker_pid=pid), fail)
+    main.reaper.process_ended(pid, None, Ending.LOST, "killed", fail)
     until(lambda: calls, "the event loop is to go on with it")
     calls[0]()
     assert "SystemExit is not JSON" in caplog.text
@@ -249,10 +264,10 @@ def test_the_caller_of_a_process_that_died_hears_of_it_though_the_event_loop_has
     main: MainProcess, report: ReportFile
 ) -> None:
     """A worker that stops ends its loop before its last bodies. Their callers heard nothing."""
-    ((pid, _),) = main._directory.reports().items()
-    main._in_loop, told = lambda call: None, []
+    ((pid, _),) = main.shared.directory.reports().items()
+    main.reaper.in_loop, told = lambda call: None, []
     os.kill(pid, signal.SIGKILL)
-    main.process_of_call_ended(SimpleNamespace(worker_pid=pid), told.append)
+    main.reaper.process_ended(pid, None, Ending.LOST, "killed", told.append)
     main.stop()
     assert told == [None]
 
@@ -261,15 +276,15 @@ def test_the_caller_of_a_process_that_died_hears_of_it_though_the_worker_stops_w
     main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker went on trying to free the lock of the process, until it had stopped."""
-    ((pid, _),) = main._directory.reports().items()
+    ((pid, _),) = main.shared.directory.reports().items()
     told, tried = list[object](), threading.Event()
 
     def fail(_: int) -> None:
         tried.set()
         raise Unavailable("as if no node answered")
 
-    monkeypatch.setattr(main, "_clean_up_after", fail)
-    main.process_of_call_ended(SimpleNamespace(worker_pid=pid), told.append)
+    monkeypatch.setattr(main.reaper, "_clean_up_after", fail)
+    main.reaper.process_ended(pid, None, Ending.LOST, "killed", told.append)
     assert tried.wait(30)
     main.stop()
     assert told == [None]
@@ -281,14 +296,10 @@ def test_a_worker_does_not_reap_itself(
 ) -> None:
     """If a process dies before it begins a revoked task, Celery names the main process in its place."""
     killed: list[int] = []
-    monkeypatch.setattr(dead_pool_processes, "end_process_group", killed.append)
-    request = SimpleNamespace(
-        id="1", task_name="run_once", worker_pid=os.getpid(), _context=SimpleNamespace(retries=0)
-    )
+    monkeypatch.setattr(reaper, "end_process_group", killed.append)
     occurrence, told = bench.plan("work", "run_once"), list[object]()
-    header = Header(job="work", nominal=occurrence.stamp, n=1, ns=bench.namespace)
-    main.process_of_call_ended(request, told.append)
-    main.process_ended(header, request, Ending.LOST, "terminated", told.append)
+    main.reaper.process_ended(os.getpid(), None, Ending.LOST, "terminated", told.append)
+    main.reaper.process_ended(os.getpid(), delivery(occurrence), Ending.LOST, "terminated", told.append)
     until(lambda: len(told) == 2, "Celery goes on with both")
     assert (killed, told) == ([], [None, Unstarted(resend=True)])
 
@@ -299,28 +310,28 @@ def test_a_pool_process_runs_until_it_is_gone(system: str, monkeypatch: pytest.M
     if system == "macOS":
         monkeypatch.delattr(os, "waitid")
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
-        assert dead_pool_processes.is_running(process.pid)
+        assert reaper.is_running(process.pid)
         process.kill()
         process.wait()
-        assert not dead_pool_processes.is_running(process.pid)
+        assert not reaper.is_running(process.pid)
 
 
 def test_a_process_of_the_fork_server_is_a_pool_process_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dead_pool_processes.billiard, "get_start_method", lambda allow_none: "forkserver")
+    monkeypatch.setattr(reaper.billiard, "get_start_method", lambda allow_none: "forkserver")
     with subprocess.Popen(["sh", "-c", "sleep 60 & echo $!; wait"], stdout=subprocess.PIPE) as server:
         assert server.stdout is not None
         pid = int(server.stdout.readline())
-        assert dead_pool_processes.is_running(pid)
+        assert reaper.is_running(pid)
         os.kill(pid, signal.SIGKILL)
-        until(lambda: not dead_pool_processes.is_running(pid), "the server has collected it")
+        until(lambda: not reaper.is_running(pid), "the server has collected it")
 
 
 def test_the_last_report_of_a_process_stays_until_it_is_reaped(
     main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the store fails, reaping begins anew, and needs the incarnation to recognise the claim."""
-    ((pid, last),) = main._directory.reports().items()
-    report.write(Activity.STOPPABLE, "a" * 32, main._lease.id)
+    ((pid, last),) = main.shared.directory.reports().items()
+    report.write(Activity.STOPPABLE, "a" * 32, main.shared.lease.id)
     freed, failed = [], threading.Event()
 
     def free(store: Any, occurrence: Any, number: Any, last: ActivityReport, *_: Any) -> None:
@@ -329,39 +340,32 @@ def test_the_last_report_of_a_process_stays_until_it_is_reaped(
             raise Unavailable("as if no node answered")
         freed.append(last.incarnation)
 
-    monkeypatch.setattr(dead_pool_processes, "free_claim", free)
+    monkeypatch.setattr(reaper, "free_claim", free)
     os.kill(pid, signal.SIGKILL)
-    request = SimpleNamespace(
-        worker_pid=pid, id="1", task_name="run_once", _context=SimpleNamespace(retries=0)
-    )
-    header = Header(job="work", nominal="2026-11-24T02:00:00Z", n=1, ns="default")
-    main.process_ended(header, request, Ending.LOST, "killed")
+    main.reaper.process_ended(pid, delivery(SOME_RUN), Ending.LOST, "killed")
     assert failed.wait(30)
     for _ in range(3):
-        main._compare_claims()
+        main._audit()
     until(lambda: freed == [last.incarnation], "its claim is freed by its name")
-    until(lambda: not main._directory.reports(), "it is forgotten")
+    until(lambda: not main.shared.directory.reports(), "it is forgotten")
 
 
 def test_a_process_is_killed_once_however_long_the_store_is_away(
     main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its worker killed its group again each second, when the id might have been another process's."""
-    ((pid, _),) = main._directory.reports().items()
+    ((pid, _),) = main.shared.directory.reports().items()
     killed, tries = list[int](), itertools.count(1)
 
     def free(*_: object) -> None:
         if next(tries) < 4:
             raise Unavailable("as if no node answered")
 
-    monkeypatch.setattr(dead_pool_processes, "free_claim", free)
-    monkeypatch.setattr(dead_pool_processes, "end_process_group", killed.append)
-    monkeypatch.setattr("jobguard.celery.worker.main_process.AGAIN_S", 0.05)
-    request = SimpleNamespace(
-        worker_pid=pid, id="1", task_name="run_once", _context=SimpleNamespace(retries=0)
-    )
-    header, told = Header(job="work", nominal="2026-11-24T02:00:00Z", n=1, ns="default"), list[object]()
-    main.process_ended(header, request, Ending.LOST, "killed", told.append)
+    monkeypatch.setattr(reaper, "free_claim", free)
+    monkeypatch.setattr(reaper, "end_process_group", killed.append)
+    monkeypatch.setattr("jobguard.celery.worker.reaper.AGAIN_S", 0.05)
+    told = list[object]()
+    main.reaper.process_ended(pid, delivery(SOME_RUN), Ending.LOST, "killed", told.append)
     until(lambda: told, "its claim is freed")
     assert killed == [pid]
 
@@ -374,16 +378,12 @@ def test_a_process_that_took_another_task_after_a_time_limit_has_lost_that_one_t
     When the second task was reported, nothing was known of the process any more. So the claim seemed to be
     another process's, which would give a result, and the caller of the second task waited for ever.
     """
-    ((pid, _),) = main._directory.reports().items()
-    bench.client.put(bench.keys.child(main._lease.id, report.incarnation), b"{}", main._lease.id)
+    ((pid, _),) = main.shared.directory.reports().items()
+    bench.client.put(bench.keys.child(main.shared.lease.id, report.incarnation), b"{}", main.shared.lease.id)
     occurrence, told = claim(bench, main, report, report.incarnation), list[object]()
     os.kill(pid, signal.SIGKILL)
     for ended, ending in ((bench.plan("limited", "run_once"), Ending.STOPPED), (occurrence, Ending.LOST)):
-        request = SimpleNamespace(
-            worker_pid=pid, id="1", task_name="run_once", _context=SimpleNamespace(retries=0)
-        )
-        header = Header(job=ended.job, nominal=ended.stamp, n=1, ns=bench.namespace)
-        main.process_ended(header, request, ending, "killed", told.append)
+        main.reaper.process_ended(pid, delivery(ended), ending, "killed", told.append)
     until(lambda: len(told) == 2, "both are reported")
     assert told[1] is None, "Celery tells the caller that the worker was lost"
 
@@ -392,12 +392,12 @@ def test_the_incarnation_of_a_process_that_died_between_deliveries_is_deleted(
     bench: Bench, main: MainProcess, report: ReportFile
 ) -> None:
     """If the process was killed after its outcome was recorded, it stayed as long as the worker."""
-    ((pid, _),) = main._directory.reports().items()
-    name, told = bench.keys.child(main._lease.id, report.incarnation), list[object]()
-    bench.client.put(name, b"{}", main._lease.id)
+    ((pid, _),) = main.shared.directory.reports().items()
+    name, told = bench.keys.child(main.shared.lease.id, report.incarnation), list[object]()
+    bench.client.put(name, b"{}", main.shared.lease.id)
     report.write(Activity.NOTHING)
     os.kill(pid, signal.SIGKILL)
-    main.process_of_call_ended(SimpleNamespace(worker_pid=pid), told.append)
+    main.reaper.process_ended(pid, None, Ending.LOST, "killed", told.append)
     until(lambda: told, "it is reaped")
     assert bench.client.get(name) is None
 
@@ -411,7 +411,7 @@ def store_away_until_celery_is_told(monkeypatch: pytest.MonkeyPatch) -> list[obj
             raise Unavailable("as if no node answered")
         return Unstarted(resend=True)
 
-    monkeypatch.setattr(dead_pool_processes, "free_claim", free)
+    monkeypatch.setattr(reaper, "free_claim", free)
     return told
 
 
@@ -419,16 +419,12 @@ def test_what_is_left_of_an_attempt_is_told_though_celery_could_not_wait_for_it(
     main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the store was away when its process died, a message that no beat can send was lost with it."""
-    ((pid, _),) = main._directory.reports().items()
+    ((pid, _),) = main.shared.directory.reports().items()
     told = store_away_until_celery_is_told(monkeypatch)
-    monkeypatch.setattr("jobguard.celery.worker.main_process.AGAIN_S", 0.05)
-    main._settings = dataclasses.replace(main._settings, claim_timeout=0.0)
+    monkeypatch.setattr("jobguard.celery.worker.reaper.AGAIN_S", 0.05)
+    main.shared.settings = dataclasses.replace(main.shared.settings, claim_timeout=0.0)
     os.kill(pid, signal.SIGKILL)
-    request = SimpleNamespace(
-        worker_pid=pid, id="1", task_name="run_once", _context=SimpleNamespace(retries=1)
-    )
-    header = Header(job="work", nominal="2026-11-24T02:00:00Z", n=1, ns="default")
-    main.process_ended(header, request, Ending.LOST, "killed", told.append, told.append)
+    main.reaper.process_ended(pid, delivery(SOME_RUN), Ending.LOST, "killed", told.append, told.append)
     until(lambda: told == [None, Unstarted(resend=True)], "nothing in time, and the rest when it is known")
 
 
@@ -437,14 +433,14 @@ def test_a_worker_that_never_had_a_lease_also_finds_out_what_is_left_of_an_attem
 ) -> None:
     """The worker has no claim, so Celery goes on at once. The worker may still have to resend the message."""
     told = store_away_until_celery_is_told(monkeypatch)
-    monkeypatch.setattr(MainProcess, "_have_lease", lambda _: None)
+    monkeypatch.setattr(LeaseKeeper, "have_lease", lambda _: None)
     settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, claim_timeout=600)
-    main = MainProcess(settings, directory, advertisement("w1@test", "prefork", 1))
-    request = SimpleNamespace(worker_pid=None, id="1", task_name="t", _context=SimpleNamespace(retries=1))
-    header = Header(job="work", nominal="2026-11-24T02:00:00Z", n=1, ns="default")
+    main = MainProcess(Shared(settings, directory, "w1@test"), advertisement("w1@test", "prefork", 1))
     main.start()
     try:
-        main.process_ended(header, request, Ending.LOST, "killed", told.append, told.append)
+        main.reaper.process_ended(
+            None, delivery(SOME_RUN, 1), Ending.LOST, "killed", told.append, told.append
+        )
         until(
             lambda: told == [None, Unstarted(resend=True)], "nothing at once, and the rest when it is known"
         )
@@ -456,10 +452,10 @@ def test_a_message_goes_out_once_more_only_where_no_body_has_begun(
     bench: Bench, main: MainProcess, report: ReportFile
 ) -> None:
     """It must not if another process has the claim, or if a body ran unguarded."""
-    dead = ActivityReport("dead", Activity.CLAIMING, "d" * 32, main._lease.id)
+    dead = ActivityReport("dead", Activity.CLAIMING, "d" * 32, main.shared.lease.id)
 
     def left(occurrence: Occurrence, last: ActivityReport, r: int = 0) -> object:
-        return dead_pool_processes.free_claim(main._store, occurrence, (1, r), last, Ending.LOST, "killed")
+        return reaper.free_claim(main.shared, occurrence, (1, r), last, Ending.LOST, "killed")
 
     planned = bench.plan("planned", "run_once")
     assert left(planned, dead) == Unstarted(resend=True)
@@ -467,7 +463,7 @@ def test_a_message_goes_out_once_more_only_where_no_body_has_begun(
     assert left(planned, dataclasses.replace(dead, activity=Activity.UNSTOPPABLE)) == Unstarted(resend=False)
     claimed = claim(bench, main, report)
     assert left(claimed, dead) == Unstarted(resend=False)
-    holder = ActivityReport("", Activity.CLAIMING, "a" * 32, main._lease.id)
+    holder = ActivityReport("", Activity.CLAIMING, "a" * 32, main.shared.lease.id)
     assert left(claimed, holder) == Unstarted(resend=True)
     assert (bench.active(claimed), bench.attempt(claimed, 1)) == (None, None)
 
@@ -478,7 +474,7 @@ def test_a_retry_that_no_beat_can_send_goes_out_again_if_it_died_in_an_unguarded
     """A beat would send any other run again. This one kept its job waiting for a day."""
     dead = ActivityReport("dead", Activity.UNSTOPPABLE, "d" * 32, 0)
     retry = bench.plan("retried", "run_once", r=1, own_call=True)
-    left = dead_pool_processes.free_claim(main._store, retry, (1, 1), dead, Ending.LOST, "killed")
+    left = reaper.free_claim(main.shared, retry, (1, 1), dead, Ending.LOST, "killed")
     assert left == Unstarted(resend=True, own_call=True)
 
 
@@ -486,21 +482,18 @@ def test_an_unguarded_body_that_reaches_its_time_limit_has_failed_and_is_not_sen
     bench: Bench, main: MainProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dead = ActivityReport("dead", Activity.UNSTOPPABLE, "d" * 32, 0)
-    monkeypatch.setattr(main, "_clean_up_after", lambda _: dead)
+    monkeypatch.setattr(main.reaper, "_clean_up_after", lambda _: dead)
     retry = bench.plan("stopped", "run_once", r=1, own_call=True)
-    message = read_header(header(bench.namespace, retry, 1))
-    assert message is not None
-    request = SimpleNamespace(id="1", task_name="run_once", worker_pid=None, _context=Context(retries=1))
     told: list[object] = []
-    monkeypatch.setattr(main, "_call_in_loop", lambda _, left: told.append(left))
-    main.process_ended(message, request, Ending.STOPPED, "hard time limit", then=told.append)
+    monkeypatch.setattr(main.reaper, "_call_in_loop", lambda _, left: told.append(left))
+    main.reaper.process_ended(None, delivery(retry, 1), Ending.STOPPED, "hard time limit", then=told.append)
     until(lambda: told, "what is left of it")
     done = bench.verdict(retry)
     assert (told, done.verdict, done.r, done.error) == ([done], Verdict.FAILED, 1, "hard time limit")
 
 
 def test_a_key_that_was_given_up_meanwhile_is_not_said_to_be_freed(main: MainProcess, caplog: Any) -> None:
-    dead_pool_processes.remove_places(main._store, [main._store.keys.turn("invoice()", 1, "gone")])
+    claim_audit.remove_place(main.shared, main.shared.keys.turn("invoice()", 1, "gone"))
     assert "freed" not in caplog.text
 
 
@@ -538,7 +531,7 @@ def test_a_retry_is_not_due_before_its_message_may_run(
     app = Celery("retrying", set_as_current=False)
     app.conf.update(jobguard_endpoints=[bench.store.url], jobguard_namespace=bench.namespace)
     task, occurrence, ours = app.tasks["celery.backend_cleanup"], bench.plan("work", "t"), Guard(app)
-    main._reports_here = ours.reports
+    main.shared.reports_here = ours.reports
 
     def body() -> None:
         notes_of(task.request).retry_at = datetime.now(UTC) + timedelta(seconds=3000)
@@ -561,12 +554,10 @@ def test_a_retry_that_expires_before_its_attempt_has_handed_over_ends_the_run(
     open for a day, and could block its job.
     """
     occurrence = claim(bench, main, report)
-    message = read_header(header(bench.namespace, occurrence, 1))
-    assert message is not None
     work: list[Callable[[], float | None]] = []
     with monkeypatch.context() as patch:
-        patch.setattr(main, "_background", SimpleNamespace(add=work.append))
-        main.never_started(message, Context(id="1", retries=1), "its message expired")
+        patch.setattr(main.shared, "background", SimpleNamespace(add=work.append))
+        revoked_messages.on_revoked(main.shared, TASK, request_of(occurrence, 1), expired=True)
     (settle,) = work
     assert settle() is not None
     active, claimed = bench.client.get(bench.keys.active(occurrence)), bench.open(occurrence)
@@ -595,10 +586,9 @@ def test_a_body_that_is_terminated_while_it_runs_without_the_store_has_failed(
 ) -> None:
     """The body has begun, although it has no claim. So "expired" would be untrue."""
     occurrence = bench.plan("work", "t")
-    monkeypatch.setattr(boot, "revoked", {"1"})
+    monkeypatch.setattr(revoked_messages, "revoked", {"1"})
     report.write(Activity.UNSTOPPABLE, "d" * 32)
-    request = Context(id="1", retries=0, jobguard=header(bench.namespace, occurrence, 1))
-    boot._on_revoked(main)(request, terminated=True)
+    revoked_messages.on_revoked(main.shared, TASK, request_of(occurrence), terminated=True)
     verdict = bench.verdict(occurrence)
     assert (verdict.verdict, verdict.reason) == (Verdict.FAILED, "terminated by a revoke")
 
@@ -611,9 +601,7 @@ def test_a_retry_that_expires_ends_the_run_if_the_one_before_ran_without_a_claim
 ) -> None:
     """The store still shows the earlier retry as open. A beat would send that again, or wait for a day."""
     occurrence = bench.plan("work", "t", **before)
-    message = read_header(header(bench.namespace, occurrence, 1))
-    assert message is not None
-    main.never_started(message, Context(id="1", retries=2), "its message expired")
+    revoked_messages.on_revoked(main.shared, TASK, request_of(occurrence, 2), expired=True)
     verdict = bench.verdict(occurrence)
     assert (verdict.verdict, verdict.r) == (Verdict.EXPIRED, 2)
 
@@ -622,20 +610,18 @@ def test_a_retry_that_is_given_up_is_lost_also_if_the_one_before_ran_without_a_c
     bench: Bench, main: MainProcess
 ) -> None:
     occurrence = bench.plan("work", "t", r=1, own_call=True)
-    message = read_header(header(bench.namespace, occurrence, 1))
-    assert message is not None
-    main.give_up(message, SimpleNamespace(id="1", _context=Context(retries=2)))
+    main.reaper.give_up(delivery(occurrence, 2))
     lost = until(lambda: (told := bench.attempt(occurrence, 1, 2)) and told.outcome, "it is given up")
     assert lost == Outcome.LOST
 
 
 def test_its_files_never_look_abandoned(main: MainProcess, report: ReportFile) -> None:
     """Systems remove old files from /tmp, and writes to mapped memory may not change a file's time."""
-    directory = main._directory.path
+    directory = main.shared.directory.path
     old = time.time() - 11 * 86400
     for path in (directory, *directory.iterdir()):
         os.utime(path, (old, old))
-    main._compare_claims()
+    main._audit()
     for path in (directory, *directory.iterdir()):
         assert time.time() - path.stat().st_mtime < 60, path
 
@@ -644,10 +630,10 @@ def test_the_keeper_goes_on_after_a_bug(
     main: MainProcess, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
     """Without it pool processes see no renewals, so the worker stops all bodies and never runs one again."""
-    monkeypatch.setattr(main, "_kill_late_bodies", lambda: 1 / 0)
+    monkeypatch.setattr(main.keeper, "_kill_late_bodies", lambda: 1 / 0)
     until(lambda: "division by zero" in caplog.text, "the bug strikes")
-    before = main._lease.expires_at
-    until(lambda: main._lease_file.read().expires_at > before, "the next renewal is told")
+    before = main.shared.lease.expires_at
+    until(lambda: main.keeper._lease_file.read().expires_at > before, "the next renewal is told")
 
 
 def test_an_outcome_waits_for_a_store_that_is_full(
@@ -675,15 +661,15 @@ def test_an_outcome_waits_for_a_store_that_is_full(
         return original(self, compare, *args, **kwargs)
 
     monkeypatch.setattr(Client, "txn_until_known", refuse)
-    main._directory.leave_unsent("a" * 32, encode(request))
+    main.shared.directory.leave_unsent("a" * 32, encode(request))
     report.write(Activity.NOTHING)
     until(lambda: "database space exceeded" in caplog.text, "it was refused")
     for _ in range(3):
-        main._send_unsent()
+        main.outbox.send_unsent()
     assert caplog.text.count("database space exceeded") == 1
     full = False
     assert bench.verdict(occurrence).verdict is Verdict.RAN
-    until(lambda: not main._directory.unsent(), "nothing is left to send")
+    until(lambda: not main.shared.directory.unsent(), "nothing is left to send")
 
 
 def test_background_work_with_a_bug_is_not_dropped(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:

@@ -11,7 +11,6 @@ from celery import Celery
 
 from jobguard import observe
 from jobguard.celery.beat.overdue_log import Standby
-from jobguard.celery.worker.dead_pool_processes import NamespaceStore
 from jobguard.celery.worker.other_beats import OtherBeatMessages
 from jobguard.client import Client
 from jobguard.doctor import check_store
@@ -21,6 +20,7 @@ from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 from jobguard.settings import Settings
+from tests.celery.stage import shared_of
 from tests.harness.workers import Bench, until
 
 NOON = datetime(2026, 12, 23, 12, tzinfo=UTC)
@@ -70,14 +70,14 @@ def received(**headers: Any) -> Any:
 
 
 def test_what_a_worker_notes(bench: Bench) -> None:
-    noted = OtherBeatMessages(NamespaceStore(bench.client, bench.keys), "w1@test")
+    lease = bench.client.grant(60).id
+    noted = OtherBeatMessages(shared_of(bench.client, bench.keys, lease))
     for headers in ({}, {"celery_beat_task": True, HEADER: {}}, {"celery_beat_task": True, "retries": 1}):
         noted.note(received(**headers))
-    lease = bench.client.grant(60).id
-    noted.write(lease)
+    noted.write()
     assert bench.client.get(bench.keys.other_beats("w1@test")) is None
     noted.note(received(celery_beat_task=True))
-    noted.write(lease)
+    noted.write()
     kv = bench.client.get(bench.keys.other_beats("w1@test"))
     assert kv is not None
     assert kv.lease == lease

@@ -14,8 +14,7 @@ from jobguard.celery.task import rejected, resend
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.worker_directory import REJECTED_MAX, WorkerDirectory
-from jobguard.celery.worker.dead_pool_processes import NamespaceStore
-from jobguard.celery.worker.rejected_deliveries import RejectedDeliveries
+from jobguard.celery.worker.outbox import Outbox
 from jobguard.observe import Refusal
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.keys import Keys, Occurrence
@@ -23,6 +22,7 @@ from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import header
 from jobguard.runs.records.worker import RejectedDelivery
 from jobguard.settings import Settings
+from tests.celery.stage import shared_of
 from tests.harness.ports import refusing_port
 from tests.harness.sample_records import NOW
 from tests.harness.stopwatch import Stopwatch
@@ -216,30 +216,28 @@ def test_files_are_bounded_whole_and_taken_once(directory: WorkerDirectory) -> N
 def test_a_ring_never_outgrows_its_slots(directory: WorkerDirectory, store: Node) -> None:
     keys = Keys("a ring of refusals")
     with Client([store.url], namespace=keys.namespace, timeout=30) as client:
-        ring, lease = (
-            RejectedDeliveries(NamespaceStore(client, keys), directory, "w1@test"),
-            client.grant(600).id,
-        )
+        lease = client.grant(600).id
+        ring = Outbox(shared_of(client, keys, lease, directory))
         for number in range(3 * 9):
             directory.leave_rejected(f"nonce{number}", record(str(number)))
             if number % 9 == 8:
-                ring.write(lease)
+                ring.write_rejected()
         kept = {kv.value for kv in client.prefix(keys.prefix("refusals")).kvs}
         assert len(kept) == REJECTED_MAX
         assert {record(str(number)) for number in range(18, 27)} <= kept
         client.revoke(lease)
         directory.leave_rejected("nonce", record("the lease has ended"))
-        ring.write(lease)
+        ring.write_rejected()
         directory.leave_rejected("nonce", record("there is no lease"))
-        ring.write(0)
+        Outbox(shared_of(client, keys, 0, directory)).write_rejected()
         assert client.prefix(keys.prefix("refusals")).kvs == ()
 
 
 def test_a_store_that_is_away_costs_one_call_and_the_record(directory: WorkerDirectory) -> None:
     with Client([f"http://127.0.0.1:{refusing_port()}"], timeout=0.5) as nowhere:
-        ring = RejectedDeliveries(NamespaceStore(nowhere, Keys()), directory, "w1@test")
+        ring = Outbox(shared_of(nowhere, Keys(), 7, directory))
         directory.leave_rejected("nonce", record("nobody hears"))
         with Stopwatch() as watch:
-            ring.write(7)
+            ring.write_rejected()
             assert watch.seconds < 5
     assert directory.take_rejected() == []

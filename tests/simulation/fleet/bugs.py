@@ -131,10 +131,11 @@ _BUGS = [
         "never_stops_a_released_body",
         "An operator releases a run, and its body goes on beside the body of the next attempt.",
         "865c8be Stop a body whose claim an operator took; clean up after workers that were killed",
-        "jobguard.celery.worker.main_process",
-        "MainProcess._compare_claims",
+        "jobguard.celery.worker.claim_audit",
+        "compare_claims",
         r"""
--            self._stop_bodies_without_claim(before, claimed, lease)
+-    stopped = _stop_bodies_without_claim(shared, before, claimed, lease)
++    stopped = []
 """,
         Temper(faults=("release",), pause_s=5, habits=("works long",)),
     ),
@@ -200,11 +201,11 @@ _BUGS = [
         "A pool process dies between its claim and the body. The attempt counts as lost, though the body "
         "never began.",
         "9381eeb Send a message again within a second whose process died before the body",
-        "jobguard.celery.worker.dead_pool_processes",
+        "jobguard.celery.worker.reaper",
         "free_claim",
         r"""
 -    if ending is Ending.LOST and report.activity is Activity.CLAIMING:
--        _undo_claim(store, occurrence, attempt_and_retry, report.nonce)
++    if False:
 """,
         Temper(faults=("die_at_a_step",), pause_s=1, policy={"on_lost": "fail"}, every_s=5),
     ),
@@ -343,7 +344,7 @@ _BUGS = [
         "takes_a_killed_body_for_unstarted",
         "A pool process dies in a body. Its worker takes the claim back, and the same attempt starts again.",
         "",
-        "jobguard.celery.worker.dead_pool_processes",
+        "jobguard.celery.worker.reaper",
         "free_claim",
         r"""
 -    if ending is Ending.LOST and report.activity is Activity.CLAIMING:

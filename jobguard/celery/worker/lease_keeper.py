@@ -1,0 +1,108 @@
+"""Keep the lease that all claims of a worker depend on, and let no body outlive it.
+
+The keeper's thread never waits for the store. A few times a second, it tells the pool processes until when
+the lease lives, and kills those whose tasks would outlive it. Background work gets a new lease if needed.
+"""
+
+import threading
+from collections.abc import Iterable
+
+from celery.utils.log import get_logger
+
+from jobguard.celery.task.stopping import kill_group
+from jobguard.celery.task.worker_directory import Activity, ActivityReport, WorkerLease
+from jobguard.celery.worker.reaper import is_running
+from jobguard.celery.worker.repeat_store_calls import AGAIN_S, LOOK_S
+from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.worker_entry import WorkerEntry
+from jobguard.errors import START_OR_ASK, JobguardError, Unavailable
+from jobguard.host.boot_clock import boottime
+from jobguard.host.threads import native_thread, write_log
+from jobguard.session import Session, State
+
+logger = get_logger(__name__)
+
+_KEEP_S = 0.25
+
+
+class LeaseKeeper:
+    def __init__(self, shared: Shared, entry: WorkerEntry) -> None:
+        self._shared, self._entry = shared, entry
+        self._lease_file = shared.directory.lease_file()
+        self._kill_at: dict[int, float] = {}  # by lease: when no body may run under it any more
+        self._logged: set[str] = set()  # nonces of bodies that cannot be stopped
+        self._no_lease: set[str] = set()  # the reasons that were logged since there was a lease
+        self.stopping = threading.Event()
+        self.thread = native_thread(self._keep, "jobguard-keeper", self.stopping.set)
+
+    def have_lease(self) -> float:
+        """Get a lease if the worker has none, and list the worker in the store."""
+        shared = self._shared
+        try:
+            if shared.session is None or shared.session.state is State.LOST:
+                shared.session = Session(shared.client, shared.settings.session_ttl)
+                logger.info("jobguard: %s guards on lease %x", shared.name, shared.session.lease_id)
+            self._entry.write(shared.session.lease_id)
+        except JobguardError as error:
+            if str(error) not in self._no_lease:
+                remedy = f"; {START_OR_ASK}" if isinstance(error, Unavailable) else ""
+                logger.warning("jobguard: scheduled tasks wait, others run: %s%s", error, remedy)
+            self._no_lease.add(str(error))
+            return AGAIN_S
+        if self._no_lease:
+            logger.warning("jobguard: the store answers again")
+        self._no_lease = set()
+        return LOOK_S
+
+    def _keep(self) -> None:
+        while not self.stopping.wait(min(_KEEP_S, self._shared.settings.session_ttl / 40)):
+            try:
+                self._publish_lease()
+                self._kill_late_bodies()
+            except Exception as error:  # noqa: BLE001 - without this thread pool processes would see no renewals
+                text = "jobguard: a look at the lease failed; the next one follows"
+                write_log(logger.error, text, exc_info=error)
+
+    def _publish_lease(self) -> None:
+        session, now = self._shared.session, WorkerLease()
+        if session is not None:
+            held = WorkerLease(session.lease_id, session.deadline, session.ttl)
+            if session.state is not State.LOST:  # read last, because a lost session has no valid end
+                now = held
+        if now == self._shared.lease:
+            return
+        gone = self._shared.lease
+        if gone.id and gone.id != now.id:
+            self._kill_at[gone.id] = min(gone.kill_at, boottime() + gone.grace)
+        if now.id:
+            self._kill_at[now.id] = now.kill_at
+        self._lease_file.write(now)
+        self._shared.lease = now
+
+    def _kill_late_bodies(self) -> None:
+        """Kill the processes of tasks that were asked to stop and did not, before their lease can expire."""
+        moment = boottime()
+        late = {lease for lease, at in self._kill_at.items() if moment >= at}
+        if not late:
+            return
+        for pid, report in self._shared.directory.reports().items():
+            if report.activity is Activity.STOPPABLE and report.lease in late and is_running(pid):
+                write_log(logger.error, "jobguard: killing process %d: its body outlives its lease", pid)
+                kill_group(pid)
+        self.log_unstoppable(
+            (report for report in self._shared.reports_here() if report.lease in late), "outlives its lease"
+        )
+        self._kill_at = {lease: at for lease, at in self._kill_at.items() if at > moment - 60}
+
+    def log_unstoppable(self, reports: Iterable[ActivityReport], problem: str) -> None:
+        found = [report for report in reports if report.has_body and not report.incarnation]
+        for report in found:
+            if report.nonce not in self._logged:
+                write_log(
+                    logger.error,
+                    "jobguard: a body %s and cannot be stopped in this pool: check() tells it, its outcome "
+                    "will not count, and only fencing protects what it writes",
+                    problem,
+                )
+        running = {report.nonce for report in self._shared.reports_here()}
+        self._logged = (self._logged & running) | {report.nonce for report in found}

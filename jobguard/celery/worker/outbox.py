@@ -1,0 +1,59 @@
+"""Send to the store what pool processes have left in the worker's directory, so that they need not wait.
+
+A transaction is sent until the store answers. Rejected deliveries, which operators see as `refusals`, are
+written once a second, all in one transaction. If there is no free file, no lease or no store, such a record
+is dropped, because it is also in the log.
+"""
+
+import itertools
+
+from celery.utils.log import get_logger
+
+from jobguard.celery.task.worker_directory import REJECTED_MAX
+from jobguard.celery.worker.repeat_store_calls import LOOK_S
+from jobguard.celery.worker.shared import Shared
+from jobguard.errors import JobguardError, ServerError
+from jobguard.etcd import wire
+from jobguard.etcd.txn import put_op
+
+logger = get_logger(__name__)
+
+REJECTED_S = 1.0
+_EXHAUSTED = 8  # the gRPC code of a full store, which may have room again later
+
+
+class Outbox:
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self._kept: set[str] = set()  # nonces of transactions for which the store had no room
+        # A new rejected delivery takes the place of the oldest.
+        self._slots = (shared.keys.refusal(shared.name, n) for n in itertools.cycle(range(REJECTED_MAX)))
+
+    def send_unsent(self) -> float:
+        """Send the transactions that pool processes could not send. Sending one twice does no harm."""
+        unsent = self._shared.directory.unsent()
+        self._kept &= unsent.keys()
+        for nonce, request in unsent.items():
+            step = wire.decode(request, wire.TxnRequest)
+            try:
+                self._shared.client.txn_until_known(step.compare, step.success, step.failure)
+            except ServerError as error:
+                if error.code == _EXHAUSTED:
+                    if nonce not in self._kept:
+                        logger.error("jobguard: an outcome waits for the store to have room again: %s", error)
+                    self._kept.add(nonce)
+                    continue
+                logger.error("jobguard: the store refused an outcome for good: %s", error)
+            self._shared.directory.remove_sent(nonce, request)
+        return LOOK_S
+
+    def write_rejected(self) -> float:
+        """Write the records of rejected deliveries. The store deletes them with the worker's lease."""
+        left, lease = self._shared.directory.take_rejected(), self._shared.lease.id
+        if left and lease:
+            writes = [put_op(key, each, lease) for each, key in zip(left, self._slots, strict=False)]
+            try:
+                self._shared.client.txn(success=writes)
+            except JobguardError as error:
+                logger.info("jobguard: %d rejected deliveries are only in the log: %s", len(left), error)
+        return REJECTED_S

@@ -1,0 +1,295 @@
+"""Reap pool processes that died, and free the runs they held.
+
+The order matters. First the whole process group must be gone, so nothing is still running. Then the process's
+key is deleted from the store, so a claim that is still on its way is rejected. Only then can the stored claim
+be freed safely.
+
+Invariant: no claim is freed while any process of the dead process's group may still run.
+"""
+
+import os
+import signal
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum
+from functools import partial
+
+import billiard
+from celery.utils.log import get_logger
+
+from jobguard.celery.task import run_without_store
+from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.guard import abandoning, verdict_of
+from jobguard.celery.task.pool_process import HOST
+from jobguard.celery.task.stopping import kill_group
+from jobguard.celery.task.worker_directory import Activity, ActivityReport
+from jobguard.celery.worker import claim_audit
+from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
+from jobguard.celery.worker.outbox import Outbox
+from jobguard.celery.worker.repeat_store_calls import AGAIN_S
+from jobguard.celery.worker.shared import Shared
+from jobguard.errors import JobguardError
+from jobguard.etcd.txn import delete_op
+from jobguard.host.boot_clock import boottime
+from jobguard.runs import claim_endings, claims
+from jobguard.runs.call_limits import KEY_OF_RUN
+from jobguard.runs.claims import Rejected, RejectionReason
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.header import Header
+from jobguard.runs.records.run import Attempt, Done, Verdict
+from jobguard.runs.state import Standing, reads, state_of
+from jobguard.runs.transaction_parts import see
+
+logger = get_logger(__name__)
+
+_EXIT_PATIENCE_S = 2.0
+_EXIT_PAUSE_S = 0.01
+_STOP_PAUSE_S = 0.02
+
+
+class Ending(Enum):
+    """Why a pool process ended before its task did."""
+
+    LOST = "lost"  # killed, crashed or cancelled: the policy on_lost decides what follows
+    STOPPED = "stopped"  # by a hard time limit or a revoke: the run has failed, and does not run again
+
+
+@dataclass(frozen=True, slots=True)
+class Unstarted:
+    """The pool process died before it began the task under a claim, so the task still has to run.
+
+    If `resend` is true, no other delivery has claimed the attempt, so the task's message must be sent again.
+    """
+
+    resend: bool
+    own_call: bool = False  # by the run's record; the header of an old worker's retry does not say so
+
+
+Left = Done | Unstarted | None  # of a delivery whose process died: see `free_claim`
+Tell = Callable[[Left], None]
+
+
+class Reaper:
+    """Celery's event loop reports a dead process here, and is called back when the store has answered."""
+
+    def __init__(self, shared: Shared, outbox: Outbox, unclaimed_runs: UnclaimedRuns) -> None:
+        self._shared, self._outbox, self._unclaimed_runs = shared, outbox, unclaimed_runs
+        self.in_loop: Callable[[Callable[[], None]], None] = lambda call: call()
+        self._seen_dead: set[int] = set()
+        self._loop_went_round = True
+        self._reaping: list[int | None] = []  # a process id for each delivery that is not settled yet
+        self._untold: list[Tell] = []  # calls of `then` for these deliveries
+        self._reaped: deque[tuple[Tell, Left]] = deque()  # Celery's part, to be called in the event loop
+
+    def process_ended(
+        self,
+        pid: int | None,
+        delivery: Delivery | None,
+        ending: Ending,
+        reason: str,
+        then: Tell | None = None,
+        late: Tell | None = None,
+    ) -> None:
+        """End a pool process, and free its task's key and the claim of its `delivery`, in the background.
+
+        Then the event loop calls `then` with the result of `free_claim`. If that takes longer than the claim
+        timeout, or if the worker stops, `then` gets None, and `late` gets the result when it comes. A worker
+        that never had a lease has no claim, so `then` does not wait there.
+        """
+        # If a process dies before it has begun a task that was revoked, Celery names the main process
+        # instead. Reaping that would end the worker.
+        to_end = pid = None if pid == os.getpid() else pid
+        patience = boottime() + self._shared.settings.claim_timeout
+        self._reaping.append(pid)
+        tell = None if then is None else partial(self._call_in_loop, then)
+        if tell is not None:
+            self._untold.append(tell)
+
+        def work() -> float | None:
+            nonlocal to_end
+            if to_end is not None:
+                end_process_group(to_end)
+                to_end = None  # only once, because the system may soon give its id to another process
+            left: Left = None
+            try:
+                left = self._reap(pid, delivery, ending, reason)
+            except JobguardError as error:
+                logger.warning("jobguard: process %s ended; its claim is not freed yet: %s", pid, error)
+                again = AGAIN_S if self._shared.session or late else None
+            else:
+                again = None
+            if again is None:
+                self._reaping.remove(pid)
+            if tell is not None and tell in self._untold:
+                if again is None or not self._shared.session or boottime() >= patience:
+                    self._untold.remove(tell)
+                    tell(left)
+            elif again is None and late is not None:
+                self._call_in_loop(late, left)
+            return again
+
+        self._shared.background.add(work)
+
+    def _call_in_loop(self, then: Tell, left: Left) -> None:
+        self._reaped.append((then, left))
+        self.in_loop(self._call_reaped)
+
+    def _call_reaped(self) -> None:
+        while self._reaped:
+            then, left = self._reaped.popleft()
+            try:
+                then(left)
+            except Exception:
+                # For example, the result backend may fail. In the event loop that would end the worker.
+                logger.exception(
+                    "jobguard: Celery could not say how the task of a process that died has ended"
+                )
+
+    def finish(self, patience_s: float) -> None:
+        """Give the background thread some time to reap, end it, and let Celery notify all callers."""
+        until = boottime() + patience_s
+        while self._reaping and boottime() < until:
+            time.sleep(_STOP_PAUSE_S)
+        self._shared.background.stop(patience_s)
+        while self._untold:  # the store is away, and callers need not wait for it
+            self._untold.pop()(None)
+        self._call_reaped()  # the event loop, which would call them, may have ended
+
+    def _reap(self, pid: int | None, delivery: Delivery | None, ending: Ending, reason: str) -> Left:
+        shared, report = self._shared, self._clean_up_after(pid)
+        if delivery is None:
+            return None
+        if ending is Ending.STOPPED and report.runs_without_store:
+            fields = {"error": reason, "nonce": report.nonce}
+            done = delivery.done_without_claim(Verdict.FAILED, run_without_store.REASON, **fields)
+            shared.send(delivery.ending_unguarded(shared.keys, done))
+        left = free_claim(
+            shared, delivery.occurrence, (delivery.header.n, delivery.r), report, ending, reason
+        )
+        logger.warning("%s: its process, %s pid %s, has ended: %s", delivery, HOST, pid or "unknown", reason)
+        if isinstance(left, Unstarted) and left.resend and delivery.task.name in self._unclaimed_runs.tasks:
+            self._unclaimed_runs.check(delivery)  # its process does not report when such a body begins
+            return None
+        return left
+
+    def _clean_up_after(self, pid: int | None) -> ActivityReport:
+        """Free the lock that a dead pool process's task held, and return the process's last report."""
+        shared = self._shared
+        report = None if pid is None else shared.directory.reports().get(pid)
+        self._outbox.send_unsent()  # first, because a run whose outcome the process left behind is not lost
+        if report is not None and (lease := self._delete_incarnation(report)):
+            for key, nonce in claim_audit.places_among(shared, claim_audit.keys_on(shared, lease)).items():
+                if nonce.removesuffix(KEY_OF_RUN) == report.nonce:
+                    claim_audit.remove_place(shared, key)
+        return report or ActivityReport("none", Activity.NOTHING, "", 0)
+
+    def _delete_incarnation(self, report: ActivityReport) -> int:
+        """Delete a process's key from the store, which then rejects its claims. Returns the key's lease."""
+        shared = self._shared
+        if lease := report.lease or shared.lease.id:  # between deliveries, a process reports no lease
+            shared.client.txn_until_known(success=(delete_op(shared.keys.child(lease, report.incarnation)),))
+        return lease
+
+    def forget_dead_processes(self) -> None:
+        # Celery's event loop tells us how a delivery ended, even if its process has died since. We need the
+        # process's files then, and perhaps twice: a task may end just as its time limit strikes, and the
+        # process takes another one before it is killed. So forget a process only if the previous call found
+        # it dead as well, and the loop has gone round since. It stands still while it waits for a broker.
+        went_round, self._loop_went_round = self._loop_went_round, False
+        if went_round:
+            self.in_loop(self._note_round)
+        found = self._shared.directory.reports().items()
+        dead = {pid: r for pid, r in found if pid not in self._reaping and not is_running(pid)}
+        for pid in dead.keys() & self._seen_dead:
+            # A body that died with its process is lost in any case. So its claim need not wait for the loop.
+            if went_round or dead[pid].has_body:
+                self._delete_incarnation(dead[pid])
+                self._shared.directory.forget(pid)
+                self._unclaimed_runs.forget(pid)
+        self._seen_dead = set(dead)
+
+    def _note_round(self) -> None:
+        self._loop_went_round = True
+
+    def give_up(self, delivery: Delivery) -> None:
+        """Record a retry as lost, because each process that had its message died without a claim."""
+        attempt = delivery.attempt(os.getpid(), "")
+        self._shared.background.add(partial(lose_unstarted, self._shared, delivery.header, attempt))
+
+
+def end_process_group(pid: int) -> None:
+    """Wait until a pool process has exited, or kill it after two seconds. Then kill what it had started."""
+    until = time.monotonic() + _EXIT_PATIENCE_S
+    while is_running(pid):
+        if time.monotonic() >= until:
+            kill_group(pid)
+        time.sleep(_EXIT_PAUSE_S)
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)  # a group outlives its leader
+
+
+def is_running(pid: int) -> bool:
+    """Whether `pid` is a pool process of this worker that has not exited."""
+    try:
+        if hasattr(os, "waitid") and billiard.get_start_method(allow_none=True) != "forkserver":
+            # The pool collects the exit status, so WNOWAIT leaves it there.
+            return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+        # Ask whether its exit status was collected: by the pool on macOS before Python 3.13, or by the fork
+        # server that is its parent.
+        os.kill(pid, 0)
+        return True
+    except (ChildProcessError, ProcessLookupError):
+        return False
+
+
+def free_claim(
+    shared: Shared, run: Occurrence, at: tuple[int, int], report: ActivityReport, ending: Ending, reason: str
+) -> Left:
+    """Free the claim that a dead pool process has on a run, if it has one. `at` is the attempt and retry.
+
+    `report` is the last report of that process. Returns the run's verdict if the run has ended, and None if
+    the attempt is lost. Returns Unstarted if the process had not claimed this attempt and retry.
+    """
+    keys = shared.keys
+    if ending is Ending.LOST and report.activity is Activity.CLAIMING:
+        claim = see(shared.client.get(keys.attempt(run, *at)), Attempt)
+        if claim is not None and claim.record.nonce == report.nonce:
+            shared.send(claim_endings.give_back(keys, run, attempt=claim.record, lease=0, delete_child=False))
+    state = state_of(shared.client.txn(success=reads(keys, run, *at)))
+    active, opened, standing = state.active, state.open, state.standing(*at)
+    if opened is None:
+        return state.done.record if state.done else None
+    if active is None or active.record.child != report.incarnation:
+        if standing in (Standing.OPEN, Standing.EARLY):
+            # If it had a body, that ran without the store. A beat sends the run again, unless it cannot.
+            own_call = opened.record.own_call
+            return Unstarted(resend=own_call or not report.has_body, own_call=own_call)
+        return Unstarted(resend=False) if standing is Standing.RUNNING else None
+    token = int(active.create_revision)
+    if ending is Ending.LOST:
+        shared.send(abandoning(keys, run, active.record, token, reason))
+        return None
+    verdict = verdict_of(opened.record, active.record, token, Verdict.FAILED, reason=reason, error=reason)
+    shared.send(claim_endings.finish(keys, run, token=token, done=verdict))
+    return verdict
+
+
+def lose_unstarted(shared: Shared, header: Header, attempt: Attempt) -> float | None:
+    """Claim a retry that no process can begin, and give it up as lost. Repeated if it is too early."""
+    keys, run, lease = shared.keys, header.occurrence, shared.lease.id
+    if not lease:
+        return AGAIN_S
+    claim = partial(
+        claims.claim, keys, run, attempt, lease=lease, overlap=header.overlap, identity=header.identity
+    )
+    answer = shared.send(claim())
+    if isinstance(answer, Rejected) and answer.earlier_retry:
+        answer = shared.send(claim(earlier_retry=answer.earlier_retry))
+    if isinstance(answer, Rejected):
+        return AGAIN_S if answer.reason in (RejectionReason.PREDECESSOR, RejectionReason.OVERLAP) else None
+    reason = "each process that had its message died before the body began, or ran it without the store"
+    shared.send(abandoning(keys, run, attempt, answer.token, reason))
+    return None

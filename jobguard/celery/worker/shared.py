@@ -1,0 +1,37 @@
+"""What the parts of a worker's main process have in common."""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from jobguard.celery.task.worker_directory import ActivityReport, WorkerDirectory, WorkerLease
+from jobguard.celery.worker.repeat_store_calls import BackgroundWork
+from jobguard.client import Client
+from jobguard.runs.keys import Keys
+from jobguard.runs.transaction_parts import Transaction
+from jobguard.session import Session
+from jobguard.settings import Settings
+
+T = TypeVar("T")
+
+
+class Shared:
+    def __init__(
+        self,
+        settings: Settings,
+        directory: WorkerDirectory,
+        name: str,
+        reports_here: Callable[[], list[ActivityReport]] = list,
+    ) -> None:
+        self.settings, self.directory, self.keys = settings, directory, Keys(settings.namespace)
+        self.name = name  # Celery's name for the worker
+        self.reports_here = reports_here  # of bodies in the main process itself, in pools without processes
+        self.client = Client.from_settings(settings, timeout=min(settings.timeout, settings.session_ttl / 3))
+        self.background = BackgroundWork()
+        self.session: Session | None = None  # until the worker has had its first lease
+        self.lease = WorkerLease()  # as the pool processes know it
+
+    def send(self, step: Transaction[T]) -> T:
+        return step.send(self.client)
+
+    def reports(self) -> list[ActivityReport]:
+        return [*self.directory.reports().values(), *self.reports_here()]

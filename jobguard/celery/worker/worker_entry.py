@@ -1,0 +1,106 @@
+"""List a worker in the store, so that beats and operators know that it guards its tasks, and for whom."""
+
+import os
+from contextlib import suppress
+from datetime import UTC, datetime
+from importlib.metadata import version
+
+import msgspec
+
+from jobguard.celery.task.pool_process import HOST
+from jobguard.celery.worker import remote_control
+from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
+from jobguard.celery.worker.repeat_store_calls import AGAIN_S, LOOK_S
+from jobguard.celery.worker.shared import Shared
+from jobguard.errors import JobguardError
+from jobguard.etcd.txn import delete_op, put_op
+from jobguard.runs.keys import cluster_name
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.schedule import Identity
+from jobguard.runs.records.worker import Worker
+from jobguard.runs.transaction_parts import see
+
+_LEAVE_S = 0.2
+
+
+class WorkerEntry:
+    def __init__(self, shared: Shared, worker: Worker, unclaimed_runs: UnclaimedRuns) -> None:
+        self._shared, self._worker, self._unclaimed_runs = shared, worker, unclaimed_runs
+        self._stops = False
+        self._consumer = b""  # the key that says from which broker we take messages
+        self._written: tuple[int, tuple[str, ...]] = (0, ())  # the lease, and tasks that run without a claim
+        self._identity: Identity | None = None
+
+    def write(self, lease: int) -> None:
+        """Write the entry on this lease, unless the store has it as it is."""
+        escaping = self._unclaimed_runs.tasks
+        if self._written == (lease, escaping):
+            return
+        entry = msgspec.structs.replace(self._worker, since=datetime.now(UTC), escaping=escaping)
+        keys, writes = self._shared.keys, []
+        if entry.broker and not self._stops:
+            self._consumer = keys.consumer(entry.broker, entry.worker, lease)
+            writes.append(put_op(self._consumer, b'{"v":1}', lease))
+        writes.append(put_op(keys.worker(entry.worker), encode(entry), lease))
+        self._shared.client.txn_until_known(success=writes)
+        self._read_identity()
+        self._written = lease, escaping
+
+    def takes_no_more(self) -> None:
+        """Note that the worker takes no more messages, although its last tasks may still run for hours.
+
+        If a project moves to another broker, its beats wait until no worker takes messages from the old one.
+        They need not wait for this worker.
+        """
+        self._stops = True  # without a lock, because Celery calls this in a signal handler
+
+    def leave_broker(self) -> float | None:
+        if not self._stops:
+            return LOOK_S
+        if self._consumer:
+            with suppress(JobguardError):  # the key ends with the lease, so a stopping worker need not wait
+                self._shared.client.txn(success=(delete_op(self._consumer),), timeout=_LEAVE_S)
+                return None
+        return AGAIN_S
+
+    def _read_identity(self) -> None:
+        try:
+            found = see(self._shared.client.get(self._shared.keys.identity()), Identity)
+        except JobguardError:
+            self._identity = None  # the store may be another one now
+            raise
+        self._identity = found.record if found else None
+
+    def serves(self) -> remote_control.Serves | None:
+        """Return which store and namespace this worker uses, for a beat that asks.
+
+        Returns None while the worker has no lease, because it claims nothing then.
+        """
+        if not self._shared.lease.id:
+            return None
+        self._shared.background.add(
+            self._read_identity
+        )  # for the next question; this answer comes from memory
+        settings = self._shared.settings
+        return remote_control.Serves(
+            namespace=settings.namespace,
+            endpoints=settings.endpoints,
+            identity=self._identity,
+            cluster=cluster_name(self._shared.client.known_cluster_id),
+        )
+
+
+def advertisement(hostname: str, pool: str, concurrency: int, broker: str = "") -> Worker:
+    """Return this worker's entry in the store, from which others learn that it guards its tasks."""
+    return Worker(
+        worker=hostname,
+        host=HOST,
+        pid=os.getpid(),
+        since=datetime.now(UTC),
+        version=version("jobguard"),
+        pool=pool,
+        concurrency=concurrency,
+        turns=True,
+        answers=remote_control.COMMANDS,
+        broker=broker,
+    )
