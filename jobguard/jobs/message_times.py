@@ -2,6 +2,8 @@
 
 A countdown counts from the time at which the run is due. Celery counts it from the moment of sending, so a
 message that is sent again would start its run later than the first one.
+
+A relative `expires` counts from that time too, because tasks such as Superset's derive their minute from it.
 """
 
 from collections.abc import Mapping
@@ -29,6 +31,15 @@ class Timing:
 
     def expiry(self, sent: datetime) -> datetime | None:
         return sent + self.expires if isinstance(self.expires, timedelta) else self.expires
+
+    def planned_expiry(self, nominal: datetime, deadline: datetime) -> datetime | None:
+        """Return when a run expires, counted from its planned time.
+
+        Returns None if the run could then expire before its `deadline`. Then the sending counts.
+        """
+        if isinstance(self.expires, timedelta) and nominal + self.expires >= deadline:
+            return nominal + self.expires
+        return None
 
 
 AT_ONCE = Timing()

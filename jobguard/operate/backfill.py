@@ -15,6 +15,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_absent, compare_mod, prefix_end, put_op
 from jobguard.etcd.wire import RangeRequest
+from jobguard.jobs.message_times import timing_of
 from jobguard.jobs.times import DAY, times_of
 from jobguard.observe.consistent_reads import read
 from jobguard.observe.facts.schedules import defined
@@ -123,7 +124,10 @@ def _shift(client: Client, job: str, nominals: Sequence[datetime]) -> timedelta:
 def _open(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
     record = started_by_hand(schedule, nominal, now, cluster_id)
     deadline = max(record.deadline or now, now + DAY)
-    return msgspec.structs.replace(record, trigger="backfill", overlap=_overlap(schedule), deadline=deadline)
+    expires = timing_of(schedule.options).planned_expiry(nominal, deadline)
+    return msgspec.structs.replace(
+        record, trigger="backfill", overlap=_overlap(schedule), deadline=deadline, expires=expires
+    )
 
 
 def _overlap(schedule: StoredSchedule) -> str:

@@ -233,7 +233,8 @@ def wait(keys: Keys, seen: Seen[Open]) -> Transaction[Seen[Open] | None]:
     has changed since it was read, nothing is written, and the result is the run as it is now.
     """
     record, key = seen.record, keys.open(seen.record.occurrence)
-    unpublished = msgspec.structs.replace(record, published=0, published_at=None, planner="", expires=None)
+    expires = None if record.claimed or not record.deadline else record.expiry_lasting(record.deadline)
+    unpublished = msgspec.structs.replace(record, published=0, published_at=None, planner="", expires=expires)
 
     def read(answer: TxnResponse) -> Seen[Open] | None:
         now = None if answer.succeeded else see(first(answer, 0), Open)

@@ -27,13 +27,12 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, auto
 
-from jobguard.runs.records.run import Attempt, Open, Verdict
+from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Open, Verdict
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.state import Phase, RunState
 
 RETRY_GRACE = timedelta(seconds=30)  # how late the message of a retry may come
 DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last moment
-RERUN_PATIENCE = timedelta(days=1)  # how long a rerun or retry, which blocks its job, may wait for a worker
 LEASE_EXPIRED = "its lease expired, so its worker died or was cut off"
 _LOOK_AGAIN = timedelta(seconds=5)
 _RERUN_S = (0, 10, 60, 300, 600)  # the pause before each rerun

@@ -11,7 +11,7 @@ from jobguard.etcd.txn import compare_created, delete_op, get_op, prefix_end, pu
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, TxnRequest, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.records.encoding import Record, decode, encode
-from jobguard.runs.records.run import Attempt, Done, Open, Unanswered
+from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Done, Open, Unanswered
 
 if TYPE_CHECKING:
     from jobguard.etcd.client import EtcdClient
@@ -176,7 +176,7 @@ def next_attempt(record: Open, *, lost: int, not_before: datetime) -> Open:
         planner="",
         unguarded="",
         own_call=False,
-        expires=None,
+        expires=record.expiry_lasting(not_before + RERUN_PATIENCE),
     )
 
 

@@ -103,11 +103,14 @@ class Job:
             portable=self.plain is not None,
         )
 
-    def opened(self, nominal: datetime, now: datetime, *, several: bool, planner: str) -> Open:
+    def opened(
+        self, nominal: datetime, now: datetime, *, several: bool, planner: str, behind: bool = False
+    ) -> Open:
         """Return the record of a new run, planned for `nominal`.
 
         `planner` identifies the leading beat if it publishes the message at once, and is empty otherwise.
-        `several` says that more than one missed run is started now.
+        `several` says that more than one missed run is started now. `behind` makes the run wait for earlier
+        runs, which are waiting for a worker.
         """
         overlap = self.policy.overlap
         deadline = start_deadline(self.times, nominal, now, self.policy.start_deadline)
@@ -116,6 +119,12 @@ class Job:
             overlap = "wait"
         if overlap == "wait" and self.policy.start_deadline is None:
             deadline = now + DAY  # it can start only when another run ends, however long that takes
+        deadline += self.timing.delay(nominal)
+        expires = self.timing.planned_expiry(nominal, deadline)
+        if self._extension:
+            deadline = max(deadline, expires or now + self._extension)
+        if behind:
+            overlap = "wait"
         return Open(
             n=1,
             r=0,
@@ -125,10 +134,21 @@ class Job:
             trigger="catch-up" if several or now - nominal > GRACE else "schedule",
             overlap=overlap,
             reruns=self.reruns,
-            deadline=deadline + self.timing.delay(nominal),
+            deadline=deadline,
             planner="" if overlap == "wait" else planner,
             eta=self.timing.start(nominal),
+            expires=expires,
         )
+
+    @property
+    def _extension(self) -> timedelta | None:
+        """The relative `expires` of the messages, if it may extend the default start deadline."""
+        expires = self.timing.expires
+        return expires if isinstance(expires, timedelta) and self.policy.start_deadline is None else None
+
+    def outwaits_period(self, nominal: datetime) -> bool:
+        """Return whether its `expires` lets a run wait for a worker beyond the default start deadline."""
+        return self._extension is not None and nominal + self._extension > self.latest_start(nominal, nominal)
 
     def latest_start(self, nominal: datetime, now: datetime) -> datetime:
         """Return until when a run may start if it is sent now, whenever it was due."""

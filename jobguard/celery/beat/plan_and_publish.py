@@ -24,6 +24,7 @@ from typing import TypeVar
 import msgspec
 from celery.utils.log import get_logger
 
+from jobguard.celery.beat.backlog import joins_backlog, keeps_backlog
 from jobguard.celery.beat.entries import Job, occurrence_text
 from jobguard.celery.beat.install_definitions import Definitions, Installation
 from jobguard.celery.beat.send_as_leader import AFTER_FAILURE, LONG_AGO, Stale, isolated, send, send_all
@@ -35,7 +36,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.restore import RESTORED, is_from_backup, may_have_run_until
-from jobguard.runs.state import states_of
+from jobguard.runs.state import RunState, states_of
 from jobguard.runs.transaction_parts import TOGETHER, Fence, Led, Seen, Transaction, Written
 
 logger = get_logger("jobguard.beat")
@@ -280,7 +281,9 @@ class Leader:
                 dones.append(job.missed(missed, now, self.nonce))
         waiting = job.policy.overlap == "queue-one" and self._has_waiting_run(job.name)
         for nominal in found.starts:
-            record = job.opened(nominal, now, several=len(found.starts) > 1, planner=planner)
+            several = len(found.starts) > 1
+            behind = not several and self._is_behind(job, nominal, now)
+            record = job.opened(nominal, now, several=several, planner=planner, behind=behind)
             if nominal in sent:
                 opens.append(job.opened_offline(nominal, now, self.nonce))
             elif control.skips(nominal):
@@ -296,10 +299,16 @@ class Leader:
                 opens.append(record)
         return opens, dones
 
-    def _has_waiting_run(self, name: str) -> bool:
+    def _is_behind(self, job: Job, nominal: datetime, now: datetime) -> bool:
+        return keeps_backlog(job, nominal) and joins_backlog(job, nominal, now, self._open_runs(job.name))
+
+    def _open_runs(self, name: str) -> Collection[RunState]:
         opened = self.client.prefix(self.keys.prefix("open", name)).kvs
         running = self.client.prefix(self.keys.prefix("running", name)).kvs
-        states = states_of(self.keys, opened, running, unreadable=lambda *_: None).values()
+        return states_of(self.keys, opened, running, unreadable=lambda *_: None).values()
+
+    def _has_waiting_run(self, name: str) -> bool:
+        states = self._open_runs(name)
         # A worker without jobguard claims nothing, so a run that it may have taken does not count as waiting.
         return any(not each.begun and not (each.open and each.open.record.unguarded) for each in states)
 

@@ -201,9 +201,11 @@ class Upkeep:
     def _note_unguarded(self, opened: Seen[Open]) -> None:
         record, job = opened.record, self._job(opened.record)
         noted = msgspec.structs.replace(record, unguarded=self._unguarded_workers(record))
-        if record.overlap == "wait" and record.deadline and job:
-            # The next run of the job waits until this one ends, and an unguarded worker never reports that.
-            deadline = min(record.deadline, job.latest_start(record.nominal, self.leader.clock()))
+        extended = job and record.trigger != "manual" and job.outwaits_period(record.nominal)
+        if record.deadline and job and (record.overlap == "wait" or extended):
+            # Later runs of the job may wait until this one ends, and an unguarded worker never reports that.
+            start = max(self.leader.clock(), record.eta or record.nominal)
+            deadline = min(record.deadline, job.latest_start(record.nominal, start))
             noted = msgspec.structs.replace(noted, deadline=deadline)
         self.leader.send(beat_transactions.note(self.leader.keys, self.leader.fence, opened, noted))
 

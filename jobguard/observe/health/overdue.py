@@ -18,8 +18,9 @@ from jobguard.observe.facts.locks import election_leaders
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceJob
+from jobguard.runs.records.run import RERUN_PATIENCE
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
-from jobguard.runs.recovery import RERUN_PATIENCE, attempt_text
+from jobguard.runs.recovery import attempt_text
 from jobguard.runs.state import states_of
 
 PATIENCE = timedelta(seconds=30)

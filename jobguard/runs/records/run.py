@@ -1,13 +1,15 @@
 """Define the records of a run, from its planning to its verdict."""
 
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any
 
 from jobguard.host.struct_types import structs_in, study
 from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record
+
+RERUN_PATIENCE = timedelta(days=1)  # how long a rerun or retry, which blocks its job, may wait for a worker
 
 
 class Open(Record, frozen=True, kw_only=True):
@@ -49,6 +51,10 @@ class Open(Record, frozen=True, kw_only=True):
     def claimed(self) -> bool:
         """Whether a worker has claimed an earlier attempt or retry of this run."""
         return self.n > 1 or self.r > 0
+
+    def expiry_lasting(self, until: datetime) -> datetime | None:
+        """Return `expires` if it is not before `until`. With None, the next message gets a new expiry."""
+        return self.expires if self.expires and self.expires >= until else None
 
     def ended(self, verdict: "Verdict", **how: Any) -> "Done":
         """Return the record of this run with a verdict. `how` has the further fields of `Done`."""

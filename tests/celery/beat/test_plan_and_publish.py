@@ -529,10 +529,10 @@ def test_a_cursor_written_by_another_beat_makes_a_leader_read_again(stage: Stage
 class BadJob(Job):
     """A job whose first run raises an error while it is planned."""
 
-    def opened(self, nominal: datetime, now: datetime, *, several: bool, planner: str) -> Open:
+    def opened(self, nominal: datetime, now: datetime, **how: Any) -> Open:
         if nominal <= START + timedelta(minutes=1):
             raise ValueError("a poisonous schedule")
-        return super().opened(nominal, now, several=several, planner=planner)
+        return super().opened(nominal, now, **how)
 
 
 def bad(name: str) -> Job:

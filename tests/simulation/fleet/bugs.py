@@ -80,8 +80,7 @@ _BUGS = [
         "jobguard.celery.beat.entries",
         "Job.opened",
         r"""
--            deadline=deadline + self.timing.delay(nominal),
-+            deadline=deadline,
+-        deadline += self.timing.delay(nominal)
 """,
         Temper(faults=("kill",), pause_s=40, policy={"start_deadline": 5}, message={"countdown": 12}),
     ),
@@ -275,7 +274,7 @@ _BUGS = [
         "Leader._has_waiting_run",
         r"""
 -        return any(not each.begun and not (each.open and each.open.record.unguarded) for each in states)
-+        return bool(opened)
++        return bool(states)
 """,
         Temper(
             faults=("kill",), pause_s=40, habits=("works long",), policy={"overlap": "queue-one"}, every_s=10

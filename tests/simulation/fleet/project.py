@@ -17,7 +17,14 @@ from tests.simulation.fleet.temper import Temper
 
 SESSION_TTL_S = 8.0
 BEAT_TTL_S = 4.0  # by default, if `jobguard_session_ttl` is not set
-_OPTIONS = ({}, {}, {"countdown": 3}, {"countdown": 12}, {"expires": 10}, {"countdown": 2, "expires": 12})
+_OPTIONS = (
+    {},
+    {"expires": 100},
+    {"countdown": 3},
+    {"countdown": 12},
+    {"expires": 10},
+    {"countdown": 2, "expires": 12},
+)
 
 
 @dataclass(frozen=True, slots=True)

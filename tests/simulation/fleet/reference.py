@@ -93,8 +93,19 @@ class PlannedRun:
         return self.by_hand or self.newer < self.wanted or just_due
 
     @property
+    def extension(self) -> float:
+        """For how long its job's `expires` lets it wait for a worker, if that is beyond the default."""
+        expires = float(self.job.options.get("expires", 0))
+        return expires if "start_deadline" not in self.job.policy and expires > max(self.every_s, 60) else 0.0
+
+    @property
     def waits(self) -> bool:
         """Whether it waits for its turn while another run of the job goes on, instead of being skipped."""
+        in_backlog = self.extension > 0 and self.open is not None and self.open.overlap == "wait"
+        return self.always_waits or in_backlog
+
+    @property
+    def always_waits(self) -> bool:
         one_of_several = self.trigger == "backfill" or min(self.together, self.wanted) > 1
         overlap = self.job.policy.get("overlap", "skip")
         return overlap == "queue-one" or (overlap == "skip" and one_of_several)
@@ -113,7 +124,9 @@ class PlannedRun:
         chosen, delay = self.job.policy.get("start_deadline"), self.job.options.get("countdown", 0)
         if chosen is not None and self.trigger != "backfill":
             return (self.planned if self.by_hand else self.nominal) + delay + float(chosen)
-        return self.planned + delay + (DAY if self.waits or self.by_hand else max(self.every_s, 60))
+        default = self.planned + delay + (DAY if self.always_waits or self.by_hand else max(self.every_s, 60))
+        expires = self.nominal + self.extension
+        return expires if expires >= default else max(default, self.planned + self.extension)
 
     @property
     def reruns(self) -> int:
@@ -238,7 +251,8 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             return unstarted and (not run.is_included(-slack) or run.planned > run.latest_start - slack)
         case "late":
             latest = run.latest_start
-            if run.waits and run.open and run.open.unguarded:  # it keeps others waiting only for a period
+            # It keeps others waiting only for a period.
+            if (run.waits or run.extension) and run.open and run.open.unguarded:
                 latest = min(latest, run.planned + run.job.policy.get("start_deadline", max(run.every_s, 60)))
             return unstarted and run.ended > latest - slack
         case "expired":  # a later attempt's message, or one that a beat sent without the store
