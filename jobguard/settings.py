@@ -12,13 +12,13 @@ import json
 import os
 import re
 import signal
-import sys
 from base64 import b64decode
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 from urllib.parse import urlsplit
 
+from jobguard.celery import compat
 from jobguard.errors import ConfigurationError
 from jobguard.misspelt_names import misspelt, misspelt_variable
 
@@ -228,7 +228,7 @@ class Settings:
     @classmethod
     def current(cls) -> "Settings":
         """Read the settings of the current Celery app, or of the environment if this process has no app."""
-        app = _current_app()
+        app = compat.current_app()
         return cls.from_environment() if app is None else cls.from_app(app)
 
     @classmethod
@@ -275,11 +275,3 @@ def _refuse_unknown(conf: Any) -> None:
 
 def _names() -> list[str]:
     return [each.name for each in fields(Settings)]
-
-
-def _current_app() -> Any:
-    # `celery.current_app` would create a nameless app if there is none.
-    state = sys.modules.get("celery._state")
-    if state is None:
-        return None
-    return getattr(state._tls, "current_app", None) or state.default_app

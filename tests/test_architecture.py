@@ -49,7 +49,8 @@ jobguard.jobs
 jobguard.fencing
 jobguard.etcd
 jobguard.host jobguard.settings
-jobguard.errors jobguard.misspelt_names
+jobguard.celery.compat
+jobguard.errors jobguard.misspelt_names jobguard.celery.protocols
 
 jobguard_store.grpc
 jobguard_store.__main__

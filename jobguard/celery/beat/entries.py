@@ -16,6 +16,7 @@ import msgspec
 from celery import Celery, beat
 from celery import schedules as celery_schedules
 
+from jobguard.celery import compat
 from jobguard.celery.at import at
 from jobguard.celery.beat.crontab_zones import aligns_with_utc, clock_of, named_zone, zone_of
 from jobguard.celery.beat.ignored_settings import check
@@ -371,23 +372,16 @@ def _every(name: str, schedule: Any) -> Every:
 
 
 def _cron(name: str, schedule: Any, policy: Policy) -> Times:
-    minute, hour = str(schedule._orig_minute), str(schedule._orig_hour)
+    spelled = compat.crontab_as_written(schedule)
+    minute, hour, day, month = str(spelled[0]), str(spelled[1]), spelled[2], spelled[3]
     every_minute, every_hour = len(schedule.minute) == 60, len(schedule.hour) == 24
     if not a_date_exists(schedule.day_of_month, schedule.month_of_year):
         raise ConfigurationError(
-            f"beat entry {name!r} would never be due: no month_of_year={schedule._orig_month_of_year!r} "
-            f"has a day_of_month={schedule._orig_day_of_month!r}"
+            f"beat entry {name!r} would never be due: no month_of_year={month!r} has a day_of_month={day!r}"
         )
     zone = policy.zone or zone_of(schedule)
     if zone is None:
         return _polled(schedule)
-    spelled = (
-        schedule._orig_minute,
-        schedule._orig_hour,
-        schedule._orig_day_of_month,
-        schedule._orig_month_of_year,
-        schedule._orig_day_of_week,
-    )
     return Cron(
         minutes=frozenset(schedule.minute),
         hours=frozenset(schedule.hour),

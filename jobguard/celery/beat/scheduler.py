@@ -24,6 +24,7 @@ from celery.result import denied_join_result
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
+from jobguard.celery import compat
 from jobguard.celery.beat.answer_callers import Callers
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.beat.changes import Changes
@@ -103,7 +104,7 @@ class _Dispatch:
     sent: Sent = Sent.MAYBE
 
 
-class Scheduler(celery.beat.Scheduler):  # type: ignore[misc]
+class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[misc]
     """Celery's scheduler, but it plans runs in the store, and of all beats only the leader sends them."""
 
     max_interval = 1.0
@@ -111,6 +112,7 @@ class Scheduler(celery.beat.Scheduler):  # type: ignore[misc]
 
     @in_one_sentence()
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
+        compat.check()
         self._settings = Settings.from_app(app)
         self._keys = Keys(self._settings.namespace)
         self._jobs: dict[str, Job] = {}
@@ -479,10 +481,6 @@ class Scheduler(celery.beat.Scheduler):  # type: ignore[misc]
             changed["expires"] = record.expires
         changed.setdefault("confirm_timeout", _CONFIRM_S)
         return changed
-
-    def _ensure_connected(self) -> Any:
-        """Try only once to reach the broker, so planning goes on. Celery's own beat would wait for it."""
-        return self.connection.ensure_connection(max_retries=1, interval_start=0, interval_step=0.2)
 
     def _report(self, trouble: str) -> None:
         if trouble and not self._trouble:

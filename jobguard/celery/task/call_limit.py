@@ -23,11 +23,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from celery.app.task import Context
 from celery.exceptions import Reject
 from celery.utils.log import get_logger
 
 from jobguard.celery import current
+from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task import body_end, saved_results
 from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.call_limit_option import TurnOption
@@ -43,7 +43,7 @@ logger = get_logger(__name__)
 
 
 def run(
-    process: PoolProcess, option: TurnOption, task: Any, request: Context, key: str, body: Callable[[], Any]
+    process: PoolProcess, option: TurnOption, task: Task, request: Context, key: str, body: Callable[[], Any]
 ) -> Any:
     """Run a task's body while this call holds `key` in the store, or skip the body if other calls hold it."""
     claim = notes_of(request).claim

@@ -19,6 +19,8 @@ from typing import Any
 
 import msgspec
 
+from jobguard.celery import compat
+from jobguard.celery.protocols import Task
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import suggest
 from jobguard.runs.masking import is_secret
@@ -58,7 +60,7 @@ class TurnOption:
         return f"{self.task}({', '.join(f'{name}={_in_key(name, values.get(name))}' for name in self.names)})"
 
 
-def read_option(task: Any) -> TurnOption | None:
+def read_option(task: Task) -> TurnOption | None:
     value = getattr(task, OPTION, None)
     if value is None:
         return None
@@ -71,7 +73,7 @@ def read_option(task: Any) -> TurnOption | None:
         raise ConfigurationError(f"{where}: {error}") from None
 
 
-def _parse(task: Any, options: Mapping[str, Any]) -> TurnOption:
+def _parse(task: Task, options: Mapping[str, Any]) -> TurnOption:
     kinds = [kind for kind in _NEEDED if kind in options]
     known = (*_NEEDED, *(need for need in _NEEDED.values() if need), *_COMMON)
     for key in options:
@@ -83,7 +85,7 @@ def _parse(task: Any, options: Mapping[str, Any]) -> TurnOption:
     for other, need in _NEEDED.items():
         if need and (need in options) != (other == kind):
             raise ValueError(f'"{other}" needs "{need}"' if other == kind else f'"{need}" is for "{other}"')
-    signature = inspect.signature(getattr(task, "_orig_run", task.run))  # autoretry's wrapper takes anything
+    signature = inspect.signature(compat.own_body(task))
     return TurnOption(
         task=task.name,
         names=_names(options[kind], signature),

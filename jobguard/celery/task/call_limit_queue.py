@@ -12,12 +12,11 @@ import math
 import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
 
-from celery.app.task import Context
 from celery.exceptions import Ignore
 from celery.utils.log import get_logger
 
+from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task import saved_results
 from jobguard.celery.task.call_limit_option import TurnOption
 from jobguard.celery.task.pool_process import HOST, PoolProcess
@@ -52,7 +51,7 @@ class Call:
 
     process: PoolProcess
     option: TurnOption
-    task: Any
+    task: Task
     request: Context
     name: str  # of its key
     nonce: str

@@ -10,16 +10,16 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from celery.app.task import Context
-
+from jobguard.celery import compat
+from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task import notes
 
 LIBRARY = "celery_aio_pool"
 
 
-def request_left_by_pool(task: Any) -> Context | None:
+def request_left_by_pool(task: Task) -> Context | None:
     """Return the request of the message that celery-aio-pool is about to run, or None for a direct call."""
-    left: Context | None = task._default_request
+    left = compat.default_request(task)
     if left is None or left.called_directly or _delivery_noted(left) is left.delivery_info:
         return None
     return left
@@ -30,7 +30,7 @@ def _delivery_noted(request: Context) -> object:
     return found and found.aio_delivery
 
 
-def call_with_request(task: Any, request: Context, call: Callable[[], Any]) -> Any:
+def call_with_request(task: Task, request: Context, call: Callable[[], Any]) -> Any:
     # One object serves all deliveries of a task, so it still has our notes on the last one.
     setattr(request, notes.NAME, notes.Notes(aio_delivery=request.delivery_info))
     task.request_stack.push(request)
@@ -43,7 +43,7 @@ def call_with_request(task: Any, request: Context, call: Callable[[], Any]) -> A
 def awaiting_coroutines(call: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a task's `__call__` so that it returns the result of a coroutine, not the coroutine."""
 
-    def wait(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def wait(self: Task, *args: Any, **kwargs: Any) -> Any:
         result = call(self, *args, **kwargs)
         if not inspect.isawaitable(result) or _delivery_noted(self.request_stack.top) is None:
             return result

@@ -14,6 +14,7 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
 
+from jobguard.celery.protocols import Task
 from jobguard.celery.task import body_end
 from jobguard.celery.task.body_end import BodyEnd
 from jobguard.celery.task.claiming import Claim, claim
@@ -36,7 +37,7 @@ def takes_batches(cls: type) -> bool:
     return any(base.__module__ == "celery_batches" for base in cls.__mro__)
 
 
-def run_batch(guard: Guard, task: Any, requests: Any, body: Callable[[Any], Any]) -> Any:
+def run_batch(guard: Guard, task: Task, requests: Any, body: Callable[[Any], Any]) -> Any:
     # In a plain call `requests` may be anything.
     ours = [each for each in requests if _is_ours(each)] if isinstance(requests, list) else []
     if not ours:
@@ -75,7 +76,7 @@ def _is_ours(request: Any) -> bool:
 
 
 def _claim_run(
-    process: PoolProcess, task: Any, request: Any, stoppable: StoppableBody, position: int
+    process: PoolProcess, task: Task, request: Any, stoppable: StoppableBody, position: int
 ) -> Run | None:
     context = Context(request.request_dict, args=request.args, kwargs=request.kwargs)
     try:

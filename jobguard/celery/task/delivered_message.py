@@ -7,11 +7,11 @@ from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
-from celery.app.task import Context
 from celery.exceptions import Ignore
 from celery.utils.log import get_logger
 
 from jobguard.celery import current
+from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task.message_fate import Death, Event, Fate, Message, decide
 from jobguard.celery.task.pool_process import HOST
 from jobguard.runs import claims
@@ -25,14 +25,14 @@ logger = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    task: Any
+    task: Task
     request: Context
     header: Header
     occurrence: Occurrence
     nonce: str = field(default_factory=lambda: secrets.token_hex(16))
 
     @classmethod
-    def read(cls, task: Any, request: Context, value: object) -> "Delivery":
+    def read(cls, task: Task, request: Context, value: object) -> "Delivery":
         """Read a message's `jobguard` header. Raises Ignore if it is unreadable, as from a newer version."""
         header = read_header(value)
         if header is None:
@@ -41,7 +41,7 @@ class Delivery:
         return cls(task, request, header, header.occurrence)
 
     @classmethod
-    def of(cls, task: Any, request: Context) -> "Delivery | None":
+    def of(cls, task: Task, request: Context) -> "Delivery | None":
         """Read a request in the main process. Returns None if it has no readable `jobguard` header."""
         header = read_header(getattr(request, HEADER, None))
         return cls(task, request, header, header.occurrence) if header else None

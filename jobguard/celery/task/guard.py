@@ -18,13 +18,12 @@ from typing import Any, NoReturn
 
 import msgspec
 from celery import Celery, signals
-from celery.app.task import Context
 from celery.states import RETRY
-from celery.utils.dispatch import Signal
 from celery.utils.log import get_logger
 from celery.worker.state import revoked
 
-from jobguard.celery import current
+from jobguard.celery import compat, current
+from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task import body_end, resend, saved_results
 from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.claiming import Claim, Unguarded, claim
@@ -58,11 +57,11 @@ class Guard:
     """Makes the tasks of a Celery app ask the store before their bodies run."""
 
     def __init__(self, app: Celery) -> None:
-        keep_receivers_in_one_list()
+        compat.keep_receivers_in_one_list(signals.task_postrun)
         self._app = app
         self._processes: dict[int, PoolProcess] = {}  # by process id
 
-    def run(self, task: Any, request: Context, header: object, body: Callable[[], Any]) -> Any:
+    def run(self, task: Task, request: Context, header: object, body: Callable[[], Any]) -> Any:
         """Claim a scheduled run and call its body. Raises Ignore if the body must not run."""
         process = self.own_process()
         process.mark_guarded(task.name)
@@ -119,34 +118,15 @@ def held_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) ->
     return {kv.key: kv.create_revision for kv in kvs(answer, 0)}
 
 
-def after_delivery(task: Any, state: str, **_: Any) -> None:
+def after_delivery(task: Task, state: str, **_: Any) -> None:
     """Let a task's next retry begin, after Celery has stored the state of the current one."""
     # All retries store their state under one result key. If the next retry began earlier, it might end before
     # Celery stores "RETRY" for this one. That would overwrite the final result, and callers would wait for
     # ever. The result backend looks for a final result before it writes, but not in one atomic step.
-    for request in (task.request, task._default_request):  # the latter in celery-aio-pool
+    for request in (task.request, compat.default_request(task)):  # the latter in celery-aio-pool
         if (notes := noted(request)) and notes.hand_over:
             hand_over, notes.hand_over = notes.hand_over, None
             hand_over(state)
-
-
-def keep_receivers_in_one_list(signal: Signal = signals.task_postrun) -> None:
-    """Make a signal keep one list of receivers, so that Celery sees a receiver that is connected later."""
-    # Celery's tracer, which runs the tasks, keeps a reference to the list. Before 5.7, the signal makes a new
-    # list when a receiver has been garbage-collected. The tracer would go on with the old list, and miss an
-    # `after_delivery` that is connected later.
-    if "_clear_dead_receivers" in vars(signal):
-        return
-    clear = signal._clear_dead_receivers
-
-    def clear_in_place() -> None:
-        known = signal.receivers
-        clear()
-        if signal.receivers is not known:
-            known[:] = signal.receivers
-            signal.receivers = known
-
-    signal._clear_dead_receivers = clear_in_place
 
 
 @dataclass(slots=True)

@@ -28,12 +28,12 @@ NAME = "_jobguard_notes"
 setattr(Context, NAME, None)
 
 
-def noted(request: Context) -> Notes | None:
+def noted(request: object) -> Notes | None:
     """Return a request's notes, or None if jobguard has had nothing to do with it."""
     return getattr(request, NAME, None)
 
 
-def notes_of(request: Context) -> Notes:
+def notes_of(request: object) -> Notes:
     notes = noted(request) or Notes()
     setattr(request, NAME, notes)
     return notes

@@ -6,17 +6,18 @@ process dies in between, the next delivery of the same attempt needs the result 
 
 from typing import Any
 
-from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 from celery.states import READY_STATES, RETRY
 from kombu.utils import json  # Celery's own, which keeps dates, bytes and decimals
 
+from jobguard.celery.protocols import Context, Task
+
 RESULT_BYTES_MAX = 4 * 1024
 LINKED_RESULT_BYTES_MAX = 64 * 1024  # a lost one stops a chain, so more is kept
 
 
-def encode_result(task: Any, request: Context, result: Any) -> str | None:
+def encode_result(task: Task, request: Context, result: Any) -> str | None:
     """Encode a task's result as JSON. None if no caller or link needs it, or if it is large or not JSON."""
     linked = _has_links(request)
     if not linked and not stores_result(task, request):
@@ -33,7 +34,7 @@ def decode_result(encoded: str | None) -> Any:
     return None if encoded is None else json.loads(encoded)  # type: ignore[no-untyped-call]
 
 
-def is_settled(task: Any, request: Context) -> bool:
+def is_settled(task: Task, request: Context) -> bool:
     """Whether Celery has stored the result of this task id, or nothing needs the result."""
     if not stores_result(task, request):
         return not _has_links(request)
@@ -43,34 +44,34 @@ def is_settled(task: Any, request: Context) -> bool:
     return task.backend.get_task_meta(request.id)["status"] in READY_STATES
 
 
-def awaits_retry(task: Any, request: Context) -> bool:
+def awaits_retry(task: Task, request: Context) -> bool:
     """Whether Celery has stored that this task id will have another retry, so its callers wait."""
     return is_readable(task, request) and task.backend.get_task_meta(request.id)["status"] == RETRY
 
 
-def is_readable(task: Any, request: Context) -> bool:
+def is_readable(task: Task, request: Context) -> bool:
     """Whether this process can read a stored result. The `rpc://` backend sends it to the caller instead."""
     return stores_result(task, request) and not isinstance(task.backend, RPCBackend)
 
 
-def store_failure(task: Any, request: Context, error: Exception) -> None:
+def store_failure(task: Task, request: Context, error: Exception) -> None:
     store = stores_result(task, request)
     task.backend.mark_as_failure(request.id, error, request=request, store_result=store)
 
 
-def store_revoked(task: Any, request: Context, reason: str) -> None:
+def store_revoked(task: Task, request: Context, reason: str) -> None:
     """Mark a task as revoked, so that callers do not wait for ever, unless Celery has stored its result."""
     if not is_settled(task, request):
         store = not ignores_result(task, request)
         task.backend.mark_as_revoked(request.id, reason, request=request, store_result=store)
 
 
-def ignores_result(task: Any, request: Context) -> bool:
+def ignores_result(task: Task, request: Context) -> bool:
     asked = vars(request).get("ignore_result")  # the attribute of the class would always answer
     return bool(task.ignore_result if asked is None else asked)
 
 
-def stores_result(task: Any, request: Context) -> bool:
+def stores_result(task: Task, request: Context) -> bool:
     return not ignores_result(task, request) and not isinstance(task.backend, DisabledBackend)
 
 

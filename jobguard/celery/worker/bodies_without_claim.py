@@ -15,11 +15,12 @@ have no claim although the guard works. Because of the note, such a run is not r
 
 import os
 from functools import partial
-from typing import Any
 
 from celery.app.task import Context
 from celery.utils.log import get_logger
 
+from jobguard.celery import compat
+from jobguard.celery.protocols import Request
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.worker.repeat_store_calls import AGAIN_S
 from jobguard.celery.worker.shared import Shared
@@ -48,7 +49,7 @@ class UnclaimedRuns:
         self._pid = os.getpid()
         self._guarded: set[tuple[int | None, str]] = set()  # by process and task
 
-    def ended(self, request: Any, *, retried: bool) -> None:
+    def ended(self, request: Request, *, retried: bool) -> None:
         """After a task has ended, check that its run was claimed. `retried` says that it wants a retry."""
         if not self.is_guarded(request.worker_pid, request.task.name) and (delivery := self._ours(request)):
             self.check(delivery, retried=retried)
@@ -56,7 +57,7 @@ class UnclaimedRuns:
     def check(self, delivery: Delivery, *, retried: bool = False) -> None:
         self._shared.background.add(partial(self._end_if_unclaimed, delivery, retried))
 
-    def taken(self, request: Any) -> None:
+    def taken(self, request: Request) -> None:
         """Check the run of a message that a library, such as celery-batches, runs in its own way.
 
         Celery does not see when such a body ends. So the check comes a little later, when the body has surely
@@ -67,13 +68,13 @@ class UnclaimedRuns:
 
         def look() -> float | None:
             # Celery also acknowledges a message that it discards, because it has expired or was revoked.
-            if request._already_revoked or self.is_guarded(None, request.task.name):
+            if compat.was_revoked(request) or self.is_guarded(None, request.task.name):
                 return None
             return self._end_if_unclaimed(delivery, False)
 
         self._shared.background.add(look, UNSEEN_S)
 
-    def _ours(self, request: Any) -> Delivery | None:
+    def _ours(self, request: Request) -> Delivery | None:
         delivery = Delivery.of(request.task, Context(request.request_dict))
         return delivery if delivery and delivery.header.ns == self._shared.keys.namespace else None
 

@@ -7,9 +7,10 @@ import os
 from functools import partial
 from typing import Any
 
-from celery import bootsteps, current_app, signals
+from celery import bootsteps, signals
 from celery.app.trace import build_tracer
 
+from jobguard.celery import compat
 from jobguard.celery.startup_errors import in_one_sentence
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.worker_directory import WorkerDirectory
@@ -38,11 +39,11 @@ def guard_if_spawned() -> None:
 def _guard_spawned_process(sender: str, **_: object) -> None:
     """Guard the tasks of a spawned pool process, which has no boot steps and gets a pickled app."""
     # Nothing here talks to the store, because the pool gives a process four seconds to come up.
-    app = current_app._get_current_object()
+    app = compat.current_app()
     wrap_tasks(app, Guard(app))
     # Celery has already made the tracers, which call the tasks. Make them again for the guarded tasks.
     for name, task in app.tasks.items():
-        task.__trace__ = build_tracer(name, task, app.loader, sender, app=app)
+        compat.set_tracer(task, build_tracer(name, task, app.loader, sender, app=app))
 
 
 class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -58,6 +59,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         super().__init__(worker, **kwargs)
         # This runs after the task modules are imported, and before the first pool process. An exception here
         # ends the worker. In a signal's receiver it would be logged and forgotten.
+        compat.check()
         app = worker.app
         settings = Settings.from_app(app)
         for job in settings.jobs:

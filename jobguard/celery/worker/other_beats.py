@@ -8,10 +8,10 @@ Invariant: a message is noted in memory only, because Celery's event loop waits 
 """
 
 from datetime import UTC, datetime
-from typing import Any
 
 from celery import signals
 
+from jobguard.celery.protocols import Request
 from jobguard.celery.worker.shared import Shared
 from jobguard.etcd.txn import put_op
 from jobguard.runs.records.encoding import encode
@@ -37,7 +37,7 @@ class OtherBeatMessages:
         signals.task_received.disconnect(dispatch_uid=__name__)
         signals.task_received.connect(self.note, weak=False, dispatch_uid=__name__)
 
-    def note(self, request: Any, **_: object) -> None:
+    def note(self, request: Request, **_: object) -> None:
         headers = request.request_dict
         if not headers.get(BEAT_HEADER) or HEADER in headers or headers.get("retries"):
             return

@@ -17,7 +17,9 @@ from celery import Celery
 from celery.worker import state as worker_state
 from celery.worker.control import Panel, inspect_command
 
+from jobguard.celery import compat
 from jobguard.celery.ask_workers import GUARDED
+from jobguard.celery.protocols import Request
 from jobguard.host.struct_types import study
 from jobguard.runs.records.schedule import Identity
 
@@ -33,7 +35,7 @@ lost.
 """
 
 
-def note_received(request: Any) -> None:
+def note_received(request: Request) -> None:
     _received.add(request)
 
 
@@ -56,16 +58,11 @@ def received(state: Any, ids: list[str], tasks: list[str], **_: object) -> dict[
     }
 
 
-def _has_ended(request: Any) -> bool:
+def _has_ended(request: Request) -> bool:
     # A request that waits is not acknowledged yet. One that runs is in Celery's list of requests.
-    return (request.acknowledged or _has_timer(request)) and request.id not in worker_state.requests
-
-
-def _has_timer(request: Any) -> bool:
-    """Whether the request waits for an ETA in Celery 5.7 or newer, which also lists such requests."""
-    # It and its timer refer to each other. If the worker drops it with the connection to the broker, it stays
-    # in memory until Python looks for such circles, which may take hours in a quiet worker.
-    return getattr(request, "_eta_timer_entry", None) is not None
+    # A request and its timer refer to each other. If the worker drops it with the connection to the broker,
+    # it stays in memory until Python looks for such circles, which may take hours in a quiet worker.
+    return (request.acknowledged or compat.has_timer(request)) and request.id not in worker_state.requests
 
 
 # --- which store this worker uses -----------------------------------------------------------------

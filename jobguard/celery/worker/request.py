@@ -9,13 +9,15 @@ Invariant: nothing here waits for the store, because it runs in Celery's event l
 import time
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from billiard.einfo import ExceptionWithTraceback
 from celery.exceptions import Reject, Retry, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.log import get_logger
 from celery.worker.state import task_ready
 
+from jobguard.celery.compat import AsksBeforeRetry, context_of, pool_result, was_cancelled, was_revoked
+from jobguard.celery.protocols import Context
 from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.delivered_message import Delivery
@@ -32,8 +34,13 @@ logger = get_logger(__name__)
 _HANGS_S = 60.0
 """After so long, a process that has a message and has not claimed its run probably hangs."""
 
+if TYPE_CHECKING:
+    from jobguard.celery.protocols import Request
+else:
+    Request = object  # `guarded_request` supplies the real class
 
-class GuardedRequest:
+
+class GuardedRequest(AsksBeforeRetry, Request):
     """Mixed into a task's Request class, to tell the main process how deliveries of scheduled runs end."""
 
     _main: MainProcess
@@ -48,10 +55,10 @@ class GuardedRequest:
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        if HEADER in self.request_dict:  # type: ignore[attr-defined]
+        if HEADER in self.request_dict:
             remote_control.note_received(self)
 
-    def hangs_before_claim(self: Any) -> bool:
+    def hangs_before_claim(self) -> bool:
         """Whether the process that has this message probably hangs. Ask only if the run is not claimed."""
         # If the guard does not see this task's bodies, one of them may be running, and must not run twice.
         began = self.time_start
@@ -72,18 +79,17 @@ class GuardedRequest:
         """Notice a message that a library such as celery-batches runs in its own way."""
         # Celery acknowledges a message only after a pool process has taken it. Such a library does so
         # earlier.
-        request: Any = self
-        if HEADER in request.request_dict and request.worker_pid is None and request._apply_result is None:
+        if HEADER in self.request_dict and self.worker_pid is None and pool_result(self) is None:
             self._main.unclaimed_runs.taken(self)
         super().acknowledge()  # type: ignore[misc]
 
-    def on_failure(self: Any, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> Any:
+    def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> Any:
         """If the pool process died, free its claim, and only then let Celery handle the failure."""
         exc = _unwrapped(exc_info.exception)
         proceed = partial(super().on_failure, exc_info, send_failed_event, return_ok)  # type: ignore[misc]
         if return_ok or not isinstance(exc, _PROCESS_IS_GONE):
             return proceed()  # the body raised it, perhaps about another process
-        delivery, reason = Delivery.of(self.task, self._context), f"{type(exc).__name__}: {exc}"
+        delivery, reason = Delivery.of(self.task, context_of(self)), f"{type(exc).__name__}: {exc}"
         reap = partial(self._main.reaper.process_ended, self.worker_pid, delivery)
         if delivery is None:
             if getattr(self.task, OPTION, None) is None:
@@ -98,7 +104,7 @@ class GuardedRequest:
             return proceed()
         # Terminated alone is no proof of a revoke. Billiard raises it for any death of a process that was
         # ever sent that signal.
-        if isinstance(exc, Terminated) and self._already_revoked and not self._already_cancelled:
+        if isinstance(exc, Terminated) and was_revoked(self) and not was_cancelled(self):
             reap(Ending.STOPPED, "terminated by a revoke")
             return proceed()
 
@@ -106,7 +112,7 @@ class GuardedRequest:
             if not self._leave_to_others(exc, delivery, left):
                 proceed()
                 if not isinstance(left, Unstarted):
-                    self._fail_cancelled(exc)
+                    self._fail_cancelled(exc, delivery.request)
 
         return reap(Ending.LOST, reason, then, found_late)
 
@@ -115,38 +121,32 @@ class GuardedRequest:
 
         With jobguard, such a run counts as lost, so the policy `on_lost` says how often it is repeated.
         """
-        task: Any = self.task  # type: ignore[attr-defined]
-        acknowledges = getattr(task, "acks_on_timeout", None)
+        acknowledges = getattr(self.task, "acks_on_timeout", None)
         if acknowledges is None:  # before Celery 5.7
-            acknowledges = task.acks_on_failure_or_timeout
-        return bool(task.acks_late and not acknowledges)
+            acknowledges = self.task.acks_on_failure_or_timeout
+        return self.task.acks_late and not acknowledges
 
     def reject(self, requeue: bool = False) -> None:
         self._goes_back = requeue
         super().reject(requeue)  # type: ignore[misc]
 
-    def _retry_worker_lost(self, exc: BaseException, exc_info: Any) -> bool:
+    def may_retry_lost(self) -> bool:
         """Turn off Celery's `retry_on_worker_lost` for scheduled runs. The leading beat repeats them."""
         # A retry by Celery would first wait until the attempt before it has ended. A lost attempt never does,
         # so the callers would wait for ever.
-        if Delivery.of(self.task, self._context):  # type: ignore[attr-defined]
-            return False
-        return super()._retry_worker_lost(exc, exc_info)  # type: ignore[misc, no-any-return]
+        return Delivery.of(self.task, context_of(self)) is None
 
-    def _fail_cancelled(self: Any, exc: BaseException) -> None:
+    def _fail_cancelled(self, exc: BaseException, request: Context) -> None:
         """Store a failure for a task that Celery cancelled because its worker must stop at once.
 
         Celery tells callers that a retry follows. But if the message was acknowledged before the task began,
         none does, and callers would wait for ever.
         """
-        if not self._already_cancelled or self.task.acks_late:
-            return
-        if not is_settled(self.task, self._context):
+        if was_cancelled(self) and not self.task.acks_late and not is_settled(self.task, request):
             lost = WorkerLostError(f"its worker was stopped: {exc}")
-            store = self.store_errors
-            self.task.backend.mark_as_failure(self.id, lost, request=self._context, store_result=store)
+            self.task.backend.mark_as_failure(self.id, lost, request=request, store_result=self.store_errors)
 
-    def _leave_to_others(self: Any, exc: BaseException, delivery: Delivery, left: Left) -> bool:
+    def _leave_to_others(self, exc: BaseException, delivery: Delivery, left: Left) -> bool:
         """Let another delivery give the result, if one can. Returns False if Celery must handle `exc`."""
         task, death = self.task, Death.OTHERWISE
         match left:
@@ -159,7 +159,7 @@ class GuardedRequest:
             case Unstarted() if not (isinstance(exc, Terminated) or self._is_withdrawn()):
                 death = Death.BEFORE_BODY if left.resend else Death.NOT_NEEDED
         task_ready(self)
-        requeues = self._goes_back or (task.acks_late and task.reject_on_worker_lost)
+        requeues = self._goes_back or bool(task.acks_late and task.reject_on_worker_lost)
         fate = self._carry_out(death, delivery, left, requeues)
         if fate.callers is Callers.ERROR:
             return False
@@ -172,15 +172,15 @@ class GuardedRequest:
             self.acknowledge()
         return True
 
-    def _found_late(self: Any, delivery: Delivery, left: Left) -> None:
+    def _found_late(self, delivery: Delivery, left: Left) -> None:
         """Look after a message whose run is still open, although Celery has reported the call as failed."""
         if isinstance(left, Unstarted) and left.resend and not self._is_withdrawn():
             self._carry_out(Death.FOUND_LATE, delivery, left, self._goes_back)
 
-    def _is_withdrawn(self: Any) -> bool:
-        return bool(self._already_cancelled or self._already_revoked)
+    def _is_withdrawn(self) -> bool:
+        return was_cancelled(self) or was_revoked(self)
 
-    def _carry_out(self: Any, death: Death, delivery: Delivery, left: Left, celery_requeues: bool) -> Fate:
+    def _carry_out(self, death: Death, delivery: Delivery, left: Left, celery_requeues: bool) -> Fate:
         if isinstance(left, Unstarted) and left.own_call:
             delivery = delivery.with_header(own_call=True)
         unacknowledged = self.task.acks_late and not self.acknowledged
@@ -196,7 +196,7 @@ def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
     """
 
     @wraps(on_success)
-    def notice_the_end(self: Any, outcome: Any, **kwargs: Any) -> Any:
+    def notice_the_end(self: GuardedRequest, outcome: Any, **kwargs: Any) -> Any:
         if HEADER in self.request_dict and isinstance(outcome, tuple):
             failed, value, _ = outcome
             error = _unwrapped(value.exception) if failed else None

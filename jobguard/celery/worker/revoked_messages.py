@@ -1,11 +1,10 @@
 """End a run that has no claim, because its message expired or was revoked."""
 
 from functools import partial
-from typing import Any
 
-from celery.app.task import Context
 from celery.worker.state import revoked
 
+from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.worker.repeat_store_calls import AGAIN_S
 from jobguard.celery.worker.shared import Shared
@@ -17,7 +16,7 @@ from jobguard.runs.transaction_parts import see
 
 def on_revoked(
     shared: Shared,
-    sender: Any,
+    sender: Task,
     request: Context,
     terminated: bool = False,
     expired: bool = False,

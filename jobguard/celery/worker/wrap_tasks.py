@@ -17,13 +17,13 @@ from functools import partial
 from types import TracebackType
 from typing import Any
 
-from celery import Celery
-from celery.app.task import Context, Task
+import celery
 from celery.canvas import Signature
 from celery.exceptions import Ignore, Retry
 from celery.utils.imports import symbol_by_name
 
 from jobguard.celery.message_header import header_kept, set_header
+from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task import call_limit, celery_aio_pool, celery_batches
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.guard import Guard
@@ -41,7 +41,7 @@ class CannotGuard(JobguardError):
     """Raised for a task that cannot be guarded, so that the worker does not start. The text says why."""
 
 
-def wrap_tasks(app: Celery, guard: Guard, main: MainProcess | None = None) -> None:
+def wrap_tasks(app: celery.Celery, guard: Guard, main: MainProcess | None = None) -> None:
     """Guard every task that the app knows. A second call guards only the tasks that were added since.
 
     `main` is told when a process dies during a delivery. It is None in a spawned pool process, which cannot
@@ -61,7 +61,7 @@ def _is_marked(cls: type) -> bool:
 
 
 def _wrap_class(cls: Any, guard: Guard, main: MainProcess | None) -> None:
-    if cls is Task:
+    if cls is celery.Task:
         raise TypeError("it is an instance of celery's Task itself; give it a class of its own")
     if main is not None:
         cls.Request = guarded_request(symbol_by_name(cls.Request), main)
@@ -86,7 +86,7 @@ def _wrapped_call(cls: type) -> Callable[..., Any]:
 
     # Several calls may come for one delivery: a class and its base may both be tasks of the app, and a body
     # may call its own task. So the first call marks the request.
-    def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self: Task, *args: Any, **kwargs: Any) -> Any:
         request = self.request_stack.top
         if request is None and (left := celery_aio_pool.request_left_by_pool(self)) is not None:
             return celery_aio_pool.call_with_request(self, left, lambda: __call__(self, *args, **kwargs))
@@ -119,7 +119,7 @@ def _wrapped_call(cls: type) -> Callable[..., Any]:
 
 
 def _wrapped_batch_call(previous: Callable[..., Any]) -> Callable[..., Any]:
-    def __call__(self: Any, requests: Any, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self: Task, requests: Any, *args: Any, **kwargs: Any) -> Any:
         def body(accepted: list[Any]) -> Any:
             return previous(self, accepted, *args, **kwargs)
 
@@ -153,7 +153,7 @@ def _wrapped_on_replace(cls: type) -> Callable[..., Any]:
     """
     previous = _previous_method(cls, "on_replace")
 
-    def replace(self: Any, sig: Any) -> Any:
+    def replace(self: Task, sig: Any) -> Any:
         request = _as_delivered(self, self.request)
         # If `sig` is a workflow, the run ends with this task, because no single task ends a workflow.
         if (notes := _guarded(request)) and type(sig) is Signature:
@@ -172,7 +172,7 @@ def _wrapped_retry(cls: type) -> Callable[..., Any]:
     """Make a `retry` that notes when Celery has published a retry."""
     previous = _previous_method(cls, "retry")
 
-    def retry(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def retry(self: Task, *args: Any, **kwargs: Any) -> Any:
         request = _as_delivered(self, self.request)
         try:
             with header_kept(request.id, lambda: (noted(request) or Notes()).retry_header):
@@ -218,7 +218,7 @@ def _wrapped_signature_from_request(cls: type) -> Callable[..., Any]:
     """
     previous = _previous_method(cls, "signature_from_request")
 
-    def signature_from_request(self: Any, request: Context | None = None, *args: Any, **options: Any) -> Any:
+    def signature_from_request(self: Task, request: Context | None = None, *args: Any, **options: Any) -> Any:
         signature = previous(self, request, *args, **options)
         asked = _as_delivered(self, self.request if request is None else request)
         header = getattr(asked, HEADER, None)
@@ -231,7 +231,7 @@ def _wrapped_signature_from_request(cls: type) -> Callable[..., Any]:
     return signature_from_request
 
 
-def _as_delivered(task: Any, request: Context) -> Context:
+def _as_delivered(task: Task, request: Context) -> Context:
     """Return the request of the delivery in which a body runs, if `request` may be a copy of it."""
     # The guard reads its notes from that one. Celery makes a copy if a body calls its own task, and for every
     # body in a worker that was not started by `celery worker`, such as that of its test fixtures. With
@@ -251,7 +251,7 @@ def _previous_method(cls: type, name: str) -> Callable[..., Any]:
 
     # Looked up at each call, because it may be replaced later. Celery replaces `Task.__call__` when a worker
     # starts, and tests put the original back.
-    def inherited(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def inherited(self: Task, *args: Any, **kwargs: Any) -> Any:
         return getattr(super(cls, self), name)(*args, **kwargs)
 
     return inherited

@@ -23,10 +23,11 @@ from celery.utils.dispatch import Signal
 from kombu import Connection, Producer
 from msgspec.structs import replace
 
+from jobguard.celery.compat import keep_receivers_in_one_list
 from jobguard.celery.task import body_end, claiming, rejected, resend
 from jobguard.celery.task.claiming import Claim, Unguarded
 from jobguard.celery.task.delivered_message import Delivery
-from jobguard.celery.task.guard import ClaimedRun, Guard, after_delivery, keep_receivers_in_one_list
+from jobguard.celery.task.guard import ClaimedRun, Guard, after_delivery
 from jobguard.celery.task.message_fate import Action, Event
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.run_without_store import UnguardedRun

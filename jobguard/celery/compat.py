@@ -1,0 +1,98 @@
+"""Every use of a private name of Celery, and the check at start-up that the installed Celery has them.
+
+Invariant: importing this module does not import Celery, because settings.py needs it in every process.
+"""
+
+import sys
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any
+
+from jobguard.celery.protocols import Context, Request, Task
+from jobguard.errors import ConfigurationError
+
+_CRONTAB = ("_orig_minute", "_orig_hour", "_orig_day_of_month", "_orig_month_of_year", "_orig_day_of_week")
+
+context_of: Callable[[Request], Context] = attrgetter("_context")
+was_revoked: Callable[[Request], bool] = attrgetter("_already_revoked")
+was_cancelled: Callable[[Request], bool] = attrgetter("_already_cancelled")  # by its own worker
+pool_result: Callable[[Request], object] = attrgetter("_apply_result")  # None until the pool has the request
+default_request: Callable[[Task], Context | None] = attrgetter("_default_request")  # outside any delivery
+crontab_as_written: Callable[[object], tuple[Any, ...]] = attrgetter(*_CRONTAB)
+
+
+def check() -> None:
+    """Raise ConfigurationError if the installed Celery lacks a name that this module relies on."""
+    import celery.beat
+    import celery.worker.request
+
+    request, needed = celery.worker.request.Request, ["_context", "_already_revoked", "_already_cancelled"]
+    needed += ["_eta_timer_entry"] if celery.VERSION >= (5, 7) else []
+    needed += ["_retry_worker_lost"] if hasattr(celery.Task, "retry_on_worker_lost") else []
+    owners = (
+        ("Request", request, (*needed, "_apply_result")),
+        ("Task", celery.Task, ("_default_request", "__trace__")),
+        ("Signal", celery.utils.dispatch.Signal, ("_clear_dead_receivers",)),
+        ("Scheduler", celery.beat.Scheduler, ("_ensure_connected",)),
+        ("crontab", celery.schedules.crontab(), _CRONTAB),
+        ("celery._state", sys.modules.get("celery._state"), ("_tls", "default_app")),
+    )
+    if missing := [
+        f"{who}.{name}" for who, owner, names in owners for name in names if not hasattr(owner, name)
+    ]:
+        raise ConfigurationError(
+            f"Celery {celery.__version__} has no {', '.join(missing)}, which jobguard needs: "
+            'upgrade jobguard, or install "celery<5.8"'
+        )
+
+
+def current_app() -> Any:
+    """Return the current app, or None. `celery.current_app` would create a nameless app if there is none."""
+    state = sys.modules.get("celery._state")
+    return state and (getattr(state._tls, "current_app", None) or state.default_app)
+
+
+def has_timer(request: Request) -> bool:
+    """Whether the request waits for an ETA in Celery 5.7 or newer, which also lists such requests."""
+    return getattr(request, "_eta_timer_entry", None) is not None
+
+
+def own_body(task: Task) -> Callable[..., Any]:
+    """Return a task's function without the wrapper of `autoretry_for`, which takes any arguments."""
+    return getattr(task, "_orig_run", task.run)
+
+
+def set_tracer(task: Any, tracer: Callable[..., Any]) -> None:
+    task.__trace__ = tracer
+
+
+class AsksBeforeRetry:
+    """Makes a Request class ask its `may_retry_lost` before Celery 5.7 applies `retry_on_worker_lost`."""
+
+    def _retry_worker_lost(self: Any, *how: Any) -> Any:
+        return self.may_retry_lost() and super()._retry_worker_lost(*how)  # type: ignore[misc]
+
+
+class ConnectsOnce:
+    def _ensure_connected(self: Any) -> Any:
+        """Try only once to reach the broker, so planning goes on. Celery's own beat would wait for it."""
+        return self.connection.ensure_connection(max_retries=1, interval_start=0, interval_step=0.2)
+
+
+def keep_receivers_in_one_list(signal: Any) -> None:
+    """Make a signal keep one list of receivers, so that Celery sees a receiver that is connected later."""
+    # Celery's tracer, which runs the tasks, keeps a reference to the list. Before 5.7, the signal makes a new
+    # list when a receiver has been garbage-collected. The tracer would go on with the old list, and miss an
+    # `after_delivery` that is connected later.
+    if "_clear_dead_receivers" in vars(signal):
+        return
+    clear = signal._clear_dead_receivers
+
+    def clear_in_place() -> None:
+        known = signal.receivers
+        clear()
+        if signal.receivers is not known:
+            known[:] = signal.receivers
+            signal.receivers = known
+
+    signal._clear_dead_receivers = clear_in_place

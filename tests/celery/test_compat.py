@@ -1,0 +1,120 @@
+"""Private names of Celery are used in one module, and a beat or worker does not start if one is missing."""
+
+import ast
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import celery.beat
+import pytest
+from celery import Celery, Task, bootsteps
+from celery.utils.dispatch import Signal
+from celery.worker.request import Request
+
+import jobguard
+from jobguard.celery import compat
+from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.celery.worker.boot import GuardTasks
+from jobguard.errors import ConfigurationError
+
+PACKAGE = Path(jobguard.__file__).parent
+OF_OTHERS = {"_default_manager", "_getframe"}  # Django's and Python's, which both document them
+EXTENDED = (Request, Task, celery.beat.Scheduler, bootsteps.StartStopStep)
+
+
+def is_private(name: object) -> bool:
+    text = name if isinstance(name, str) else ""
+    return text == "__trace__" or (text[:1] == "_" and text[1:2].isalpha() and "jobguard" not in text)
+
+
+def private_names(source: str) -> set[str]:
+    """Return the private names that a module uses without defining them, or overrides in a Celery class."""
+    used, own, overridden = set[object](), set[object](), set[object]()
+    inherited = {name for cls in EXTENDED for name in dir(cls)}
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
+                own.add(name)
+            case ast.Attribute(attr=name):
+                used.add(name)
+            case ast.FunctionDef(name=name) | ast.Name(id=name, ctx=ast.Store()):
+                own.add(name)
+            case ast.Call(func=ast.Name(id="getattr" | "setattr" | "hasattr" | "attrgetter"), args=given):
+                used.update(each.value for each in given if isinstance(each, ast.Constant))
+            case ast.Constant(value=str(text)) if text.startswith("celery."):
+                used.update(text.split("."))
+            case ast.Import(names=names):
+                used.update(part for each in names for part in each.name.split("."))
+            case ast.ImportFrom(module=str(module), names=names) if module.startswith("celery"):
+                used.update(module.split("."), (each.name for each in names))
+            case ast.ClassDef(bases=[_, *_], body=body):
+                overridden |= {each.name for each in body if isinstance(each, ast.FunctionDef)} & inherited
+    return {str(name) for name in (used - own) | overridden if is_private(name)} - OF_OTHERS
+
+
+def modules_that_meet_celery() -> Iterator[Path]:
+    for path in sorted(PACKAGE.rglob("*.py")):
+        if PACKAGE / "celery" in path.parents or "celery" in path.read_text():
+            yield path
+
+
+def test_no_other_module_uses_a_private_name_of_celery() -> None:
+    found = {
+        str(path.relative_to(PACKAGE)): private_names(path.read_text()) for path in modules_that_meet_celery()
+    }
+    assert found.pop("celery/compat.py") >= {"_context", "_tls", "_orig_run", "__trace__"}
+    assert {module: names for module, names in found.items() if names} == {}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "request._context",
+        "task.__trace__ = tracer",
+        "getattr(task, '_orig_run', None)",
+        "from celery import _state",
+        "from celery._state import default_app",
+        "import celery._state",
+        "sys.modules['celery._state']",
+        "class Ours(Scheduler):\n def tick(self): self._do_sync()",
+        "class Ours(Scheduler):\n def _ensure_connected(self): ...",
+    ],
+)
+def test_each_way_to_use_one_is_noticed(source: str) -> None:
+    assert private_names(source)
+
+
+def test_the_installed_celery_has_all_names() -> None:
+    compat.check()
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [
+        (Request, "_context"),
+        (Request, "_already_revoked"),
+        (Request, "_already_cancelled"),
+        (Request, "_apply_result"),
+        (Request, "_eta_timer_entry"),
+        (Request, "_retry_worker_lost"),
+        (Task, "_default_request"),
+        (Task, "__trace__"),
+        (Signal, "_clear_dead_receivers"),
+        (celery.beat.Scheduler, "_ensure_connected"),
+    ],
+)
+def test_a_missing_name_is_named(owner: type, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not hasattr(owner, name):
+        assert celery.VERSION < (5, 7), "it is new in that version"
+        return
+    monkeypatch.delattr(owner, name)
+    with pytest.raises(ConfigurationError, match=rf"has no {owner.__name__}\.{name}, which jobguard needs"):
+        compat.check()
+
+
+def test_a_beat_or_worker_without_one_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(Request, "_context")
+    app = Celery(set_as_current=False)
+    for start in (lambda: Scheduler(app, lazy=True), lambda: GuardTasks(SimpleNamespace(app=app))):
+        with pytest.raises(SystemExit, match=r"^jobguard: Celery .* upgrade jobguard, or install"):
+            start()
