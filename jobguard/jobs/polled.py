@@ -7,7 +7,11 @@ answer about the present.
 To tell the two apart, jobguard watches whether a schedule reads its clock, which shows the moment in
 question. An answer that was given without reading it is about the present, and is called timeless.
 
-Invariant: no schedule is asked twice about one moment, because a database may have changed in between.
+A schedule may also read both its clock and a database. So the leader notes in the store when the answer was
+last "not due", and its successor continues from there, by asking about that moment again. If the answer has
+changed, it does not depend on the time alone, and counts as timeless too.
+
+Invariant: an answer about a moment is final, because a database may have changed since.
 """
 
 from bisect import bisect_left, bisect_right
@@ -46,6 +50,7 @@ class _Answers:
     times: list[datetime] = field(default_factory=list)  # where the search began, then the nominal times
     next: datetime = _NEVER  # the moment to ask about next
     timeless: bool = False  # of the last answer
+    not_due_at: datetime | None = None  # the moment of the last answer, if that was "not due" by the clock
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +94,8 @@ class Polled:
         """Return the nominal times later than `moment`, up to `now`."""
         moment = self._not_before_start(moment)
         found = self._since(moment)
+        if found.not_due_at and now - found.next >= found.next - found.not_due_at:
+            found.next = found.not_due_at  # several questions are overdue, so first see if that answer holds
         looks = in_vain = 0
         while found.next <= now and not self.window.has_ended(found.next):
             looks, in_vain = looks + 1, in_vain + 1
@@ -105,6 +112,17 @@ class Polled:
         known = found.times[bisect_right(found.times, last) :]
         following = known[0] if known else found.next
         return None if self.window.has_ended(following) else following
+
+    def not_due_at(self, last: datetime) -> datetime | None:
+        """Return up to which moment the schedule has said that it was not due after its run at `last`."""
+        found = self._answers
+        return found.not_due_at if found.times[-1:] == [self._not_before_start(last)] else None
+
+    def resume(self, last: datetime, not_due_at: datetime | None) -> None:
+        """Continue from another beat's `not_due_at`, unless this beat has got further."""
+        found = self._since(self._not_before_start(last))
+        if not_due_at and not_due_at >= found.next:
+            found.next = found.not_due_at = not_due_at
 
     def period(self, nominal: datetime) -> timedelta | None:
         """Return the time from `nominal` to the next nominal time, or to the next question if unknown."""
@@ -127,7 +145,7 @@ class Polled:
         position = bisect_left(found.times, nominal)
         if found.times[position : position + 1] != [nominal]:
             # Another beat found this nominal time, so the search continues from there.
-            found.times, found.next, found.timeless = [nominal], nominal, False
+            found.times, found.next, found.timeless, found.not_due_at = [nominal], nominal, False, None
         return found
 
     def _look(self, at: datetime, now: datetime) -> bool:
@@ -135,7 +153,8 @@ class Polled:
         found = self._answers
         last = found.times[-1]
         answer = self.ask(last, at)
-        if answer.timeless:
+        timeless = answer.timeless or (answer.due and at == found.not_due_at)
+        if timeless:
             at = max(at, now.replace(microsecond=0))
         due = answer.due and at > last
         if due:
@@ -143,8 +162,8 @@ class Polled:
             if len(found.times) > 2 * _REMEMBERED:
                 del found.times[:-_REMEMBERED]
         # If it is due again within the second of the last run, ask again in the next second.
-        found.next = at + _SECOND if answer.timeless and answer.due and not due else _following(at, answer)
-        found.timeless = answer.timeless
+        found.next = at + _SECOND if timeless and answer.due and not due else _following(at, answer)
+        found.timeless, found.not_due_at = timeless, None if timeless or answer.due else at
         return due
 
 

@@ -255,12 +255,12 @@ class Definitions:
                 self.jobs[job.name], self.cursors[job.name] = job, cursor
                 self.revisions[job.name] = old.mod_revision
                 return None
-            start, written_in = cursor.record.nominal, cursor.record.cluster
+            following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
         else:
             since = start_of_new_times(self._owner, now)
             new = job.definition(since, self.version, self.host)
-            start, written_in = max(cursor.record.nominal, since) if cursor else since, self.cluster
-        following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=written_in)
+            start = max(cursor.record.nominal, since) if cursor else since
+            following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=self.cluster)
         step = deploy_transactions.install(
             self.keys,
             self.fence,

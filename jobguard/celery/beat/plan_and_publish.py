@@ -30,6 +30,7 @@ from jobguard.celery.beat.install_definitions import Definitions, Installation
 from jobguard.celery.beat.send_as_leader import AFTER_FAILURE, LONG_AGO, Stale, isolated, send, send_all
 from jobguard.client import Client
 from jobguard.errors import ServerError
+from jobguard.jobs.polled import Polled
 from jobguard.jobs.times import Due, next_look
 from jobguard.runs import beat_transactions
 from jobguard.runs.keys import Keys
@@ -236,16 +237,22 @@ class Leader:
         older = is_from_backup(cursor.record, cluster)
         elsewhere = may_have_run_until(cursor.record, cluster, replaced_at=seen, clock_offset=ahead, now=now)
         until = elsewhere if older and elsewhere else now
+        polled = job.times if isinstance(job.times, Polled) else None
+        if polled:
+            polled.resume(cursor.record.nominal, cursor.record.not_due_at)
         found = job.due(cursor.record.nominal, self._plan_until(name, cursor.record.nominal, until))
-        if found.upto is None and not older:
-            return None
         reached = found.upto or cursor.record.nominal
+        not_due_at = polled.not_due_at(reached) if polled else None
+        if found.upto is None and not older and not_due_at == cursor.record.not_due_at:
+            return None
         if elsewhere:
             found = found.not_started(RESTORED, elsewhere)
         control = definitions.controls[name]
         opens, dones = self._open_or_end(job, found, control.record if control else Control(), now, planner)
         opens = [msgspec.structs.replace(each, cluster=cluster) for each in opens]
-        following = Cursor(nominal=reached, nonce=secrets.token_hex(8), cluster=cluster)
+        following = Cursor(
+            nominal=reached, nonce=secrets.token_hex(8), cluster=cluster, not_due_at=not_due_at
+        )
         step = beat_transactions.plan(
             self.keys,
             self.fence,

@@ -123,6 +123,7 @@ class Cursor(Record, frozen=True, kw_only=True):
     nominal: datetime
     nonce: str  # of the transaction that wrote it, so that its sender recognises it after a lost answer
     cluster: str = ""  # where it was written; in another cluster it comes from a backup
+    not_due_at: datetime | None = None  # a polled schedule was not due from `nominal` until then
 
 
 study(*structs_in(globals()))

@@ -2,6 +2,7 @@
 
 import pickle
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any
@@ -241,6 +242,56 @@ def test_an_answer_about_a_moment_is_final(stage: Stage, app: Celery) -> None:
     led(stage, leader, 15)
     assert stage.sent == [("02:05:00", 1, 0), ("02:05:10", 1, 0)]
     assert stage.done() == []
+
+
+class Dirty(Flag):
+    """As Saleor's schedules, this reads the clock for the wait, and a database for the answer."""
+
+    def is_due(self, last_run_at: datetime) -> Any:
+        left = 60 - (self.now() - last_run_at).total_seconds()
+        return schedstate(is_due=super().is_due(last_run_at).is_due, next=left if left > 0 else 60)
+
+
+@pytest.mark.parametrize("without_leader_s", [4, 600])
+@pytest.mark.parametrize("successor", ["new", "led before", "deployed"])
+def test_no_run_is_missed_because_a_database_has_changed_at_a_takeover(
+    stage: Stage, app: Celery, successor: str, without_leader_s: int
+) -> None:
+    first, second = Dirty(), Dirty()
+    jobs = [Job("work", "t", planned(app, each).times, job().policy, 0) for each in (first, second)]
+    if successor == "led before":
+        led(stage, stage.term(jobs[1]), 100)
+    led(stage, stage.term(jobs[0]), 1830)
+    second.up, second.asked = True, 0
+    stage.now += timedelta(seconds=without_leader_s)
+    stage.term(replace(jobs[1], task="other") if successor == "deployed" else jobs[1]).plan_due()
+    assert stage.done() == []
+    assert stage.sent == [(f"{stage.now:%H:%M:%S}", 1, 0)]
+    assert second.asked <= 2
+
+
+def test_no_run_is_missed_if_the_same_beat_leads_again_after_an_outage(stage: Stage, app: Celery) -> None:
+    dirty = Dirty()
+    own = Job("work", "t", planned(app, dirty).times, job().policy, 0)
+    led(stage, stage.term(own), 100)
+    dirty.up = True
+    stage.at(700)
+    stage.term(own).plan_due()
+    assert (stage.sent, stage.done()) == ([("02:11:40", 1, 0)], [])
+
+
+def test_a_schedule_that_reads_only_the_clock_is_caught_up_after_a_takeover(
+    stage: Stage, app: Celery
+) -> None:
+    def own() -> Job:
+        return Job("work", "t", planned(app, OfficeHours()).times, job().policy, 0)
+
+    stage.at(6.5 * 3600)
+    led(stage, stage.term(own()), 2400)  # until 09:10
+    stage.at(8.2 * 3600)
+    stage.term(own()).plan_due()
+    assert [nominal for nominal, _, _ in stage.sent] == ["09:00:00", "10:00:00"]
+    assert [f"{each.nominal:%H:%M:%S}" for each in stage.done()] == ["09:20:00", "09:40:00"]
 
 
 def test_an_answer_survives_a_plan_that_failed(app: Celery) -> None:
