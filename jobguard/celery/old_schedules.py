@@ -12,13 +12,16 @@ from hashlib import sha256
 from importlib import import_module
 from pathlib import Path
 from socket import gethostname
-from typing import Any
+from typing import Any, TypeVar
 
+import msgspec
 from celery import Celery
 from celery import schedules as celery_schedules
 from celery.utils.time import maybe_make_aware
+from kombu.utils import json as kombu_json
 
 from jobguard.celery.beat.check_namespace import CLEAN_UP
+from jobguard.celery.beat.crontab_zones import named_zone
 from jobguard.celery.beat.entries import times_said
 from jobguard.client import Client
 from jobguard.doctor import named
@@ -33,12 +36,16 @@ from jobguard.runs.records.schedule import StoredSchedule
 
 _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
+_Json = TypeVar("_Json", list[Any], dict[str, Any])
 IN_BEAT_SCHEDULE = "the new beats have it from beat_schedule"
 IN_CODE = "only code knows its times: put it into beat_schedule"
 
 
 def old_schedules(app: Celery, scheduler: str) -> list[OldSchedule]:
     """Return all jobs of another scheduler, by name. Raises ConfigurationError if they cannot be read."""
+    # As at the start of a beat. Many apps add their entries to beat_schedule only when they are finalized.
+    app.loader.import_default_modules()
+    app.finalize()
     found = [each for each in _READERS[scheduler](app) if each.job != CLEAN_UP]  # the beats have their own
     ours = {name: OldSchedule(job=name, problem=IN_BEAT_SCHEDULE) for name in app.conf.beat_schedule}
     return sorted((ours.get(each.job, each) for each in found), key=lambda each: each.job)
@@ -73,88 +80,115 @@ def _has_ended(beat: OtherBeat) -> bool:
     return beat.host == gethostname() and not Path(f"/proc/{beat.pid}").exists()
 
 
+# --- django-celery-beat ---------------------------------------------------------------------------
+
+
 def _django(app: Celery) -> Iterator[OldSchedule]:
-    app.loader.import_default_modules()
     try:
         apps = import_module("django.apps").apps
         rows = list(apps.get_model("django_celery_beat", "PeriodicTask")._default_manager.all())
     except Exception as error:
         raise ConfigurationError(f"the tables of django-celery-beat cannot be read: {error}") from error
+    return (_read_one(row.name, partial(_row, app, row)) for row in rows)
+
+
+def _row(app: Celery, row: Any) -> OldSchedule:
+    # Without USE_TZ the fields have no zone, and django-celery-beat reads them as UTC.
+    last, start, end = (
+        moment and maybe_make_aware(moment)
+        for moment in (row.last_run_at or row.date_changed, row.start_time, row.expires)
+    )
+    times = _times_of_row(app, row)
+    if start and not isinstance(times, At):  # an interval's first run is at `start`, and no run is before it
+        last = max(last, start - (times.period if isinstance(times, Every) else _SECOND))
+    headers = _json_field(row, "headers", dict)
+    options = {name: getattr(row, name) for name in ("queue", "exchange", "routing_key", "priority")}
+    options |= {"headers": headers, "expires": end.isoformat() if end else row.expire_seconds}
+    options = {name: value for name, value in options.items() if value not in (None, "", {})}
+    message = _message(
+        app, row.task, _json_field(row, "args", list), _json_field(row, "kwargs", dict), options
+    )
+
     now = datetime.now(UTC)
-    for row in rows:
-        for name in ("last_run_at", "date_changed", "start_time", "expires"):
-            if moment := getattr(row, name):  # without USE_TZ, all are in UTC
-                setattr(row, name, maybe_make_aware(moment))
-        last, start = row.last_run_at or row.date_changed, row.start_time
-        if start and row.interval:  # its first run is at `start`
-            last = max(last, start - row.schedule.run_every)
-        options = {name: getattr(row, name) for name in ("queue", "exchange", "routing_key", "priority")}
-        expires = row.expires or row.expire_seconds
-        options |= {
-            "headers": json.loads(row.headers or "{}"),
-            "expires": expires.isoformat() if isinstance(expires, datetime) else expires,
-        }
-        paused, until = "", None
-        if not row.enabled or (row.one_off and row.total_run_count):  # its beat had yet to disable it
-            paused = "it was disabled in django-celery-beat"
-        elif row.expires and row.expires <= now:
-            paused = "it has expired"
-        elif start and start > now:
-            paused, until = "it starts later", start.replace(microsecond=0)
-        yield _old(
-            row.name,
-            partial(_times_of_row, app, row),
-            {
-                "task": row.task,
-                "args": json.loads(row.args or "[]"),
-                "kwargs": json.loads(row.kwargs or "{}"),
-                "options": {name: value for name, value in options.items() if value not in (None, "", {})},
-            },
-            last,
-            enabled=row.enabled,
-            once=row.one_off,
-            paused=paused,
-            until=until,
-        )
+    paused, paused_until, until = "", None, end if end and end > now else None
+    if not row.enabled or (row.one_off and row.total_run_count):  # its beat had yet to disable it
+        paused = "it was disabled in django-celery-beat"
+    elif end and not until:
+        paused = "it has expired"
+    elif start and start > now:
+        paused, paused_until = "it starts later", start.replace(microsecond=0)
+
+    # django-celery-results stores this header with each result.
+    sent = message | {"options": message["options"] | {"headers": headers | {"periodic_task_name": row.name}}}
+    return OldSchedule(
+        job=row.name,
+        definition=Definition(**sent, **_when(times, last, row.one_off), until=until),
+        digest=_digest(times, message, once=row.one_off, enabled=row.enabled),
+        last_run_at=last if last <= now and not paused else None,
+        paused=paused,
+        paused_until=paused_until,
+    )
 
 
 def _times_of_row(app: Celery, row: Any) -> Times:
-    if row.clocked:
-        return At(maybe_make_aware(row.clocked.clocked_time))
-    if row.crontab:
-        said = row.crontab
-        schedule = celery_schedules.crontab(
-            said.minute, said.hour, said.day_of_week, said.day_of_month, said.month_of_year, app=app
+    if not (row.interval or row.crontab or row.solar or row.clocked):
+        raise ConfigurationError("it has no schedule")
+    schedule = row.schedule
+    schedule.app = app
+    if hasattr(schedule, "clocked_time"):
+        return At(schedule.clocked_time)
+    if isinstance(schedule, celery_schedules.crontab):
+        # Its zone is the row's or, with DJANGO_CELERY_BEAT_TZ_AWARE = False, the app's.
+        fields = row.crontab
+        plain = celery_schedules.crontab(
+            fields.minute, fields.hour, fields.day_of_week, fields.day_of_month, fields.month_of_year, app=app
         )
-        return times_said(row.name, schedule, Policy(zone=said.timezone))
-    return times_said(row.name, row.schedule, Policy())
+        return times_said(row.name, plain, Policy(zone=named_zone(schedule.tz)))
+    return times_said(row.name, schedule, Policy())
+
+
+def _json_field(row: Any, name: str, kind: type[_Json]) -> _Json:
+    try:
+        value = kombu_json.loads(getattr(row, name) or "null") or kind()  # type: ignore[no-untyped-call]
+    except ValueError as error:
+        raise ConfigurationError(f"its field {name} is not JSON: {error}") from None
+    if not isinstance(value, kind):
+        raise ConfigurationError(f"its field {name} is not a JSON {'list' if kind is list else 'object'}")
+    return value
+
+
+# --- redbeat --------------------------------------------------------------------------------------
 
 
 def _redbeat(app: Celery) -> Iterator[OldSchedule]:
     try:
         redbeat = import_module("redbeat.schedulers")
-        redbeat.ensure_conf(app)
-        prefix = app.redbeat_conf.key_prefix
-        own = {f"{prefix}{name}" for name in (":schedule", ":statics", ":lock")}
-        keys = [key for key in redbeat.get_redis(app).scan_iter(f"{prefix}*") if key not in own]
-        entries = [redbeat.RedBeatSchedulerEntry.from_key(key, app=app) for key in keys]
+        conf = redbeat.ensure_conf(app)
+        keys = redbeat.get_redis(app).zrange(conf.schedule_key, 0, -1)  # redbeat sends no other key's entry
     except Exception as error:
         raise ConfigurationError(f"the keys of redbeat cannot be read: {error}") from error
-    for entry in entries:
-        yield _old(
-            entry.name,
-            partial(times_said, entry.name, entry.schedule, Policy()),
-            {
-                "task": entry.task,
-                "args": list(entry.args or ()),
-                "kwargs": dict(entry.kwargs or {}),
-                "options": dict(entry.options or {}),
-            },
-            entry.last_run_at,
-            enabled=entry.enabled,
-            paused="" if entry.enabled else "it was disabled in redbeat",
-        )
+    return (_read_one(key.removeprefix(conf.key_prefix), partial(_entry, app, key)) for key in keys)
 
+
+def _entry(app: Celery, key: str) -> OldSchedule:
+    try:
+        entry = import_module("redbeat.schedulers").RedBeatSchedulerEntry.from_key(key, app=app)
+    except KeyError as error:
+        if error.args != (key,):
+            raise
+        raise ConfigurationError("its key has no definition") from None
+    times, last = times_said(entry.name, entry.schedule, Policy()), entry.last_run_at
+    message = _message(app, entry.task, list(entry.args or ()), dict(entry.kwargs or {}), entry.options or {})
+    return OldSchedule(
+        job=entry.name,
+        definition=Definition(**message, **_when(times, last, once=False)),
+        digest=_digest(times, message, once=False, enabled=entry.enabled),
+        last_run_at=last if last and last <= datetime.now(UTC) and entry.enabled else None,
+        paused="" if entry.enabled else "it was disabled in redbeat",
+    )
+
+
+# --- both -----------------------------------------------------------------------------------------
 
 _READERS: Mapping[str, Callable[[Celery], Iterator[OldSchedule]]] = {
     "django-celery-beat": _django,
@@ -163,33 +197,43 @@ _READERS: Mapping[str, Callable[[Celery], Iterator[OldSchedule]]] = {
 SCHEDULERS = tuple(_READERS)
 
 
-def _old(
-    job: str,
-    times: Callable[[], Times],
-    message: dict[str, Any],
-    last_run_at: datetime | None,
-    *,
-    enabled: bool,
-    once: bool = False,
-    paused: str = "",
-    until: datetime | None = None,
-) -> OldSchedule:
-    said, definition, problem = "", None, ""
+def _read_one(job: str, read: Callable[[], OldSchedule]) -> OldSchedule:
+    """Read one row or key. Whatever is wrong with it becomes its problem, and affects no other."""
     try:
-        found = times()
-        said, definition = found.fingerprint, Definition(**message, **_when(found, last_run_at, once))
+        return read()
     except ConfigurationError as error:
-        problem = str(error)
-    owes = last_run_at is not None and last_run_at <= datetime.now(UTC) and not paused
-    return OldSchedule(
-        job=job,
-        definition=definition,
-        problem=problem,
-        digest=sha256(repr((said, message, once, enabled)).encode()).hexdigest()[:16],
-        last_run_at=last_run_at if owes else None,
-        paused=paused,
-        paused_until=until,
+        return OldSchedule(job=job, problem=str(error))
+    except Exception as error:  # noqa: BLE001 - the other scheduler's code may raise anything for odd data
+        return OldSchedule(job=job, problem=f"it cannot be read: {type(error).__name__}: {error}")
+
+
+def _message(
+    app: Celery, task: str, args: list[Any], kwargs: dict[str, Any], options: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the parts of a Definition that say what is sent, as plain JSON.
+
+    Celery's JSON serializer writes a datetime, a UUID or a Decimal as an object that names its type. That
+    object is stored and sent as it is, so the worker decodes the original value.
+    """
+    stored_args, stored_kwargs = stored = json.loads(json.dumps([args, kwargs], cls=kombu_json.JSONEncoder))
+    serializer = options.get("serializer") or getattr(
+        app.tasks.get(task), "serializer", app.conf.task_serializer
     )
+    if serializer != "json" and stored != [args, kwargs]:
+        raise ConfigurationError(
+            f"its arguments are not plain JSON, and it is sent as {serializer}: put it into beat_schedule"
+        )
+    return {
+        "task": task,
+        "args": stored_args,
+        "kwargs": stored_kwargs,
+        "options": msgspec.to_builtins(options),
+    }
+
+
+def _digest(times: Times, message: dict[str, Any], *, once: bool, enabled: bool) -> str:
+    """Return a hash that changes when the job is edited there. Stores keep it, so its form must stay."""
+    return sha256(repr((times.fingerprint, message, once, enabled)).encode()).hexdigest()[:16]
 
 
 def _when(times: Times, last_run_at: datetime | None, once: bool) -> dict[str, Any]:

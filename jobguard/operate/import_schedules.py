@@ -104,7 +104,8 @@ def _move(client: Client, scheduler: str, old: OldSchedule, actor: Actor, write:
         unchanged = compare_mod(names[0], stored.schedule.mod_revision if stored.schedule else 0)
         if not commit(client, audit, [unchanged], writes):
             return Move(job=old.job, step="differs", text="it was changed meanwhile")
-    elif write and not stored.has_seen(old):
+    elif write and not stored.has_seen(old) and (old.digest or not stored.noted):
+        # An unreadable job keeps its note. A new note would make it look changed here once it is fixed.
         client.txn_until_known(success=[note])
     return move
 

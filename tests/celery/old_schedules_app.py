@@ -42,7 +42,8 @@ if not os.environ.get("TEST_OLD"):
 @app.task(name="shop.digest", bind=True)
 def digest(self: Any, *args: object, job: str, **kwargs: object) -> None:
     sent_by_us = getattr(self.request, "jobguard", None)
-    line = {"job": job, "nominal": sent_by_us and sent_by_us["nominal"]}
+    line = {"job": job, "nominal": sent_by_us and sent_by_us["nominal"], "kwargs": repr(kwargs)}
+    line["named"] = getattr(self.request, "periodic_task_name", None)
     with Path(os.environ["TEST_JOURNAL"]).open("a") as journal:
         journal.write(json.dumps(line) + "\n")
 
@@ -94,7 +95,8 @@ def fill_redis() -> None:
         "nightly": crontab(minute="30", hour="2", app=app),
         "often": schedule(timedelta(seconds=PERIOD_S), app=app),
     }.items():
-        entry = RedBeatSchedulerEntry(name, "shop.digest", times, kwargs={"job": name}, app=app)
+        kwargs = {"job": name, "since": datetime(2026, 1, 1, tzinfo=UTC)}
+        entry = RedBeatSchedulerEntry(name, "shop.digest", times, kwargs=kwargs, app=app)
         entry.last_run_at = LAST
         entry.save()
 

@@ -94,8 +94,12 @@ def test_periodic_tasks_of_django_keep_their_times(client: Client, environment: 
     assert observed(client, "starts later").paused_until == datetime(2099, 1, 1, tzinfo=UTC)
     said = get(client, "with arguments")
     assert (said.args, said.kwargs) == ([1, "a"], {"job": "with arguments"})
-    assert get(client, "with a queue").options == {"queue": "mail", "priority": 3, "headers": {"x": 1}}
-    assert get(client, "expires").options == {"expires": 60}
+    assert get(client, "with a queue").options == {
+        "queue": "mail",
+        "priority": 3,
+        "headers": {"x": 1, "periodic_task_name": "with a queue"},
+    }
+    assert get(client, "expires").options["expires"] == 60
     assert observed(client, "interval").since.replace(microsecond=0) == LAST, "what was due since is owed"
 
     again = bring(environment, "django-celery-beat", "--yes")
@@ -108,7 +112,7 @@ def test_jobs_of_redbeat_keep_their_times(client: Client, environment: dict[str,
     assert {job: move["step"] for job, move in moved.items()} == {"nightly": "add", "often": "add"}
     assert observed(client, "nightly").text == "30 2 * * * Europe/Berlin dst=once"
     assert get(client, "often").offset_seconds == 197
-    assert get(client, "often").kwargs == {"job": "often"}
+    assert get(client, "often").kwargs["job"] == "often"
 
 
 def test_the_doctor_says_what_has_changed_since_the_import(bench: Bench, client: Client) -> None:
@@ -160,6 +164,18 @@ def test_an_import_is_repeated_if_the_old_beat_had_gone_on(client: Client) -> No
         old = OldSchedule(job="digest", definition=how, digest="1", last_run_at=last)
         import_schedules(client, "redbeat", [old], actor=Actor("ann", "cli"), write=True)
         assert observed(client, "digest").since == last
+
+
+def test_a_job_that_was_unreadable_for_a_while_is_imported_again(client: Client) -> None:
+    steps = []
+    for old in (
+        OldSchedule(job="digest", definition=Definition(task="shop.digest", every_seconds=300), digest="1"),
+        OldSchedule(job="digest", problem="its field args is not JSON"),
+        OldSchedule(job="digest", definition=Definition(task="shop.digest", every_seconds=600), digest="2"),
+    ):
+        (move,) = import_schedules(client, "redbeat", [old], actor=Actor("ann", "cli"), write=True)
+        steps.append(move.step)
+    assert steps == ["add", "cannot", "change"]
 
 
 @pytest.mark.parametrize(
@@ -229,6 +245,9 @@ def test_a_project_moves_over_without_a_missed_and_without_a_double_run(
     with beat(start):
         until(lambda: ran(by_us=True).keys() >= often, "the new beat sends")
 
+    lines = map(json.loads, bench.journal_path.read_text().splitlines())
+    received = {(line["job"], line["named"], line["kwargs"]) for line in lines}
+    assert len(received) == len({job for job, *_ in received}), "a task gets the same from both beats"
     old, new = ran(by_us=False), ran(by_us=True)
     for job, (sent, due) in before.items():
         assert len(old[job]) == sent, job
