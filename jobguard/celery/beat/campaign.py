@@ -30,9 +30,8 @@ IDLE_LIMIT_S = STALLED_S
 _LOOK_S = 0.5
 _AGAIN_S = 0.5
 _STAND_BACK_S = 5.0
-_FIRST_OWNER_CHECK_S = 3.0
-"""Two beats that start at once in two new stores can find each other only after both lead. So the first check
-comes early."""
+_EARLY_OWNER_CHECK_S = 3.0
+"""A new leader checks this soon, because it may have stood by for long. So does one that is still unsure."""
 _OWNER_CHECK_S = 60.0
 _OFFSET_BLUR_S = 2.0  # by which two looks at the same clocks may differ; that is no news for the log
 _RESIGN_S = 0.8
@@ -42,9 +41,17 @@ _RESIGN_AGAIN_S = 0.02
 class Campaign:
     """Keeps this beat a candidate for leadership, in a thread that starts with the object."""
 
-    def __init__(self, settings: Settings, objection: Callable[[Client], str] = lambda _: "") -> None:
-        """`objection` returns why this beat must not lead, or an empty text if it may."""
-        self._objection = objection
+    def __init__(
+        self,
+        settings: Settings,
+        objection: Callable[[Client], str] = lambda _: "",
+        is_unsure: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`objection` returns why this beat must not lead, or an empty text if it may.
+
+        `is_unsure` says that this answer may soon change.
+        """
+        self._objection, self._is_unsure = objection, is_unsure
         self._settings = settings
         self._client = Client.from_settings(settings)
         self._election = self._client.election("beat", settings.session_ttl)
@@ -163,12 +170,14 @@ class Campaign:
         self.turn_finished()
         with suppress(NotHolder):  # resigned meanwhile
             self._election.session.recover_after_elections()
-        next_check = time.monotonic() + _FIRST_OWNER_CHECK_S
+        next_check = time.monotonic() + _EARLY_OWNER_CHECK_S
         while self.may_recover() and self._clock_agrees(ask_store=False) and not self._is_idle():
             if time.monotonic() >= next_check:
                 if self._has_another_owner():
                     break
-                next_check = time.monotonic() + _OWNER_CHECK_S
+                next_check = time.monotonic() + (
+                    _EARLY_OWNER_CHECK_S if self._is_unsure() else _OWNER_CHECK_S
+                )
             self._closed.wait(_LOOK_S)
             if self._closed.is_set():
                 return

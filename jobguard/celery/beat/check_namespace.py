@@ -5,11 +5,16 @@ start every run twice. A beat that finds this out does not lead, and says which 
 
 Hosts may know one broker by different addresses, and a broker may move. So another address does not prove
 that it is another broker, and the beat asks the workers instead.
+
+Of two stores, the one with the older `Identity` stays in use. If both are new and have none, each beat first
+writes its own, and then looks at the other store. So at least one of them sees the other.
 """
 
+import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
+from datetime import timedelta
 from threading import Thread
 from typing import Any
 
@@ -21,12 +26,13 @@ from jobguard.celery.ask_workers import ask, can_be_asked, route_of
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.worker.remote_control import SERVES, Serves, broker_address, read_serves
 from jobguard.client import Client
+from jobguard.etcd.txn import compare_absent, get_op, put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs.keys import Keys, cluster_name
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import Identity, StoredSchedule
 from jobguard.runs.restore import is_from_backup
-from jobguard.runs.transaction_parts import see
+from jobguard.runs.transaction_parts import first, see
 from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
@@ -38,6 +44,11 @@ _WORKER_LOOKS_S = 0.5
 """A worker that was asked has read its store again after this time."""
 _PATIENCE_S = 3.0
 """How long to wait for a silent broker. A beat may lead without one, too."""
+_HEAD_START = timedelta(seconds=3)
+"""How old a store's identity must be before its beat ignores another store that has none. An identity that is
+written there afterwards is then the younger one, even if the clocks of the two stores differ a little."""
+_NEW_STORE = timedelta(minutes=1)
+"""For so long after a first start, the workers of another store may be starting too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +102,31 @@ class NamespaceOwner:
         self._asking: Thread | None = None
         self._broker_names = {"", self.project.broker}  # of our broker; an empty name tells nothing
         self._warned: set[str] = set()
+        self._met_new_store = False  # at the last question, a worker used another store without an identity
+        self._unsure = True
+
+    def before_leading(self, client: Client) -> str:
+        """Return the `objection` to this beat's leadership. If two new stores compete, settle that first."""
+        asked_at = client.store_time()
+        objection = self.objection(client)
+        if objection or not self._met_new_store:
+            return objection
+        if asked_at - self._ensure_identity(client).since >= _HEAD_START:
+            return ""
+        time.sleep(_HEAD_START.total_seconds())
+        return self.objection(client)
+
+    def is_unsure(self) -> bool:
+        """Return whether workers of another store may still show up, so the beat should ask again soon."""
+        return self._unsure and self._app.conf.worker_enable_remote_control
+
+    def _ensure_identity(self, client: Client) -> Identity:
+        # It names no app and no broker, because this beat may never lead. The first leader adds them.
+        key, cluster = self._keys.identity(), cluster_name(client.cluster_id())
+        new = Identity(id=secrets.token_hex(8), since=client.store_time(), cluster=cluster)
+        answer = client.txn([compare_absent(key)], [put_op(key, encode(new))], [get_op(key)])
+        there = None if answer.succeeded else see(first(answer, 0), Identity)
+        return there.record if there else new
 
     def objection(self, client: Client, *, ask_workers: bool = True) -> str:
         """Return why this beat must not lead, in a sentence that says what to do; empty if it may.
@@ -104,6 +140,8 @@ class NamespaceOwner:
         if not ask_workers:
             return ""
         answering = self._ask("ping")
+        self._met_new_store = False
+        self._unsure = not answering or owner is None or client.store_time() - owner.since < _NEW_STORE
         if answering is None:
             return ""
         listed = {parts[1] for parts in self._keys_under(client, "workers")}
@@ -161,6 +199,7 @@ class NamespaceOwner:
         for node, serves in self._other_guarded_workers(strangers).items():
             theirs = serves.identity
             if theirs is None:
+                self._met_new_store = True
                 continue
             same = owner is not None and theirs.id == owner.id
             if same and serves.cluster in ("", our_cluster):

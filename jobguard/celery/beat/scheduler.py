@@ -362,7 +362,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
 
     def _ensure_campaign(self) -> Campaign:
         if self._campaign is None:
-            self._campaign = Campaign(self._settings, self._namespace_owner.objection)
+            owner = self._namespace_owner
+            self._campaign = Campaign(self._settings, owner.before_leading, owner.is_unsure)
             self._standby = Standby(self._settings, lambda: self._term is not None, self._stand_back)
             self._standby.start()
             if self._settings.heartbeat:

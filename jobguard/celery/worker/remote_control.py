@@ -85,7 +85,7 @@ class Serves(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     namespace: str
     endpoints: tuple[str, ...]
-    identity: Identity | None = None  # None until a beat has led there
+    identity: Identity | None = None  # None until a beat has written it
     cluster: str = ""  # the store's, as records name it
 
 

@@ -99,6 +99,21 @@ def test_a_beat_that_is_closed_before_its_election_does_not_campaign(bench: Benc
         assert not second._thread.is_alive()
 
 
+def test_a_leader_that_is_unsure_of_its_namespace_soon_checks_again(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.celery.beat.campaign._EARLY_OWNER_CHECK_S", 0.0)
+    monkeypatch.setattr("jobguard.celery.beat.campaign._OWNER_CHECK_S", 3600.0)
+    answers = iter([""] * 3)  # before the election, and twice as the leader
+    settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=TTL_S)
+    campaign = Campaign(settings, lambda _: next(answers, "another store"), lambda: True)
+    try:
+        until(lambda: campaign.stands_back, "it has found the other store")
+        assert campaign.fence() is None
+    finally:
+        campaign.close()
+
+
 def test_leadership_that_the_store_has_ended_is_won_again_under_a_new_fence(bench: Bench) -> None:
     with candidate(bench) as campaign:
         fence = wait_for_lead(campaign)

@@ -4,20 +4,21 @@ import json
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from celery import Celery
 
+from jobguard.celery.beat import check_namespace
 from jobguard.celery.beat.check_namespace import CLEAN_UP, NamespaceOwner, Project
 from jobguard.celery.beat.entries import PlainMessage
 from jobguard.celery.worker.remote_control import SERVES, Serves, asked_at, read_serves, tell_serves
 from jobguard.client import Client
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys, cluster_name
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import Identity, StoredSchedule
 from jobguard.runs.records.worker import Worker
 from jobguard.schedules import take_over
@@ -84,6 +85,20 @@ def test_a_beat_with_a_store_of_its_own_behind_the_same_broker_stands_back(
     assert set(runs.values()) == {1}, runs
     assert {each["worker"] for each in journal(bench)} == {"w1@test"}
     assert not second.leads
+
+
+def test_of_two_beats_that_start_together_on_two_new_stores_only_one_ever_leads(
+    stage_of_beats: Beats, bench: Bench, stores: Callable[[Kind], Cluster]
+) -> None:
+    (other,) = stores("jobguard").nodes
+    urls = (bench.store.url, other.url)
+    for url in urls:
+        bench.worker(app="tests.celery.beat_app", TEST_GUARD="1", TEST_STORE=url)
+    both = [stage_of_beats.start(TEST_SCHEDULE=SHOP, TEST_STORE=url) for url in urls]
+    until(lambda: any("this beat stands back" in each.log for each in both), "one says what to do")
+    until(lambda: bench.journal_path.exists() and len(journal(bench)) >= 3, "the job runs")
+    assert sorted(each.leads for each in both) == [False, True]
+    assert set(Counter(each["id"] for each in journal(bench)).values()) == {1}
 
 
 # --- which beat may lead, given what the store and the workers say --------------------------------
@@ -269,6 +284,50 @@ def test_of_two_stores_with_one_namespace_the_older_one_goes_on(
     stage.client.delete(stage.keys.identity())  # a new store has none yet
     assert "set jobguard_endpoints to one store" in beside(newer)
     assert ours.app == "shop"
+
+
+def of_another_store(stage: Stage, identity: Identity | None) -> tuple[set[str], Serves]:
+    return {"celery"}, Serves(namespace=stage.keys.namespace, endpoints=("there",), identity=identity)
+
+
+@pytest.mark.parametrize(("theirs_earlier_s", "may"), [(None, True), (2, False), (-2, True)])
+def test_a_beat_marks_its_new_store_and_waits_for_the_beat_of_another_new_one(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, theirs_earlier_s: int | None, may: bool
+) -> None:
+    """The other beat may write its mark after ours, and still date it earlier, because clocks differ."""
+    workers = Workers(w1=of_another_store(stage, None))
+    marks: list[Identity] = []
+
+    def meanwhile(seconds: float) -> None:
+        if seconds > 1 and (kv := stage.client.get(stage.keys.identity())):
+            marks.append(decode(kv.value, Identity))
+            if theirs_earlier_s is not None:
+                since = marks[0].since - timedelta(seconds=theirs_earlier_s)
+                workers.nodes["w1"] = of_another_store(stage, Identity(id="theirs", since=since))
+
+    monkeypatch.setattr(check_namespace, "time", SimpleNamespace(sleep=meanwhile))
+    assert (namespace_owner(stage, "shop", A, workers, "orders").before_leading(stage.client) == "") is may
+    assert stage.term().definitions.identity == marks[0].id
+
+
+def test_only_a_beat_that_meets_another_new_store_marks_its_own(stage: Stage) -> None:
+    doctor = namespace_owner(stage, "shop", A, Workers(w1=of_another_store(stage, None)), "orders")
+    assert doctor.objection(stage.client) == ""
+    assert namespace_owner(stage, "shop", A, Workers(), "orders").before_leading(stage.client) == ""
+    assert stage.client.get(stage.keys.identity()) is None
+
+
+def test_a_beat_is_unsure_until_a_worker_has_answered_and_while_its_store_is_new(stage: Stage) -> None:
+    def is_unsure(workers: Workers, age: timedelta) -> bool:
+        stage.client.put(stage.keys.identity(), encode(Identity(id="first", since=datetime.now(UTC) - age)))
+        owner = namespace_owner(stage, "shop", A, workers, "orders")
+        assert owner.before_leading(stage.client) == ""
+        return owner.is_unsure()
+
+    ours, hour = Workers(w1=({"celery"}, None)), timedelta(hours=1)
+    assert not is_unsure(ours, hour)
+    assert is_unsure(Workers(), hour)
+    assert is_unsure(ours, timedelta())
 
 
 def test_two_projects_with_a_store_each_may_share_the_queue_of_celerys_own_task(stage: Stage) -> None:
