@@ -51,6 +51,7 @@ def work(self: Any) -> None:
         "worker": self.request.hostname,
         "nominal": header["nominal"],
         "n": header["n"],
+        "expires": self.request.expires,
     }
     with Path(os.environ["TEST_JOURNAL"]).open("a") as journal:
         journal.write(json.dumps(line) + "\n")

@@ -14,6 +14,8 @@ from jobguard.runs import claims
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.recovery import Workers
 from tests.celery.stage import START, Stage, finish, job, operators
+from tests.harness.beats import beats
+from tests.harness.workers import Bench, until
 
 WEEK = 604_800
 
@@ -148,3 +150,15 @@ def test_a_backfilled_run_expires_by_its_own_time(stage: Stage) -> None:
     assert [each.expires for each in stage.open()] == [
         each.nominal + timedelta(weeks=1) for each in stage.open()
     ]
+
+
+def test_a_worker_with_two_processes_runs_all_that_waited_and_each_knows_its_time(bench: Bench) -> None:
+    with beats(bench) as found:
+        found.start(TEST_SCHEDULE={"work": 2.0}, TEST_OPTIONS={"expires": WEEK}, TEST_TTL="20")
+        until(lambda: len(found.opened()) >= 3, "three runs wait")
+        waited = {each.nominal for each in found.opened()}
+        assert len(found.messages()) == 1
+        bench.worker("-c", "2", app="tests.celery.beat_app", TEST_GUARD="1", TEST_TTL="20")
+        until(lambda: len(bench.journal()) >= len(waited), "as many have run")
+    derived = [datetime.fromisoformat(each["expires"]) - timedelta(weeks=1) for each in bench.journal()]
+    assert derived[: len(waited)] == sorted(waited)
