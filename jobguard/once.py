@@ -5,11 +5,13 @@ wait until the run has ended, and one of them takes over if its host dies.
 """
 
 import functools
+import hashlib
 import inspect
 import logging
 import os
 import secrets
 import socket
+import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -17,6 +19,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from types import FrameType
 from typing import Any, ParamSpec, TypeVar, overload
 
 import msgspec
@@ -37,11 +40,11 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_created, delete_op, prefix_end
 from jobguard.etcd.wire import Compare
 from jobguard.host.local_zone import local_zone
-from jobguard.jobs.host_times import CLOCK_OFF_MAX, host_times, period_text, planned_time
+from jobguard.jobs.host_times import CLOCK_OFF_MAX, fits, host_times, period_text, planned_time
 from jobguard.runs import once
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import Keys, stamp
 from jobguard.runs.masking import error_text, kept_text, masked
-from jobguard.runs.records.run import Done
+from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.session import Session, State, borrow, give_back
@@ -58,22 +61,45 @@ _PAUSE_S = 0.5  # after the store has not answered
 _FINISH_S = (
     300.0  # how long the end of a run is written again: nobody can take over without the store, either
 )
+_ANOTHER_START = timedelta(seconds=50)  # cron's starts are at least a minute apart
 _KEPT = 1000  # verdicts of each job, as the beats keep them
 _TRIMMED = 50  # at a time
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """There is nothing to do: the run has ended, or another process has it. `why` says it in a sentence."""
+    """There is nothing to do: the run has ended, or another process has it. `why` says it in a sentence.
+
+    `warning` is set if no other start is known to do this start's work. `undone` says that this start must
+    not pass for a success.
+    """
 
     why: str
     done: Done | None = None
+    warning: str = ""
+    undone: bool = False
+
+
+@dataclass(slots=True)
+class _Start:
+    """One start of the job in this process, and what it has learnt over all its tries."""
+
+    planned: datetime
+    at: datetime  # by this host's clock
+    store_time: datetime  # the same moment by the store's
+    stood_by: bool = False  # while another process had the run
+    began: datetime | None = None  # the first try that it has seen
+    other_work: str = ""
+    former: str = ""  # the nonce of its try before
+    survived: bool = False  # the loss of its try before, and the store does not know it yet
 
 
 class Turn:
     """This process runs the job. Call `finish` when the work is done or has failed."""
 
-    def __init__(self, owner: "Once", me: once.Candidate, session: Session, token: int) -> None:
+    def __init__(
+        self, owner: "Once", me: once.Candidate, session: Session, token: int, warning: str = ""
+    ) -> None:
         self._owner = owner
         self._me = me
         self.session = session
@@ -82,6 +108,8 @@ class Turn:
         self.cluster_id = owner.client.cluster_id()
         self.planned = me.nominal
         """When the run was due, in UTC: the same on all hosts."""
+        self.warning = warning
+        """What is odd about this start, if anything."""
 
     @property
     def guard(self) -> Compare:
@@ -104,20 +132,22 @@ class Turn:
 
         The next `take` says that this host lives on. Otherwise the run might be what kills its hosts.
         """
-        self._owner._survived = True
+        if self._owner._start:
+            self._owner._start.survived = True
         self.session.close()
 
-    def finish(self, *, error: str = "", output: str = "", stays: bool = False) -> bool:
+    def finish(self, *, error: str = "", output: str = "", stays: bool = False, final: bool = False) -> bool:
         """Write how the run has ended. Returns whether it is left to another try, because it failed.
 
-        `stays` says that this process would `take` it again. Raises LockLost if another host has taken over.
+        `stays` says that this process would `take` it again, and `final` that no host may. Raises LockLost if
+        another host has taken over.
 
         In a forked child this does nothing, because the run is its parent's.
         """
         if self._me.holder.pid != os.getpid():
             return False
         try:
-            again = self._owner._finish(self._me, error, output, stays)
+            again = self._owner._finish(self._me, error, output, stays=stays, final=final)
         except BaseException:
             self.session.discard()
             raise
@@ -164,9 +194,9 @@ class Once:
             raise ConfigurationError(f"once {name!r}: {error}") from None
         self._queues, self._stands_by, self._tries = wait, stand_by, tries
         self._keys = Keys(client.namespace)
-        self._planned: datetime | None = None  # of the run that this process is trying
-        self._former = ""
-        self._survived = False  # the loss of its try before, and the store does not know it yet
+        self._start: _Start | None = None
+        self._caller = ""  # the function that runs, if `command` does not name the work
+        self._work = ""  # as in OnceRun
         self._turn: Turn | None = None
 
     def __repr__(self) -> str:
@@ -186,30 +216,32 @@ class Once:
         The function may be an `async def`.
         """
         refuse_generator(function)
-        what = self.command or f"{function.__module__}.{function.__qualname__}"
         if inspect.iscoroutinefunction(function):
 
             @functools.wraps(function)
             async def run_async(*args: P.args, **kwargs: P.kwargs) -> Any:
-                return await self._run_async(what, partial(function, *args, **kwargs))
+                return await self._run_async(partial(function, *args, **kwargs))
 
             return run_async
 
         @functools.wraps(function)
         def run(*args: P.args, **kwargs: P.kwargs) -> Any:
-            return self._run(what, partial(function, *args, **kwargs), Wait())
+            call = partial(function, *args, **kwargs)
+            return self._run(call, call, Wait())
 
         return run
 
-    def _run(self, what: str, function: Callable[[], R], wait: Wait) -> R | None:
+    def _run(self, call: partial[Any], function: Callable[[], R], wait: Wait) -> R | None:
+        """Run `function`, which makes the user's `call`, if it is this process's turn."""
         mine = self._anew()
-        mine.command = what
-        while isinstance(turn := mine._take(wait), Turn):
+        mine._name_work(call.func.__module__, call.func.__qualname__, _arguments(call))
+        while isinstance(turn := mine._take_and_warn(wait), Turn):
             try:
                 result = function()
             except BaseException as error:
                 retried = isinstance(error, Exception) and not wait.cancelled
-                if not turn.finish(error=error_text(error), stays=retried) or not retried:
+                final = isinstance(error, KeyboardInterrupt)
+                if not turn.finish(error=error_text(error), stays=retried, final=final) or not retried:
                     raise
                 log.exception("%s failed, and is tried again", self.name)
             else:
@@ -218,7 +250,7 @@ class Once:
         log.info("%s: nothing to do here: %s", self.name, turn.why)
         return None
 
-    async def _run_async(self, what: str, function: Callable[[], Coroutine[Any, Any, R]]) -> R | None:
+    async def _run_async(self, function: partial[Coroutine[Any, Any, R]]) -> R | None:
         """Do in a thread what `_run` does, and the function's own work in the caller's loop."""
         import asyncio  # here, because programs without it start faster
 
@@ -232,25 +264,28 @@ class Once:
             wait.stop_with(task.cancel)
             return task.result()
 
-        await in_own_thread(lambda: result.append(self._run(what, work, wait)), wait.cancel)
+        await in_own_thread(lambda: result.append(self._run(function, work, wait)), wait.cancel)
         return result[0]
 
     def __enter__(self) -> Turn:
+        self._name_block(sys._getframe(1))
         return self._enter(Wait())
 
     def _enter(self, wait: Wait) -> Turn:
-        turn = self._take(wait)
+        turn = self._take_and_warn(wait)
         if isinstance(turn, Ended):
-            self._planned = None
+            self._start = None
             raise Skipped(f"{self.name}: {turn.why}")
         self._turn = turn
         return turn
 
     def __exit__(self, kind: type[BaseException] | None, failure: BaseException | None, *_: object) -> None:
-        turn, self._turn, self._planned = self._turn, None, None
+        turn, self._turn, self._start = self._turn, None, None
         assert turn
         try:
-            turn.finish(error=error_text(failure) if failure else "")
+            turn.finish(
+                error=error_text(failure) if failure else "", final=isinstance(failure, KeyboardInterrupt)
+            )
         except JobguardError as error:
             if failure is None:
                 raise
@@ -259,6 +294,7 @@ class Once:
     async def __aenter__(self) -> Turn:
         from jobguard.host.await_thread import in_own_thread
 
+        self._name_block(sys._getframe(1))
         wait = Wait()
         try:
             await in_own_thread(lambda: self._enter(wait), wait.cancel)
@@ -278,8 +314,25 @@ class Once:
 
     def _anew(self) -> "Once":
         other = object.__new__(type(self))
-        other.__dict__.update(self.__dict__, _planned=None, _former="", _survived=False, _turn=None)
+        other.__dict__.update(self.__dict__, _start=None, _turn=None)
         return other
+
+    def _name_block(self, frame: FrameType) -> None:
+        self._name_work(frame.f_globals.get("__name__", ""), frame.f_code.co_qualname, [])
+
+    def _name_work(self, module: str, function: str, details: list[object]) -> None:
+        """Note what this start runs, so that other work under the same name is noticed."""
+        if not self.command:
+            script = getattr(sys.modules.get(module), "__file__", "") if module == "__main__" else ""
+            self._caller = f"{module}.{function}"
+            # Short, so that it is of little use for guessing an argument.
+            self._work = hashlib.sha256(ascii([os.path.basename(script), details]).encode()).hexdigest()[:6]
+
+    def _take_and_warn(self, wait: Wait) -> Turn | Ended:
+        found = self._take(wait)
+        if found.warning:
+            log.warning("%s", found.warning)
+        return found
 
     # --- step by step ---
 
@@ -306,29 +359,31 @@ class Once:
                 f"this host's clock is {abs(offset):.0f} s {way} the store's, so it cannot say which run is "
                 "due: synchronise it (NTP)"
             )
-        if self._planned is None:
-            self._planned = self.due()
+        if self._start is None:
+            self._start = _Start(self.due(), datetime.now(UTC), self.client.store_time())
+        start = self._start
         seen = False
         while True:
             session = borrow(self.client, self.ttl)
-            me = self._candidate(self._planned, session.lease_id, seen)
+            me = self._candidate(start, session.lease_id, seen)
             try:
-                found = self._wait_for_turn(me, session, wait)
+                found = self._wait_for_turn(start, me, session, wait)
             except (LeaseExpired, LeaseNotFound) as error:  # this host was asleep, or cut off from the store
                 log.warning("%s: %s; waiting again", self.name, error)
                 session.discard()
-                seen, self._survived = True, False
+                seen, start.survived = True, False
                 continue
             except BaseException:
                 session.discard()
                 raise
             if isinstance(found, Ended):
                 session.discard()
-            self.again = self._survived = False
+            self.again = start.survived = False
             return found
 
-    def _candidate(self, planned: datetime, lease: int, seen: bool) -> once.Candidate:
+    def _candidate(self, start: _Start, lease: int, seen: bool) -> once.Candidate:
         host, nonce, now = socket.gethostname(), secrets.token_hex(8), self.client.store_time()
+        planned = start.planned
         return once.Candidate(
             once.OnceJob(
                 job=self.name,
@@ -337,7 +392,7 @@ class Once:
                 zone=self._zone,
                 latest=planned,
                 by=host,
-                task=masked(self.command),
+                task=masked(self.command or self._caller),
                 source=HOSTS,
                 since=planned,
                 policy={"overlap": "queue-one" if self._queues else "skip"},
@@ -348,12 +403,13 @@ class Once:
             stands_by=self._stands_by,
             tries=self._tries,
             seen=seen,
-            former=self._former,
-            survived=self._survived,
+            former=start.former,
+            survived=start.survived,
+            work=self._work,
             again=self.again,
         )
 
-    def _wait_for_turn(self, me: once.Candidate, session: Session, wait: Wait) -> Turn | Ended:
+    def _wait_for_turn(self, start: _Start, me: once.Candidate, session: Session, wait: Wait) -> Turn | Ended:
         answered = False
         while not wait.cancelled:
             session.check()
@@ -363,12 +419,16 @@ class Once:
                 self._check_zone(now)
                 holder = msgspec.structs.replace(me.holder, since=self.client.store_time())
                 me = replace(me, seen=me.seen or now.has_open(me.nominal), holder=holder)
-                match once.next_step(self._keys, now, me):
-                    case once.Run(token):
-                        self._former = me.nonce
-                        return Turn(self, replace(me, token=token), session, token)
-                    case once.Leave(why, done):
-                        return Ended(why, done)
+                step = once.next_step(self._keys, now, me)
+                if isinstance(step, once.Run):
+                    start.former = me.nonce
+                    return Turn(self, replace(me, token=step.token), session, step.token, self._oddity(start))
+                start.stood_by |= now.holder_of(me.nominal) is not None
+                start.began = start.began or now.began(me.nominal)
+                start.other_work = now.other_work(me)
+                match step:
+                    case once.Leave():
+                        return self._ended(start, step)
                     case once.Refuse(why):
                         raise ConfigurationError(why)
                     case once.Write(transaction):
@@ -381,6 +441,39 @@ class Once:
                 log.info("%s: waiting for the store: %s", self.name, error)
                 time.sleep(_PAUSE_S)
         return Ended("the wait was cancelled")
+
+    def _oddity(self, start: _Start) -> str:
+        """Say what is odd about a start that gets the run, if anything."""
+        if self.again or fits(self._times, start.planned, start.at):
+            return ""
+        return f"{self._misfit(start)}. It counts as the run of {stamp(start.planned)}"
+
+    def _misfit(self, start: _Start) -> str:
+        return (
+            f"this start at {start.at:%H:%M:%S} UTC does not fit the times of {self.name!r}, "
+            f"{self._times.text}: check them and their zone against what starts the job"
+        )
+
+    def _ended(self, start: _Start, left: once.Leave) -> Ended:
+        """Judge a start that runs nothing: has another start done its work, or is it doing that?"""
+        ended = partial(Ended, left.why, left.done)
+        verdict = left.done.verdict if left.done else None
+        run = f"the run of {self.name!r} of {stamp(start.planned)}"
+        if not fits(self._times, start.planned, start.at):
+            return ended(f"{self._misfit(start)}. Nothing ran, because it counts as {run}", undone=True)
+        if verdict is not Verdict.RAN and not left.is_running:
+            undone = verdict is not Verdict.SKIPPED and not start.stood_by
+            # If a try fails while this process stands by, the host that made the try reports it.
+            if verdict is not Verdict.FAILED or undone:
+                return ended(f"nothing ran here, and {run} is not done: {left.why}", undone=undone)
+        if start.other_work:
+            return ended(
+                f"this {'call' if self._caller else 'command'} did not run: {self.name!r} has run "
+                f"{start.other_work}. Unless a deploy has changed it, give each its own name"
+            )
+        if start.began and min(start.at - start.planned, start.store_time - start.began) >= _ANOTHER_START:
+            return ended(f"nothing ran here, because this late start counts as {run}: {left.why}")
+        return ended()
 
     def _check_zone(self, now: once.Situation) -> None:
         known = now.job.record.zone if now.job else self._zone
@@ -399,13 +492,15 @@ class Once:
             while time.monotonic() < until and not wait.cancelled and watch.poll(session.ttl / 3) is None:
                 session.check()
 
-    def _finish(self, me: once.Candidate, error: str, output: str, stays: bool) -> bool:
+    def _finish(self, me: once.Candidate, error: str, output: str, *, stays: bool, final: bool) -> bool:
         until, sent = time.monotonic() + _FINISH_S, False
         while True:
             try:
                 now = self._do(once.read(self._keys, self.name, me.nominal))
                 how = {"error": kept_text(error), "output": masked(output)}
-                ending = once.end(self._keys, now, me, self.client.store_time(), stays=stays, **how)
+                ending = once.end(
+                    self._keys, now, me, self.client.store_time(), stays=stays, final=final, **how
+                )
                 if ending is None and not (sent and error):  # else an earlier sending has left it to others
                     raise LockLost(
                         f"the run of {self.name!r} was lost before its end; another may have had it"
@@ -432,3 +527,15 @@ class Once:
 
     def _do(self, step: Transaction[T]) -> T:
         return step.send(self.client)
+
+
+def _arguments(call: partial[Any]) -> list[object]:
+    """Return what tells two calls of a function apart, and is the same on all hosts.
+
+    That leaves out objects and floats, which may be a connection or the present time.
+    """
+    given = [*enumerate(call.args), *sorted(call.keywords.items())]
+    plain: list[object] = [(name, value) for name, value in given if isinstance(value, str | int)]
+    if call.func.__qualname__.endswith("<lambda>"):  # all of them have this name
+        plain.append(inspect.unwrap(call.func).__code__.co_names)
+    return plain

@@ -4,12 +4,12 @@ kind: CronJob
 metadata:
   name: backup
 spec:
-  schedule: "0 2 * * *"
+  schedule: "0 4 * * *"           # not 02:00, which Kubernetes skips on the night when the clocks go forward
   timeZone: Europe/Berlin
   concurrencyPolicy: Allow        # jobguard decides what happens if the run before still goes on
   jobTemplate:
     spec:
-      backoffLimit: 2             # if a node dies, a new pod takes the run over
+      backoffLimit: 2             # if a node dies or is drained, a new pod takes the run over
       template:
         spec:
           restartPolicy: Never
@@ -17,7 +17,7 @@ spec:
           containers:
             - name: backup
               image: registry.example.org/backup   # your image, with jobguard installed
-              command: [jobguard, run, --once, backup, --cron, "0 2 * * *", --zone, Europe/Berlin, --]
+              command: [jobguard, run, --once, backup, --cron, "0 4 * * *", --zone, Europe/Berlin, --]
               args: [/usr/local/bin/backup, --all]
               env:
                 - name: JOBGUARD_ENDPOINTS

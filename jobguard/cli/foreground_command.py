@@ -19,6 +19,11 @@ from jobguard.host.leased_command import CommandEnded, LeasedCommand
 OUR_FAILURE = 125
 """The exit code if jobguard failed, and not the command. `env` and `timeout` have the same."""
 
+CUT_SHORT = (
+    "the command left processes behind, which had to be stopped: let it `wait` for them, or start a daemon "
+    "with `setsid`"
+)
+
 _PASSED_ON = (
     *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2),
     signal.SIGWINCH,
@@ -37,14 +42,18 @@ class Interrupted(BaseException):
 
 
 class Foreground:
-    """Runs commands, one after the other. From its creation on, signals go to them, or raise Interrupted."""
+    """Runs commands, one after the other. From its creation on, signals go to them, or raise Interrupted.
 
-    def __init__(self) -> None:
+    A command that takes more than `timeout` seconds is stopped.
+    """
+
+    def __init__(self, timeout: float | None = None) -> None:
         _open_standard_files()
+        self._timeout = timeout
         self._command: LeasedCommand | None = None
         self._starting = False
         self._early: list[int] = []  # signals that came while the command was started
-        self.told_to_end = False
+        self.told_to_end: set[int] = set()  # by these signals
         for number in _PASSED_ON:
             if (
                 signal.getsignal(number) is not signal.SIG_IGN
@@ -54,7 +63,8 @@ class Foreground:
         signal.signal(signal.SIGTSTP, lambda *_: None)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        self.told_to_end |= number in _END
+        if number in _END:
+            self.told_to_end.add(number)
         if self._command is not None:
             self._command.signal(number)
         elif self._starting:
@@ -75,6 +85,8 @@ class Foreground:
         self._starting = True
         try:
             self._command = command = LeasedCommand(argv, env, until=until(), ttl=ttl, tail=tail)
+            if self._timeout:
+                command.time_out_in(self._timeout)
             while self._early:
                 command.signal(self._early.pop(0))
             while (ended := command.wait(ttl / 15)) is None:

@@ -44,6 +44,14 @@ def _read_wait(ctx: click.Context, parameter: click.Parameter, text: str | None)
     return seconds
 
 
+def _read_timeout(ctx: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
+    if text is None:
+        return None
+    if not (seconds := seconds_in(text) or seconds_in(f"{text}s")):
+        raise click.UsageError(f"--timeout {text} is not a time above zero, such as 30s or 10m")
+    return seconds
+
+
 @click.command(
     cls=_RunCommand,
     context_settings={"allow_interspersed_args": False},
@@ -65,6 +73,12 @@ def _read_wait(ctx: click.Context, parameter: click.Parameter, text: str | None)
     metavar="[TIME]",
     help="Wait for the lock, perhaps no longer than 10m. With --once: wait for the run before, instead of "
     "skipping this one.",
+)
+@click.option(
+    "--timeout",
+    callback=_read_timeout,
+    metavar="TIME",
+    help="Stop the command after this time, such as 30m, and exit with 124. The run is not tried again.",
 )
 @click.option(
     "--ttl",
@@ -91,6 +105,7 @@ def run(
     no_wait: bool,
     lock: str | None,
     wait: float,
+    timeout: float | None,
     ttl: float | None,
     if_unavailable: str,
     command: tuple[str, ...],
@@ -114,7 +129,7 @@ def run(
         raise click.UsageError("with --once, --wait takes no time")
     # A renewal that fails is repeated, so it does not concern those who read the command's output.
     logging.getLogger("jobguard").setLevel(logging.ERROR)
-    foreground = Foreground()
+    foreground = Foreground(timeout)
     unguarded = if_unavailable == "run"
     try:
         settings = read_settings(options)

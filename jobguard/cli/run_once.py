@@ -3,7 +3,6 @@
 import math
 import os
 import signal
-import socket
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -11,23 +10,31 @@ from contextlib import contextmanager
 from dataclasses import replace
 from threading import Timer
 
-from jobguard.cli.foreground_command import OUR_FAILURE, Foreground, Interrupted, environment, say, why
+from jobguard.cli.foreground_command import (
+    CUT_SHORT,
+    OUR_FAILURE,
+    Foreground,
+    Interrupted,
+    environment,
+    say,
+    why,
+)
 from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.host.leased_command import CommandEnded
 from jobguard.once import Ended, Once, Turn
-from jobguard.runs.masking import masked
 from jobguard.runs.records.run import Verdict
 
 _OUTPUT_KEPT = 4096
 _PATIENCE_S = 300.0
 """How long a host that has lost its run looks for the store, to take the run over again."""
 
+_BY_KEYBOARD = frozenset((signal.SIGINT, signal.SIGQUIT))
 _PAUSE_S = 0.5
 _SILENT_S = 5.0
 
 
 def run_once(foreground: Foreground, command: Sequence[str], job: Once, *, unguarded: bool) -> CommandEnded:
-    """Run the command if it is this host's turn. Returns exit code 0 if there was nothing to do.
+    """Run the command if it is this host's turn. Returns exit code 0 if another start has the work.
 
     `unguarded` says to run it if the store does not answer, although other hosts may do the same.
     """
@@ -37,43 +44,68 @@ def run_once(foreground: Foreground, command: Sequence[str], job: Once, *, ungua
         if not unguarded:
             raise
         say(f"the command runs, perhaps on other hosts, too, as --if-unavailable says: {why(error)}")
-        return foreground.run(command, _environment(job, None), until=lambda: math.inf, ttl=job.ttl)
+        ended = foreground.run(command, _environment(job, None), until=lambda: math.inf, ttl=job.ttl)
+        return _cut_short(ended) if ended.cut_short else ended
     failed = None
     while isinstance(found, Turn):
+        if found.warning and not failed:
+            say(found.warning)
         ended = _run(foreground, command, job, found)
         if ended.stopped:
             lost = found.session.why_lost
             say(f"the command was stopped: {f'its lease is lost: {lost}' if lost else ended.stopped}")
             found.lose()
             failed = replace(ended, exit_code=OUR_FAILURE, signal=0)
-        else:
-            failure = _failure(command, ended)
-            # A process that was told to end does not try again.
-            with _patience():
-                again = found.finish(
-                    error=failure, output=_text(ended.output), stays=not foreground.told_to_end
-                )
-            if not again:
-                return ended
-            failed = ended
-        if foreground.told_to_end:
+        elif _is_interrupted(foreground, ended):
+            found.session.close()  # without a verdict, as if this host had died
+            say(
+                "the command was interrupted by SIGTERM; a host that stands by, or the next start, takes over"
+            )
             return ended
+        else:
+            failed, again = _finish(foreground, command, found, ended)
+            if not again:
+                return failed
+        if foreground.told_to_end:
+            return failed
         found = _take_again(job)
         if ended.stopped and isinstance(found, Turn):
             say("the command is started again")
-    if failed and found.done and found.done.verdict is not Verdict.RAN:
-        if found.done.verdict is Verdict.RELEASED:
+    if failed and not (found.done and found.done.verdict is Verdict.RAN):
+        if found.done and found.done.verdict is Verdict.RELEASED:
             say(f"{job.name!r} was {found.done.reason}")
         return failed
-    done = found.done
-    if done and done.host == socket.gethostname() and done.task != masked(job.command):
-        say(
-            f"this command did not run: {job.name!r} has run another one on this host, {done.task!r}. "
-            "Give each line its own name"
-        )
+    if found.warning:
+        say(found.warning)
     elif sys.stderr.isatty():  # cron would send it as a mail from each host
         say(f"nothing to do: {found.why}")
-    return CommandEnded(0)
+    return CommandEnded(OUR_FAILURE if found.undone else 0)
+
+
+def _is_interrupted(foreground: Foreground, ended: CommandEnded) -> bool:
+    """Whether the command failed because its host or pod is shutting down."""
+    told = foreground.told_to_end
+    return signal.SIGTERM in told and not told & _BY_KEYBOARD and ended.exit_code != 0 and not ended.timed_out
+
+
+def _finish(
+    foreground: Foreground, command: Sequence[str], turn: Turn, ended: CommandEnded
+) -> tuple[CommandEnded, bool]:
+    """Write how a try has ended. Returns how this process would end, and whether another try follows."""
+    # A command that has the terminal gets Ctrl-C alone.
+    cancelled = bool(foreground.told_to_end & _BY_KEYBOARD) or ended.exit_code == 128 + signal.SIGINT
+    final = cancelled or ended.timed_out or ended.cut_short
+    failure = _failure(command, ended)
+    if ended.cut_short and not (cancelled and failure):
+        failure, ended = "; ".join(filter(None, (failure, CUT_SHORT))), _cut_short(ended)
+    with _patience():
+        stays = not foreground.told_to_end
+        return ended, turn.finish(error=failure, output=_text(ended.output), stays=stays, final=final)
+
+
+def _cut_short(ended: CommandEnded) -> CommandEnded:
+    say(CUT_SHORT)
+    return replace(ended, exit_code=OUR_FAILURE, signal=0)
 
 
 def _run(foreground: Foreground, command: Sequence[str], job: Once, turn: Turn) -> CommandEnded:

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
-from jobguard.cli.foreground_command import Foreground, environment, say, why
+from jobguard.cli.foreground_command import CUT_SHORT, Foreground, environment, say, why
 from jobguard.client import Client
 from jobguard.errors import JobguardError, LeaseExpired, LockLost, NotAcquired, OutcomeUnknown, Unavailable
 from jobguard.host.boot_clock import boottime
@@ -42,6 +42,8 @@ def run_with_lock(
             return 0.0 if taken.is_set() else boottime() + lock.seconds_left()
 
         ended = foreground.run(command, env, until=until, ttl=ttl)
+    if ended.cut_short:
+        say(CUT_SHORT)
     if ended.stopped:
         client.timeout = min(client.timeout, _PATIENCE_AT_THE_END_S)
     _release(lock, tell=not ended.stopped)

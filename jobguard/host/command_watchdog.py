@@ -12,7 +12,8 @@ killed, the pipe of orders closes, and the watchdog stops the command at once.
 
 Only the standard library is imported, and little of it, so the watchdog starts quickly and stays small.
 
-Invariant: the watchdog ends only when no process of the command's group is left.
+Invariant: the watchdog ends only when no descendant of the command is left, in whatever process group. Only
+`setsid` takes a process out of its care.
 """
 
 import errno
@@ -29,6 +30,12 @@ PATIENCE_S = 10.0
 LEFT_BEHIND_S = 2.0
 """How long what the command has started may go on after it, such as a `tee` that reads its output."""
 
+LEASE, TIMEOUT = "lease", "timeout"
+"""Why a command was stopped."""
+
+_NEVER = float("inf")
+_WITNESS_S = 0.25  # how long SIGTERM is held back, to see whether its sender signals the other processes, too
+_SAME_SIGNAL_S = 2.0
 _LOOK_AGAIN_S = 0.05
 _LONGEST_SLEEP_S = 1.0  # short, because `poll` does not count the time while the machine sleeps
 
@@ -42,20 +49,25 @@ _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 
 
 class Group:
-    """The process group of a command, which ends by itself, or by SIGTERM and then SIGKILL."""
+    """A command and its descendants, which end by themselves, or by SIGTERM and then SIGKILL.
 
-    def __init__(
-        self, leader: int, clock: int, stop_at: float, kill_at: float, *, children: int = -1
-    ) -> None:
+    All of them must be descendants of this process. Processes in the process group `spared` are left alone.
+    """
+
+    def __init__(self, leader: int, clock: int, stop_at: float, kill_at: float, *, spared: int = 0) -> None:
         self.leader = leader
         self.stop_at = stop_at
         self.kill_at = kill_at
         self.status: int | None = None  # of the leader, as `os.waitpid` returns it
-        self.stopped = False  # whether we began to stop the leader
+        self.stopped = ""  # why we began to stop the leader: LEASE or TIMEOUT
+        self.cut_short = False  # whether we stopped processes that had outlived the leader
+        self.witnessed_at = -_NEVER  # when this process last got SIGTERM itself
         self._clock = clock
-        self._children = children  # which to collect, as `os.waitpid` takes it
-        self._stop_early_at = float("inf")
-        self._stopping = False
+        self._spared = spared
+        self._stop_early_at = self._timeout_at = self._pass_on_at = _NEVER
+        self._stopping = ""
+        self._terminated: set[int] = set()  # the processes that have got SIGTERM
+        self._has_process_group = True  # once that is empty, another process may get its id
 
     def now(self) -> float:
         return time.clock_gettime(self._clock)
@@ -64,25 +76,50 @@ class Group:
         """Stop the group then, even if its lease lives on."""
         self._stop_early_at = min(self._stop_early_at, self.now() + seconds)
 
-    def signal(self, number: int) -> bool:
-        """Send a signal to each process of the group. Returns False if there is none."""
+    def time_out_in(self, seconds: float) -> None:
+        self._timeout_at = self.now() + seconds
+        self.stop_in(seconds)
+
+    def pass_on(self, number: int) -> None:
+        """Pass on a signal that `jobguard run` has got."""
+        if number == signal.SIGTERM:
+            self._pass_on_at = min(self._pass_on_at, self.now() + _WITNESS_S)
+        else:
+            self._signal_process_group(number)
+
+    def is_gone(self) -> bool:
+        return not self._signal_process_group(0) and not self._members()
+
+    def _members(self) -> dict[int, int]:
+        return {pid: group for pid, group in _descendants().items() if group != self._spared}
+
+    def _signal_process_group(self, number: int) -> bool:
+        """Send a signal to the command's own process group. Returns False if that is empty."""
         try:
-            os.killpg(self.leader, number)
+            if self._has_process_group:
+                os.killpg(self.leader, number)
         except ProcessLookupError:
-            return False
+            self._has_process_group = False
         except PermissionError:  # such as `sudo`, which runs as another user
             pass
-        return True
+        return self._has_process_group
+
+    def _signal_all(self, number: int) -> set[int]:
+        """Send a signal once to each process, and return their ids."""
+        members = self._members()
+        self._signal_process_group(number)
+        _signal_each({pid for pid, group in members.items() if group != self.leader}, number)
+        return {self.leader, *members}
 
     def reap(self) -> int:
         """Collect the children that have ended. Returns the signal that has suspended the leader, or 0."""
         suspended = 0
         with suppress(ChildProcessError):
-            while (found := os.waitpid(self._children, os.WNOHANG | os.WUNTRACED)) != (0, 0):
+            while (found := os.waitpid(-1, os.WNOHANG | os.WUNTRACED)) != (0, 0):
                 pid, status = found
                 if pid == self.leader and os.WIFSTOPPED(status):
                     suspended = os.WSTOPSIG(status)
-                elif pid == self.leader:
+                elif pid == self.leader and self.status is None:
                     self.status, self.stopped = status, self._stopping
                     self.stop_in(LEFT_BEHIND_S)
         return suspended
@@ -90,20 +127,78 @@ class Group:
     def stop_if_due(self) -> float:
         """Stop the group if it is time. Returns after how many seconds at most to call this again."""
         now = self.now()
-        if not self._stopping and now >= min(self.stop_at, self._stop_early_at):
-            self._stopping = True
+        due = now >= min(self.stop_at, self._stop_early_at)
+        if not self._stopping and self._pass_on_at < _NEVER and (due or now >= self._pass_on_at):
+            self._pass_on_sigterm(now)
+        if not self._stopping and due:
+            self._stopping = TIMEOUT if now >= self._timeout_at else LEASE
             self.kill_at = min(self.kill_at, now + PATIENCE_S)
-            self.signal(signal.SIGTERM)
-            self.signal(signal.SIGCONT)  # a suspended process would not see the first one
+            self._terminate()
         if now >= self.kill_at:
-            self.signal(signal.SIGKILL)
+            self.cut_short |= self.status is not None
+            self._signal_all(signal.SIGKILL)
         if self._stopping or self.status is not None:
             return _LOOK_AGAIN_S
-        return min(self.stop_at - now, self._stop_early_at - now, _LONGEST_SLEEP_S)
+        return min(self.stop_at - now, self._stop_early_at - now, self._pass_on_at - now, _LONGEST_SLEEP_S)
+
+    def _pass_on_sigterm(self, now: float) -> None:
+        """Send SIGTERM, unless its sender has signalled every process, as systemd and a shutdown do.
+
+        The sign of that is that this process has got it, too. A repeated SIGTERM is always passed on.
+        """
+        self._pass_on_at = _NEVER
+        if not self._terminated and now - self.witnessed_at < _SAME_SIGNAL_S:
+            self._terminated = {self.leader, *self._members()}
+        else:
+            self._terminated |= self._signal_all(signal.SIGTERM)
+
+    def _terminate(self) -> None:
+        """Send SIGTERM to the processes that have not got it, because many take a second one for SIGKILL."""
+        if self._terminated:
+            others = self._members().keys() - self._terminated
+            _signal_each(others, signal.SIGTERM)
+        else:
+            others = self._signal_all(signal.SIGTERM)
+        self.cut_short = self.status is not None and bool(others)
+        self._signal_all(signal.SIGCONT)  # a suspended process would not see the first one
 
     def extend(self, stop_at: float, kill_at: float) -> None:
         if not self._stopping:
             self.stop_at, self.kill_at = stop_at, kill_at
+
+
+def _signal_each(pids: set[int], number: int) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
+
+
+def _descendants() -> dict[int, int]:
+    """Return the process group of each descendant that has not called `setsid`. Needs Linux's /proc.
+
+    A child counts until it is reaped, because it may have forked after /proc was listed.
+    """
+    me, session = os.getpid(), os.getsid(0)
+    try:
+        if os.readlink("/proc/self") != str(me):  # the /proc of another PID namespace
+            return {}
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # raises if there is no child
+    except OSError:
+        return {}
+    children: dict[int, list[tuple[int, int, bool]]] = {}
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as stat:  # it may have ended
+            state, *numbers = stat.read().rpartition(b")")[2].split()[:4]
+            parent, group, its_session = map(int, numbers)
+            counts = its_session == session and (state != b"Z" or parent == me)
+            children.setdefault(parent, []).append((int(name), group, counts))
+    found, parents = {}, [me]
+    while parents:
+        for pid, group, counts in children.pop(parents.pop(), ()):
+            parents.append(pid)
+            if counts:
+                found[pid] = group
+    return found
 
 
 def given_environment() -> dict[str, str]:
@@ -141,14 +236,17 @@ def _watch(group: Group, orders: int, reports: int) -> None:
     events = select.poll()
     events.register(woken, select.POLLIN)
     events.register(orders, select.POLLIN)
+    signal.signal(signal.SIGTERM, lambda *_: setattr(group, "witnessed_at", group.now()))
     reported = False
     while True:
         if suspended := group.reap():
             _report(reports, "suspended", suspended)
         if group.status is not None and not reported:
             reported = True
-            _report(reports, "ended", group.status, int(group.stopped))
-        if group.status is not None and not group.signal(0):
+            _report(reports, "ended", group.status, group.stopped)
+        if group.status is not None and group.is_gone():
+            if group.cut_short:
+                _report(reports, "cut-short")
             return
         sleep_s = group.stop_if_due()
         for ready, _ in events.poll(max(sleep_s, 0.0) * 1000):
@@ -168,7 +266,9 @@ def _obey(group: Group, order: str, *values: str) -> None:
             stop_at, kill_at = map(float, values)
             group.extend(stop_at, kill_at)
         case "signal":
-            group.signal(int(values[0]))
+            group.pass_on(int(values[0]))
+        case "timeout":
+            group.time_out_in(float(values[0]))
 
 
 def _report(reports: int, *words: object) -> None:

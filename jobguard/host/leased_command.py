@@ -18,13 +18,25 @@ from threading import Thread
 
 from jobguard.host import command_watchdog
 from jobguard.host.boot_clock import CLOCK, boottime
-from jobguard.host.command_watchdog import Group
+from jobguard.host.command_watchdog import LEASE, TIMEOUT, Group
 
 NOT_EXECUTABLE, NOT_FOUND = 126, 127
 """The exit codes of shells and `env` for a command that cannot be run."""
 
 NOT_WRITTEN = 125
 """The exit code if the command succeeded, and its output could not be passed on."""
+
+TIMED_OUT = 124
+"""The exit code of `timeout` for a command that took too long."""
+
+_RELAY = """
+import os
+with open(1, "wb") as target:
+    while data := os.read(0, 65536):
+        target.write(data)
+        target.flush()
+"""
+"""`cat`, which an image with nothing but Python lacks."""
 
 _LEASE_ENDED = "its lease was not renewed in time"
 
@@ -40,6 +52,8 @@ class CommandEnded:
     stopped: str = ""  # why we stopped it, if we did
     error: str = ""  # why it could not be started, or its output is not whole
     output: bytes = b""
+    timed_out: bool = False
+    cut_short: bool = False  # it left processes behind, and we had to stop them
 
 
 class LeasedCommand:
@@ -57,7 +71,8 @@ class LeasedCommand:
         self._until = until
         self._leader = 0
         self._status: int | None = None
-        self._stopped = False
+        self._stopped = ""
+        self._cut_short = False
         self._watchdog_hung = False
         self._error = 0
         self._unread = b""
@@ -92,8 +107,11 @@ class LeasedCommand:
             self._order("lease", *self._stop_and_kill_at(until))
 
     def signal(self, number: int) -> None:
-        """Send a signal to the command and all that it has started."""
+        """Send SIGTERM to the command and all that it has started, or another signal to its process group."""
         self._order("signal", int(number))
+
+    def time_out_in(self, seconds: float) -> None:
+        self._order("timeout", seconds)
 
     def wait(self, timeout: float) -> CommandEnded | None:
         """Return how the command ended, or None if something of it still runs after `timeout` seconds."""
@@ -124,7 +142,7 @@ class LeasedCommand:
             os.write(self._orders, f"{' '.join(map(str, words))}\n".encode())
 
     def _note(self, report: str, *values: str) -> None:
-        numbers = [int(value) for value in values]
+        numbers = [int(value) for value in values[:1]]
         match report:
             case "started":
                 (self._leader,) = numbers
@@ -133,7 +151,9 @@ class LeasedCommand:
             case "suspended":
                 self._wants_terminal = numbers[0] in _FOR_A_TERMINAL
             case "ended":
-                self._status, self._stopped = numbers[0], bool(numbers[1])
+                self._status, self._stopped = numbers[0], "".join(values[1:])
+            case "cut-short":
+                self._cut_short = True
 
     # --- the terminal ---
 
@@ -176,26 +196,32 @@ class LeasedCommand:
             why = _LEASE_ENDED if self._watchdog_hung else "the process that watched over it was killed"
             return CommandEnded(128 + signal.SIGKILL, signal.SIGKILL, stopped=why, output=output)
         code = os.waitstatus_to_exitcode(self._status)
+        if self._stopped == TIMEOUT:
+            error = "it was stopped, because it took longer than --timeout"
+            return CommandEnded(TIMED_OUT, error=error, output=output, timed_out=True)
         if code == 0 and self._output.error and not self._stopped:
             error = f"its output could not be written: {self._output.error}"
-            return CommandEnded(NOT_WRITTEN, error=error, output=output)
+            return CommandEnded(NOT_WRITTEN, error=error, output=output, cut_short=self._cut_short)
         return CommandEnded(
             128 - code if code < 0 else code,
             max(-code, 0),
-            stopped=_LEASE_ENDED if self._stopped else "",
+            stopped=_LEASE_ENDED if self._stopped == LEASE else "",
             output=output,
+            cut_short=self._cut_short and not self._stopped,
         )
 
     def _stop_without_watchdog(self) -> None:
         if not self._leader:
             return
         times = self._stop_and_kill_at(self._until)
-        group = Group(self._leader, CLOCK, *times, children=-self._leader)
+        # A shell that has become this process by `exec` may have left children in our process group.
+        group = Group(self._leader, CLOCK, *times, spared=os.getpgrp())
         group.stop_in()
         while True:
             group.reap()
-            if not group.signal(0):
+            if group.is_gone():
                 return
+            self._cut_short = True
             time.sleep(group.stop_if_due())
 
 
@@ -251,10 +277,33 @@ class _Output:
                     events.unregister(pipe)
                     os.close(pipe)
                     open_pipes.remove(pipe)
-            if ready == {self._ended}:  # a process outside the group may keep the pipes open for ever
+            if self._ended in ready:
                 break
         for pipe in open_pipes:
+            self._pass_on_rest(pipe)
             os.close(pipe)
+
+    def _pass_on_rest(self, pipe: int) -> None:
+        """Empty a pipe after the command's end, or leave it to a relay if a daemon still has its other end.
+
+        Without a reader, the daemon would die of SIGPIPE.
+        """
+        events = select.poll()
+        events.register(pipe, select.POLLIN)
+        if any(event & select.POLLIN for _, event in events.poll(0)) and not self._pass_on_some(pipe):
+            return
+        if any(event & select.POLLHUP for _, event in events.poll(0)):
+            while self._pass_on_some(pipe):
+                pass
+            return
+        os.set_blocking(pipe, True)
+        files = [
+            (os.POSIX_SPAWN_DUP2, pipe, 0),
+            (os.POSIX_SPAWN_DUP2, self._targets[pipe], 1),
+            (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
+        ]
+        program = (sys.executable, "-I", "-S", "-c", _RELAY)
+        os.posix_spawn(sys.executable, program, os.environ, file_actions=files, setsid=True)
 
     def _pass_on_some(self, pipe: int) -> bool:
         """Pass on what is in the pipe. Returns False if no more will come, or if it is not wanted."""

@@ -68,8 +68,29 @@ def planned_time(times: Cron | Every, now: datetime) -> datetime:
     """
     coming, last = next(times.after(now), None), latest(times, now)
     gap = coming - last if coming and last else DAY
-    if coming and coming - now <= min(EARLY_MAX, gap / 4):
+    if coming and coming - now <= _early(gap):
         return coming
     if last is None:
         raise ValueError(f"{times.text} names no time in the last years")
     return last
+
+
+def fits(times: Cron | Every, planned: datetime, start: datetime) -> bool:
+    """Say whether a scheduler that follows these times can have made this start, if a little late.
+
+    It cannot if the start falls into a pause of the schedule, such as the night of `*/15 9-17 * * *`. All
+    starts in that pause would count as the last run before it.
+    """
+    step, following = step_before(times, planned), next(times.after(planned), None)
+    pauses = following is None or following - planned > 1.5 * step  # months and days vary by less
+    return not pauses or start - planned < step - _early(step)
+
+
+def step_before(times: Cron | Every, planned: datetime) -> timedelta:
+    """Return the time from the run before to this one."""
+    before = latest(times, planned - timedelta(microseconds=1))
+    return planned - before if before else DAY
+
+
+def _early(gap: timedelta) -> timedelta:
+    return min(EARLY_MAX, gap / 4)

@@ -56,6 +56,7 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     lost: int = 0
     survived: int = 0  # how many of the hosts that lost it have come back
     error: str = ""  # of the last failure
+    work: str = ""  # a digest of what the job's `task` does not say about a Python call: script and arguments
 
     @property
     def tries(self) -> int:
@@ -112,10 +113,11 @@ class Candidate:
     survived: bool = False  # it had the run, stopped its work because the lease was lost, and has come back
     again: bool = False  # start the run although it has a verdict
     token: int = 0  # while it has the run
+    work: str = ""  # as in OnceRun
 
     @property
     def nominal(self) -> datetime:
-        return self.job.latest
+        return self.holder.nominal
 
     @property
     def nonce(self) -> str:
@@ -136,6 +138,31 @@ class Situation:
 
     def has_open(self, nominal: datetime) -> bool:
         return self.job is not None and any(run.nominal == nominal for run in self.job.record.runs)
+
+    def holder_of(self, nominal: datetime) -> OnceHolder | None:
+        return self.holder.record if self.holder and self.holder.record.nominal == nominal else None
+
+    def began(self, nominal: datetime) -> datetime | None:
+        """Return when the present or last try of the run that was read began, if the store says so."""
+        if holder := self.holder_of(nominal):
+            return holder.since
+        return self.done.started if self.done else None
+
+    def other_work(self, me: Candidate) -> str:
+        """Describe what another start has run as this process's run, if this process would run other work."""
+        if self.job and self.job.record.latest == me.nominal and self.has_open(me.nominal):
+            task, host = self.job.record.task, self.job.record.by
+            work = next(run.work for run in self.job.record.runs if run.nominal == me.nominal)
+        elif self.done and self.done.started:
+            task, host, work = self.done.task, self.done.host, self.done.work
+        else:
+            return ""
+        other = f"another one on {'this host' if host == me.holder.host else host}, {task!r}"
+        if task and me.job.task and task != me.job.task:
+            return other
+        if work and me.work and work != me.work:
+            return f"{other} with other arguments or in another script"
+        return ""
 
 
 # --- what a process does next ---
@@ -168,6 +195,7 @@ class Leave:
 
     why: str
     done: Done | None = None
+    is_running: bool = False  # on another host
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +231,7 @@ def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
     if now.holder and now.holder.record.nonce == me.nonce:
         return Run(int(now.holder.create_revision))
     if now.done and not now.has_open(me.nominal) and (me.seen or not me.again):
-        return Leave(_told(now.done), now.done)
+        return _retry(keys, now, now.done, me) or Leave(_told(now.done), now.done)
     known = now.job.record if now.job else None
     mine = next((run for run in known.runs if run.nominal == me.nominal), None) if known else None
     if known is None or mine is None:
@@ -216,7 +244,7 @@ def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
             return Write(_take(keys, now, known, me))
     holder = now.holder.record if now.holder else None
     if not me.stands_by and head is mine and holder:
-        return Leave(f"{holder.where} runs it since {holder.since:%H:%M:%S} UTC")
+        return Leave(f"{holder.where} runs it since {holder.since:%H:%M:%S} UTC", is_running=True)
     if not _waits(now, me):
         key = _waiting(keys, me)
         wait = put_op(key, encode(me.holder), me.lease)
@@ -226,12 +254,29 @@ def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
     return Wait(holder)
 
 
+def _retry(keys: Keys, now: Situation, done: Done, me: Candidate) -> Write | None:
+    """Open a failed run again for a process that came after its end, if a try is left."""
+    known = now.job.record if now.job else None
+    if me.seen or not done.retryable or done.n >= me.tries or now.holder:
+        return None
+    if known is None or known.runs or known.latest != me.nominal:
+        return None
+    if now.control and now.control.skips(me.holder.since):
+        return None
+    run = OnceRun(
+        nominal=me.nominal, failed=done.n - done.lost, lost=done.lost, error=done.error, work=me.work
+    )
+    return Write(_take(keys, now, msgspec.structs.replace(_with_my_times(known, me), runs=(run,)), me))
+
+
 def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) -> Step:
     """Decide about a run that nobody has begun, or that has ended so long ago that its verdict is gone."""
     if now.is_planned:
         return Refuse(f"a Celery beat plans a job called {me.job.job!r}: choose another name")
-    if me.seen or (known and not me.again and me.nominal <= known.latest - _CLOCKS_APART):
+    if me.seen:
         return Leave("it has ended")
+    if known and not me.again and me.nominal <= known.latest - _CLOCKS_APART:
+        return Leave(f"a later run has begun, {stamp(known.latest)}")
     if now.control and now.control.skips(me.nominal) and not me.again:
         reason = f"the job was paused by {now.control.by}: {now.control.why}"
         return Write(_skip(keys, now, known, me, reason=reason))
@@ -265,8 +310,8 @@ def _others_wait(now: Situation, me: Candidate) -> bool:
 
 def _told(done: Done) -> str:
     where = f" on {done.host} pid {done.pid}" if done.host else ""
-    return f"{done.verdict}{where}, {done.finished:%H:%M:%S} UTC" + (
-        f": {done.reason}" if done.reason else ""
+    return ": ".join(
+        filter(None, (f"{done.verdict}{where}, {done.finished:%H:%M:%S} UTC", done.reason, done.error))
     )
 
 
@@ -274,7 +319,7 @@ def _told(done: Done) -> str:
 
 
 def _admitted(known: OnceJob | None, me: Candidate) -> OnceJob:
-    runs = (*(known.runs if known else ()), OnceRun(nominal=me.nominal))
+    runs = (*(known.runs if known else ()), OnceRun(nominal=me.nominal, work=me.work))
     return msgspec.structs.replace(_with_my_times(known, me), runs=runs)
 
 
@@ -371,11 +416,20 @@ class Ending:
 
 
 def end(
-    keys: Keys, now: Situation, me: Candidate, at: datetime, *, error: str = "", output: str = "", stays: bool
+    keys: Keys,
+    now: Situation,
+    me: Candidate,
+    at: datetime,
+    *,
+    error: str = "",
+    output: str = "",
+    stays: bool,
+    final: bool = False,
 ) -> Ending | None:
     """End this process's run, or leave it to the next try if it failed.
 
-    `stays` says that this process would try again itself. Return None if the run is not this process's.
+    `stays` says that this process would try again itself, and `final` that no process may.
+    Return None if the run is not this process's.
     """
     if now.done and now.done.nonce == me.nonce:
         return Ending(None, again=False)
@@ -387,12 +441,13 @@ def end(
         return Ending(None, again=True)
     # If the lease has ended and nobody has taken the run since, it is still this process's to end.
     left, rest = delete_op(holder_key(keys, known.job)), known.runs[1:]
-    if error and run.tries + 1 < me.tries and (stays or _others_wait(now, me)):
+    if error and not final and run.tries + 1 < me.tries and (stays or _others_wait(now, me)):
         failed = msgspec.structs.replace(run, gave_up=True, failed=run.failed + 1, error=error)
         changed = msgspec.structs.replace(known, runs=(failed, *rest))
         return Ending(_change(keys, now, changed, left), again=True)
     verdict = Verdict.FAILED if error else Verdict.RAN
     how = {"n": run.tries + 1, "lost": run.lost, "token": me.token, "error": error, "output": output}
+    how |= {"retryable": bool(error) and not final, "work": me.work}
     done = _put_verdict(keys, me.job, run.nominal, verdict, me.nonce, at, **how, **_ran_on(me.holder))
     return Ending(_change(keys, now, msgspec.structs.replace(known, runs=rest), left, done), again=False)
 

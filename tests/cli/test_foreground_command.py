@@ -145,6 +145,50 @@ def test_what_the_command_leaves_behind_may_end_by_itself_and_is_then_stopped(st
     assert started.all_gone(10)
 
 
+IN_ANOTHER_GROUP = f"""{sys.executable} -S -c '
+import os, time
+os.setpgid(0, 0)
+print(os.environ["WATCHDOG"], flush=True)
+time.sleep(600)'"""
+
+
+@pytest.mark.parametrize("event", ["sigterm", "killed", "watchdog killed", "lease ends", "left behind"])
+def test_a_descendant_in_another_process_group_is_stopped_too(start: Start, event: str) -> None:
+    """`timeout`, `make` and shells with job control all start such groups."""
+    then = "" if event == "left behind" else "sleep 600"
+    work = f"export WATCHDOG=$PPID; ({IN_ANOTHER_GROUP} &); {then}"
+    started = start("sh", "-c", work, ttl=4 if event == "lease ends" else 60, renewed=event != "lease ends")
+    watchdog = int(started.first_line())
+    if event == "sigterm":
+        started.process.terminate()
+    elif event == "killed":
+        started.process.kill()
+    elif event == "watchdog killed":
+        os.kill(watchdog, signal.SIGKILL)
+    assert started.all_gone(30)
+
+
+COUNTS_SIGTERM = """
+import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+print(os.getpid(), os.environ.get("WATCHDOG", os.getppid()), flush=True)
+signal.sigwait({signal.SIGTERM})
+print("twice" if signal.sigtimedwait({signal.SIGTERM}, 3) else "once")
+"""
+
+
+@pytest.mark.parametrize(
+    "how", ["to all, as systemd does", "to jobguard", "to jobguard, and the shell ends first"]
+)
+def test_the_command_gets_sigterm_once(start: Start, how: str) -> None:
+    shell = ("sh", "-c", 'WATCHDOG=$PPID "$@"; exit', "sh") if "shell" in how else ()
+    started = start(*shell, sys.executable, "-S", "-c", COUNTS_SIGTERM)
+    others = [int(pid) for pid in started.first_line().split()]
+    for pid in (started.process.pid, *(others if "systemd" in how else ())):
+        os.kill(pid, signal.SIGTERM)
+    assert started.process.communicate(timeout=60)[0] == "once\n"
+
+
 def test_a_killed_process_leaves_nothing_behind(start: Start, tmp_path: Path) -> None:
     """The command may clean up after SIGTERM."""
     done = tmp_path / "done"

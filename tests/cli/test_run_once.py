@@ -1,11 +1,14 @@
 """`jobguard run --once`: each host starts the same line, and one of them runs the command."""
 
 import json
+import os
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
+import msgspec
 import pytest
 from click.testing import Result
 
@@ -13,7 +16,7 @@ from jobguard import Client
 from jobguard.observe.facts.runs import runs
 from jobguard.runs import once
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done
 from tests.harness.commands import Start, start
 from tests.harness.ports import free_ports
@@ -21,6 +24,19 @@ from tests.harness.proxy import Proxy, proxied
 from tests.harness.stores import eventually
 
 NIGHTLY = ("--once", "backup", "--cron", "0 2 * * *", "--zone", "Europe/Berlin")
+
+on_our_store = pytest.mark.parametrize("kind", ["jobguard"], indirect=True)
+
+
+def begun(process: subprocess.Popen[str]) -> subprocess.Popen[str]:
+    assert process.stdout is not None
+    assert process.stdout.readline() == "begun\n"
+    return process
+
+
+def end_of(process: subprocess.Popen[str]) -> tuple[int, str, str]:
+    out, told = process.communicate(timeout=60)
+    return process.returncode, out, told
 
 
 def output(client: Client) -> str:
@@ -85,15 +101,116 @@ def test_a_run_that_fails_is_tried_again(client: Client, jobguard_run: Start, tm
     assert "hunter2" not in output(client)
 
 
-def test_a_process_that_is_told_to_end_does_not_try_again(client: Client, jobguard_run: Start) -> None:
-    process = jobguard_run(*NIGHTLY, "--tries", "2", "--", "sh", "-c", "echo begun; sleep 600")
-    assert process.stdout is not None
-    assert process.stdout.readline() == "begun\n"
-    process.send_signal(signal.SIGTERM)
-    assert process.communicate(timeout=60)[0] == ""
-    assert process.returncode == -signal.SIGTERM
+@on_our_store
+@pytest.mark.parametrize("standby", [False, True])
+def test_an_evicted_pod_leaves_its_run_to_the_next_one(
+    client: Client, jobguard_run: Start, tmp_path: Path, standby: bool
+) -> None:
+    """The lease is long, so only giving it back lets the next pod start in time."""
+    work = f"test -e {tmp_path}/second && exec echo done; touch {tmp_path}/second; echo begun; sleep 600"
+    line = (*NIGHTLY, "--ttl", "300", "--", "sh", "-c", work)
+    first = begun(jobguard_run(*line))
+    if standby:
+        second = jobguard_run(*line)
+        eventually(lambda: waiting(client) == 1)
+    first.terminate()
+    code, out, told = end_of(first)
+    assert (code, out) == (-signal.SIGTERM, "")
+    assert "interrupted by SIGTERM" in told
+    assert end_of(second if standby else jobguard_run(*line)) == (0, "done\n", "")
     (shown,) = runs(client).items
-    assert (shown.verdict, shown.error) == ("failed", "the command was ended by SIGTERM")
+    assert (shown.verdict, shown.lost) == ("ran", 1)
+
+
+@on_our_store
+def test_a_command_that_succeeds_after_sigterm_has_run(client: Client, jobguard_run: Start) -> None:
+    process = begun(jobguard_run(*NIGHTLY, "--", "sh", "-c", "trap 'exit 0' TERM; echo begun; sleep 600"))
+    process.terminate()
+    assert end_of(process)[0] == 0
+    assert [each.verdict for each in runs(client).items] == ["ran"]
+
+
+@on_our_store
+def test_a_start_after_a_failure_says_so_and_a_standby_does_not(
+    client: Client, jobguard_run: Start, tmp_path: Path
+) -> None:
+    line = (
+        *NIGHTLY,
+        "--",
+        "sh",
+        "-c",
+        f"echo begun; until test -e {tmp_path}/go; do sleep 0.1; done; exit 3",
+    )
+    first, standby = begun(jobguard_run(*line)), jobguard_run(*line)
+    eventually(lambda: waiting(client) == 1)
+    (tmp_path / "go").touch()
+    assert (end_of(first), end_of(standby)) == ((3, "", ""), (0, "", ""))
+    code, out, told = end_of(jobguard_run(*line))
+    assert (code, out) == (125, "")
+    assert "is not done: failed on " in told
+    assert told.endswith("the command ended with exit code 3\n")
+
+
+@on_our_store
+@pytest.mark.parametrize(
+    ("options", "work", "code", "why"),
+    [
+        ((), "sleep 600", -signal.SIGINT, "ended by SIGINT"),
+        (("--timeout", "1s"), "trap 'exit 0' TERM; sleep 600", 124, "took longer than --timeout"),
+        ((), "sleep 600 & exit 0", 125, "left processes behind"),
+    ],
+    ids=["ctrl-c", "timeout", "background"],
+)
+def test_some_failures_are_final(
+    client: Client, jobguard_run: Start, options: tuple[str, ...], work: str, code: int, why: str
+) -> None:
+    line = (*NIGHTLY, "--tries", "3", *options, "--", "sh", "-c", f"echo begun; {work}")
+    process = begun(jobguard_run(*line))
+    if code < 0:
+        process.send_signal(-code)
+    ended = end_of(process)
+    assert ended[:2] == (code, "")
+    assert code < 0 or why in ended[2]
+    (shown,) = runs(client).items
+    assert (shown.verdict, shown.attempts) == ("failed", 1)
+    assert why in shown.error
+    assert end_of(jobguard_run(*line))[:2] == (125, "")
+
+
+@on_our_store
+def test_a_daemon_outlives_its_run_and_keeps_its_output(
+    client: Client, jobguard_run: Start, tmp_path: Path
+) -> None:
+    os.mkfifo(tmp_path / "go")
+    daemon = f"timeout 60 cat {tmp_path}/go; echo problem >&2"
+    process = jobguard_run(*NIGHTLY, "--", "sh", "-c", f"setsid sh -c '{daemon}' &")
+    assert process.wait(60) == 0
+    assert [each.verdict for each in runs(client).items] == ["ran"]
+    (tmp_path / "go").write_text("later\n")
+    assert process.communicate(timeout=60) == ("later\n", "problem\n")
+
+
+@on_our_store
+def test_starts_in_a_pause_of_the_schedule_say_so(jobguard_run: Start) -> None:
+    """Cron starts the line by the host's zone, and TZ= in the crontab makes jobguard count in another one."""
+    line = ("--once", "backup", "--cron", f"* {datetime.now(UTC).hour} * * *", "--", "echo", "ran")
+    first, second = (end_of(jobguard_run(*line, TZ="America/New_York")) for _ in range(2))
+    assert (first[:2], second[:2]) == ((0, "ran\n"), (125, ""))
+    for _, _, told in (first, second):
+        assert "does not fit the times of 'backup'" in told
+        assert "America/New_York" in told
+
+
+@on_our_store
+def test_other_work_under_the_same_name_is_noticed_on_another_host(
+    client: Client, jobguard_run: Start
+) -> None:
+    end_of(jobguard_run(*NIGHTLY, "--", "echo", "clearsessions"))
+    (done,) = client.prefix(Keys(client.namespace).prefix("done")).kvs
+    client.put(done.key, encode(msgspec.structs.replace(decode(done.value, Done), host="web2")))
+    code, out, told = end_of(jobguard_run(*NIGHTLY, "--", "echo", "send_invoices"))
+    assert (code, out) == (0, "")
+    assert "has run another one on web2, 'echo clearsessions'" in told
 
 
 def test_without_a_store_it_runs_only_if_told_to() -> None:

@@ -21,7 +21,7 @@ from jobguard.observe.views.overview import overview
 from jobguard.once import Ended, Turn
 from jobguard.operate.release_holders import Then, release
 from jobguard.runs.keys import Keys
-from jobguard.runs.once import OnceJob
+from jobguard.runs.once import LOST_MAX, OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.schedules import Actor, Definition, add, pause
@@ -248,6 +248,10 @@ def test_a_paused_job_is_skipped(client: Client) -> None:
         client.once("tick", every="1s"),
     ):
         pass
+    skipped = client.once("tick", every="1s").take()
+    assert isinstance(skipped, Ended)
+    assert "is not done: skipped" in skipped.warning
+    assert not skipped.undone, "an operator has asked for it"
 
 
 def test_a_beat_keeps_its_names(client: Client) -> None:
@@ -328,3 +332,75 @@ def test_a_run_that_has_failed_can_be_started_again(client: Client, other: Clien
     turn.finish()
     assert verdicts(client, "backup") == [Verdict.RAN]
     assert isinstance(again.take(), Ended), "once"
+
+
+def test_a_start_after_a_failure_uses_a_try_that_is_left(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    for _ in range(3):
+        with pytest.raises(OSError, match="full"), client.once("backup", tries=3, **NIGHTLY):
+            raise OSError("the disk is full")
+    assert client.once("backup", tries=3, **NIGHTLY)(lambda: "done")() is None
+    assert "is not done: failed on " in caplog.text
+    assert client.once("backup", tries=4, **NIGHTLY)(lambda: "done")() == "done"
+    (shown,) = runs(client).items
+    assert (shown.verdict, shown.attempts) == ("ran", 4)
+
+
+def test_ctrl_c_leaves_no_try(client: Client) -> None:
+    with pytest.raises(KeyboardInterrupt), client.once("backup", tries=3, **NIGHTLY):
+        raise KeyboardInterrupt
+    assert isinstance(client.once("backup", tries=3, **NIGHTLY).take(), Ended)
+
+
+def test_the_start_that_gives_up_a_run_is_no_success(client: Client) -> None:
+    for _ in range(LOST_MAX + 1):
+        turn = client.once("backup", **NIGHTLY).take()
+        assert isinstance(turn, Turn)
+        turn.session.close()
+    ended = client.once("backup", **NIGHTLY).take()
+    assert isinstance(ended, Ended)
+    assert ended.undone
+    assert "4 hosts died" in ended.warning
+
+
+def send_invoices(tenant: str) -> str:
+    return "sent"
+
+
+@pytest.mark.parametrize("ended", [True, False])
+def test_other_work_under_the_same_name_is_not_run_but_warned_of(
+    client: Client, caplog: pytest.LogCaptureFixture, ended: bool
+) -> None:
+    job = client.once("manage", stand_by=False, **NIGHTLY)
+
+    def others() -> None:
+        assert job(first)("north", now=2.0) is None
+        assert caplog.text == ""
+        assert job(first)("south") is None
+        assert "first' with other arguments" in caplog.text
+        assert job(send_invoices)("north") is None
+        with pytest.raises(Skipped), job:
+            pass
+        assert caplog.text.count("this call did not run: 'manage' has run another one") == 3
+
+    def first(tenant: str, now: float = 0.0) -> str:
+        if not ended:
+            others()
+        return "cleared"
+
+    assert job(first)("north", now=1.0) == "cleared"
+    if ended:
+        others()
+
+
+def test_a_start_long_after_the_one_that_ran_says_so(client: Client) -> None:
+    """Cron starts the line more often than its times say."""
+    times = {"cron": f"0 {(datetime.now(UTC).hour - 2) % 24} * * *", "zone": "UTC"}
+    with client.once("backup", **times):
+        pass
+    assert client.once("backup", **times).take().warning == "", "the same start on another host"
+    (kv,) = client.prefix(Keys(client.namespace).prefix("done")).kvs
+    done = decode(kv.value, Done)
+    client.put(kv.key, encode(msgspec.structs.replace(done, started=done.nominal)))
+    assert "this late start counts as the run of" in client.once("backup", **times).take().warning

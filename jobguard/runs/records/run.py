@@ -168,6 +168,8 @@ class Done(Record, frozen=True, kw_only=True):
     count: int = 1  # one record may stand for many missed runs, up to `until`
     until: datetime | None = None
     blocked_by: datetime | None = None  # if it was skipped for another run of its job: when that one was due
+    retryable: bool = False  # it failed on a host, and a later start may use a try that is left
+    work: str = ""  # as in OnceRun
 
     @property
     def occurrence(self) -> Occurrence:
