@@ -39,8 +39,17 @@ from jobguard.errors import (
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_created, delete_op, prefix_end
 from jobguard.etcd.wire import Compare
-from jobguard.host.local_zone import local_zone
-from jobguard.jobs.host_times import CLOCK_OFF_MAX, fits, host_times, period_text, planned_time
+from jobguard.host.local_zone import local_zone, same_zone
+from jobguard.jobs.host_times import (
+    ANOTHER_START,
+    CLOCK_OFF_MAX,
+    EARLY_MAX,
+    fits,
+    host_times,
+    period_text,
+    planned_time,
+    step_before,
+)
 from jobguard.runs import once
 from jobguard.runs.keys import Keys, stamp
 from jobguard.runs.masking import error_text, kept_text, masked
@@ -61,7 +70,6 @@ _PAUSE_S = 0.5  # after the store has not answered
 _FINISH_S = (
     300.0  # how long the end of a run is written again: nobody can take over without the store, either
 )
-_ANOTHER_START = timedelta(seconds=50)  # cron's starts are at least a minute apart
 _KEPT = 1000  # verdicts of each job, as the beats keep them
 _TRIMMED = 50  # at a time
 
@@ -87,6 +95,7 @@ class _Start:
     planned: datetime
     at: datetime  # by this host's clock
     store_time: datetime  # the same moment by the store's
+    joined: datetime | None = None  # the run that another host has made of this start, if not `planned`
     stood_by: bool = False  # while another process had the run
     began: datetime | None = None  # the first try that it has seen
     other_work: str = ""
@@ -383,7 +392,7 @@ class Once:
 
     def _candidate(self, start: _Start, lease: int, seen: bool) -> once.Candidate:
         host, nonce, now = socket.gethostname(), secrets.token_hex(8), self.client.store_time()
-        planned = start.planned
+        planned = start.joined or start.planned
         return once.Candidate(
             once.OnceJob(
                 job=self.name,
@@ -417,6 +426,11 @@ class Once:
                 now = self._do(once.read(self._keys, self.name, me.nominal))
                 answered = True
                 self._check_zone(now)
+                others = (run for run in now.read_otherwise(me) if self._is_of(start, run))
+                if not start.joined and (other := next(others, None)):
+                    start.joined = other
+                    me = self._candidate(start, me.lease, me.seen)
+                    continue
                 holder = msgspec.structs.replace(me.holder, since=self.client.store_time())
                 me = replace(me, seen=me.seen or now.has_open(me.nominal), holder=holder)
                 step = once.next_step(self._keys, now, me)
@@ -442,6 +456,12 @@ class Once:
                 time.sleep(_PAUSE_S)
         return Ended("the wait was cancelled")
 
+    def _is_of(self, start: _Start, run: datetime) -> bool:
+        """Whether the run with this planned time began when this start was due, and so has its work."""
+        began = self._do(once.read(self._keys, self.name, run)).began(run)
+        early = min(CLOCK_OFF_MAX + EARLY_MAX, step_before(self._times, start.planned) / 2)
+        return began is not None and began >= start.planned - early
+
     def _oddity(self, start: _Start) -> str:
         """Say what is odd about a start that gets the run, if anything."""
         if self.again or fits(self._times, start.planned, start.at):
@@ -458,7 +478,7 @@ class Once:
         """Judge a start that runs nothing: has another start done its work, or is it doing that?"""
         ended = partial(Ended, left.why, left.done)
         verdict = left.done.verdict if left.done else None
-        run = f"the run of {self.name!r} of {stamp(start.planned)}"
+        run = f"the run of {self.name!r} of {stamp(start.joined or start.planned)}"
         if not fits(self._times, start.planned, start.at):
             return ended(f"{self._misfit(start)}. Nothing ran, because it counts as {run}", undone=True)
         if verdict is not Verdict.RAN and not left.is_running:
@@ -466,18 +486,23 @@ class Once:
             # If a try fails while this process stands by, the host that made the try reports it.
             if verdict is not Verdict.FAILED or undone:
                 return ended(f"nothing ran here, and {run} is not done: {left.why}", undone=undone)
+        if start.joined:
+            return ended(
+                f"nothing ran here, because a host with another zone or an older jobguard has taken this "
+                f"start for {run}: {left.why}"
+            )
         if start.other_work:
             return ended(
                 f"this {'call' if self._caller else 'command'} did not run: {self.name!r} has run "
                 f"{start.other_work}. Unless a deploy has changed it, give each its own name"
             )
-        if start.began and min(start.at - start.planned, start.store_time - start.began) >= _ANOTHER_START:
+        if start.began and min(start.at - start.planned, start.store_time - start.began) >= ANOTHER_START:
             return ended(f"nothing ran here, because this late start counts as {run}: {left.why}")
         return ended()
 
     def _check_zone(self, now: once.Situation) -> None:
         known = now.job.record.zone if now.job else self._zone
-        if known != self._zone and not self._zone_chosen:
+        if not same_zone(known, self._zone) and not self._zone_chosen:
             raise ConfigurationError(
                 f"{self.name!r} counts its times in {known}, and this host is in {self._zone}: choose one "
                 "zone for all hosts (zone, or --zone)"

@@ -1,24 +1,45 @@
-"""Find the name of this host's time zone, by which cron starts its lines."""
+"""Find the name of the time zone of this process, and of its host."""
 
 import os
+import re
 from pathlib import Path
 
 from jobguard.errors import ConfigurationError
 
 _LINK, _NAME = Path("/etc/localtime"), Path("/etc/timezone")
+_UTC = re.compile(r"(Etc/)?(UTC|UCT|Zulu|Universal)")
+_RULE = re.compile(r"(?:[A-Za-z]{3,}|<[\w+-]+>)(?P<west>[+-]?\d[\d:]*)(?P<summer>[A-Za-z<].*)?")
+"""A zone that POSIX spells out, such as CET-1CEST."""
+
+_NAMED_RULES = re.compile(r"EST5EDT|CST6CDT|MST7MDT|PST8PDT|GMT[+-]?0|UTC[+-]\d\d:\d\d(:\d\d)?")
 
 
 def local_zone() -> str:
-    """Return a name such as Europe/Berlin. Raises ConfigurationError if the host's zone has none."""
-    if chosen := os.environ.get("TZ", "").removeprefix(":"):
-        return chosen
+    """Return the zone that TZ names, or else the host's. Raises ConfigurationError if that has no name."""
+    chosen = os.environ.get("TZ", "").removeprefix(":")
+    if chosen.startswith("/"):
+        return _name_of(Path(chosen)) or host_zone()
+    if (rule := _RULE.fullmatch(chosen)) and not _NAMED_RULES.fullmatch(chosen):
+        return host_zone() if rule["summer"] or rule["west"].strip("+-0:") else "UTC"
+    return chosen or host_zone()
+
+
+def host_zone() -> str:
+    """Return the zone by which cron starts its lines, whatever TZ says in a crontab or in a profile."""
     if not _LINK.exists():
         return "UTC"
-    _, found, name = str(_LINK.resolve()).partition("zoneinfo/")
-    if not found and _NAME.exists():
-        found = name = _NAME.read_text().strip()
-    if not found:
+    name = _name_of(_LINK) or (_NAME.read_text().strip() if _NAME.exists() else "")
+    if not name:
         raise ConfigurationError(
             f"{_LINK} does not say which time zone this host has: name it (zone, or --zone)"
         )
-    return "UTC" if name in ("Etc/UTC", "Etc/UCT", "UCT", "Zulu", "Universal", "Etc/Universal") else name
+    return "UTC" if _UTC.fullmatch(name) else name
+
+
+def same_zone(one: str, other: str) -> bool:
+    return one == other or bool(_UTC.fullmatch(one) and _UTC.fullmatch(other))
+
+
+def _name_of(file: Path) -> str:
+    name = str(file.resolve()).partition("zoneinfo/")[2]
+    return "UTC" if _UTC.fullmatch(name) else name

@@ -1,14 +1,23 @@
 """Say which run of a job a start belongs to, if each host starts the job by its own clock, as cron does."""
 
 import re
+from dataclasses import replace
 from datetime import datetime, timedelta
 
-from jobguard.jobs.times import DAY, Cron, Every, cron, latest
+from jobguard.jobs.time_zones import zone_called
+from jobguard.jobs.times import DAY, Cron, Every, FromMidnight, cron, latest
+
+HostTimes = Cron | Every | FromMidnight
 
 EARLY_MAX = timedelta(seconds=30)
+ANOTHER_START = timedelta(seconds=50)
+"""Two starts that are this far apart are not the same one on two hosts: cron's are a minute apart."""
+
 CLOCK_OFF_MAX = timedelta(minutes=1)
 """How far a host's clock may be from the store's. Beyond that the host must not say which run is due."""
 
+_MINUTE, _HOUR = timedelta(minutes=1), timedelta(hours=1)
+_UP_TO_SUNDAY = re.compile(r"\b([1-6]|mon|tue|wed|thu|fri|sat)-(?:0|sun)\b", re.IGNORECASE)
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*([smhdw])")
 _PERIOD = re.compile(rf"(?:{_PART.pattern}\s*)+")
@@ -28,39 +37,46 @@ def period_text(seconds: float) -> str:
     return f"{int(count) if count.is_integer() else count}{unit}"
 
 
-def host_times(*, cron_fields: str = "", every: str = "", zone: str = "UTC") -> Cron | Every:
+def host_times(*, cron_fields: str = "", every: str = "", zone: str = "UTC") -> HostTimes:
     """Return the times that `cron_fields` or `every` names in a time zone. Raises ValueError.
 
-    A period begins where the clock shows it: 1h when an hour begins, 1d at midnight. So all hosts agree, also
-    on a day with 23 hours.
+    A period begins where the clock shows it: 1h when an hour begins, 45m and 1d at midnight. So all hosts
+    agree, also on a day with 23 hours.
     """
     if bool(cron_fields) == bool(every):
         raise ValueError("say when: either cron or every")
     if cron_fields:
-        times = cron(cron_fields, zone)
-        _, _, day, _, weekday = times.fields
-        if day != "*" and weekday != "*":
-            raise ValueError(
-                f"{cron_fields!r} has a day of the month and a day of the week. Cron starts a line on "
-                "either, and jobguard counts the days that are both: write two lines, with a name for each"
-            )
-        return times
-    period = seconds_in(every)
-    if not period:
+        return _as_cron_reads(cron_fields, zone)
+    seconds = seconds_in(every)
+    if not seconds:
         raise ValueError(f"{every!r} is no period: 5m, 1h and 1d are")
-    if period < 60 and 60 % period == 0:
-        return Every(timedelta(seconds=period))
-    minutes, hours = period / 60, period / 3600
-    if minutes < 60 and 60 % minutes == 0:
-        return cron(f"*/{minutes:.0f} * * * *", zone)
-    if hours < 24 and 24 % hours == 0:
-        return cron(f"0 */{hours:.0f} * * *", zone)
-    if period in (86400, 604800):
-        return cron("@daily" if period == 86400 else "@weekly", zone)
-    raise ValueError(f"every {every} does not begin anew each minute, hour, day or week: use cron")
+    if seconds == _UNITS["w"]:
+        return cron("@weekly", zone)
+    period = timedelta(seconds=min(seconds, _UNITS["w"]))
+    if period < _MINUTE and not (period and _MINUTE % period):
+        return Every(period)
+    if DAY % period or period.microseconds:
+        raise ValueError(f"every {every} does not begin anew each minute, hour, day or week: use cron")
+    if period == DAY:
+        return cron("@daily", zone)
+    if not period % _HOUR:
+        return cron(f"0 */{period // _HOUR} * * *", zone)
+    if not period % _MINUTE and not _HOUR % period:
+        return cron(f"*/{period // _MINUTE} * * * *", zone)
+    return FromMidnight(period, zone_called(zone))
 
 
-def planned_time(times: Cron | Every, now: datetime) -> datetime:
+def _as_cron_reads(fields: str, zone: str) -> Cron:
+    """Read fields by cron's rule: either day is enough, unless one of the two fields begins with a star."""
+    words = fields.split()
+    if len(words) != 5:
+        return cron(fields, zone)
+    *others, weekday = words
+    times = cron(" ".join((*others, _UP_TO_SUNDAY.sub(r"\1-7", weekday))), zone)
+    return replace(times, either_day="*" not in (words[2][0], weekday[0]))
+
+
+def planned_time(times: HostTimes, now: datetime) -> datetime:
     """Return the planned time of the run that a start at `now` belongs to. Raises ValueError if none is near.
 
     That is the latest time that the host's clock has reached. A start that comes a little early counts for
@@ -75,7 +91,7 @@ def planned_time(times: Cron | Every, now: datetime) -> datetime:
     return last
 
 
-def fits(times: Cron | Every, planned: datetime, start: datetime) -> bool:
+def fits(times: HostTimes, planned: datetime, start: datetime) -> bool:
     """Say whether a scheduler that follows these times can have made this start, if a little late.
 
     It cannot if the start falls into a pause of the schedule, such as the night of `*/15 9-17 * * *`. All
@@ -86,7 +102,7 @@ def fits(times: Cron | Every, planned: datetime, start: datetime) -> bool:
     return not pauses or start - planned < step - _early(step)
 
 
-def step_before(times: Cron | Every, planned: datetime) -> timedelta:
+def step_before(times: HostTimes, planned: datetime) -> timedelta:
     """Return the time from the run before to this one."""
     before = latest(times, planned - timedelta(microseconds=1))
     return planned - before if before else DAY

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 
 from cronsim import CronSim, CronSimError
 
-from jobguard.jobs.times import DAY, At, Cron, Every, Times, upcoming
+from jobguard.jobs.times import DAY, At, Cron, Every, FromMidnight, Times, upcoming
 
 _ANY_DAY = datetime(1970, 1, 1)
 _HOUR = timedelta(hours=1)
@@ -30,7 +30,7 @@ def preview(times: Times, moment: datetime, count: int) -> list[Fire]:
     fires, before = [], moment
     for nominal in upcoming(times, moment, count):
         notes = _notes(times, before, nominal) if isinstance(times, Cron) else []
-        zone = times.zone if isinstance(times, Cron) else UTC
+        zone = times.zone if isinstance(times, Cron | FromMidnight) else UTC
         fires.append(Fire(nominal, nominal.astimezone(zone), "; ".join(notes)))
         before = nominal
     return fires
@@ -79,9 +79,11 @@ def in_words(times: Times, text: str) -> str:
             count = seconds / size
             moved = f", {offset.total_seconds():g} s later" if offset else ""
             return (f"Every {unit}" if count == 1 else f"Every {count:g} {unit}s") + moved
+        case FromMidnight(period=period):
+            return f"{in_words(Every(period), text)}, counted from midnight"
         case Cron():
             said = _explained(" ".join(text.split()[:5])) or _explained(" ".join(times.fields))
-            return said.replace(" and on ", " if it's on ")  # the day of the month and of the week must match
+            return said if times.either_day else said.replace(" and on ", " if it's on ")
         case At():
             return "Once"
     return ""

@@ -24,6 +24,7 @@ _MICROSECOND = timedelta(microseconds=1)
 _LEAP_YEAR = 2024
 _DST_SHIFT_MAX = timedelta(hours=3)
 _KEEP = 60  # so many missed runs get a record each, and all before them share one
+_EACH, _EITHER = "each-", "+either-day"  # in the last word of a cron's fingerprint
 
 _NICKNAMES = {
     "@hourly": "0 * * * *",
@@ -83,8 +84,41 @@ class Every:
 
 
 @dataclass(frozen=True, slots=True)
+class FromMidnight:
+    """A period that divides a day, such as 45 minutes: due when the local clock shows a multiple of it."""
+
+    period: timedelta
+    zone: tzinfo = UTC
+    window: Window = ALWAYS
+
+    @property
+    def text(self) -> str:
+        return f"every {self.period.total_seconds():g} s from midnight {zone_name(self.zone)}"
+
+    @property
+    def fingerprint(self) -> str:
+        # Release 0.1.0 fails on a form that it does not know. It reads this one as midnight, which is due.
+        return f"cron 0 0 * * * {zone_name(self.zone)} {_EACH}{self.period.total_seconds():.0f}"
+
+    def after(self, moment: datetime) -> Iterator[datetime]:
+        moment = moment.astimezone(UTC)
+        while True:
+            end = moment + self.period
+            offsets = {self._offset(moment), self._offset(end)}  # two, if the clocks change in between
+            found = ((end - (end - _ANCHOR + offset) % self.period, offset) for offset in offsets)
+            yield from sorted(each for each, offset in found if self._offset(each) == offset)
+            moment = end
+
+    def _offset(self, moment: datetime) -> timedelta:
+        return moment.astimezone(self.zone).utcoffset() or timedelta()
+
+
+@dataclass(frozen=True, slots=True)
 class Cron:
-    """The times that cron fields name. Day of month and day of week must both match, as in Celery."""
+    """The times that cron fields name.
+
+    Day of month and day of week must both match, as in Celery, unless `either_day` is set.
+    """
 
     minutes: frozenset[int]
     hours: frozenset[int]
@@ -96,6 +130,7 @@ class Cron:
     wildcard: bool = False  # whether minute or hour began with a star
     spelled: str = field(default="", compare=False)
     window: Window = ALWAYS
+    either_day: bool = False
 
     @property
     def text(self) -> str:
@@ -105,6 +140,7 @@ class Cron:
     @property
     def fingerprint(self) -> str:
         dst = self.dst if self._by_wall_clock else "elapsed"
+        dst += _EITHER if self.either_day else ""  # release 0.1.0 reads past it, and expects fewer runs
         return f"cron {self._expression()} {zone_name(self.zone)} {dst}{self.window.fingerprint}"
 
     @property
@@ -173,7 +209,7 @@ class Cron:
 
     def _matches(self, start: datetime) -> CronSim:
         found = CronSim(self._expression(), start)
-        found.day_and = True
+        found.day_and = not self.either_day
         return found
 
     @property
@@ -208,7 +244,7 @@ class At:
             yield self.moment.astimezone(UTC)
 
 
-Times = Every | Cron | At | Polled
+Times = Every | FromMidnight | Cron | At | Polled
 T = TypeVar("T", bound=Times)
 
 
@@ -277,7 +313,10 @@ def times_of(fingerprint: str) -> Times:
             return Every(int(count) * _MICROSECOND, int(offset) * _MICROSECOND, window)
         case ["at", count, "us"]:
             return At(_ANCHOR + int(count) * _MICROSECOND, window)
-        case ["cron", minutes, hours, days, months, weekdays, zone, dst]:
+        case ["cron", *_, zone, period] if period.startswith(_EACH):
+            return FromMidnight(timedelta(seconds=int(period.removeprefix(_EACH))), zone_called(zone))
+        case ["cron", minutes, hours, days, months, weekdays, zone, rules]:
+            dst = rules.removesuffix(_EITHER)
             return Cron(
                 minutes=_values(minutes, range(60)),
                 hours=_values(hours, range(24)),
@@ -287,6 +326,7 @@ def times_of(fingerprint: str) -> Times:
                 zone=zone_called(zone),
                 dst="once" if dst == "elapsed" else dst,
                 wildcard=dst == "elapsed",
+                either_day=dst != rules,
                 window=window,
             )
     raise ValueError(f"its times are not known in advance: {fingerprint}")
@@ -421,7 +461,7 @@ def start_deadline(times: Times, nominal: datetime, now: datetime, seconds: floa
     return now + min(max(period_after(times, nominal), timedelta(minutes=1)), DAY)
 
 
-def latest(times: Cron | Every, now: datetime) -> datetime | None:
+def latest(times: Cron | Every | FromMidnight, now: datetime) -> datetime | None:
     """Return the latest nominal time up to `now`, or None if there was none for a lifetime."""
     found, _ = _newest(times, now - _PERIOD_MAX, now, 0)
     return found[-1] if found else None

@@ -16,7 +16,7 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, prefix_end, put_op
 from jobguard.etcd.wire import RequestOp, TxnRequest, int64
 from jobguard.jobs.policy import STORED_POLICIES
-from jobguard.jobs.times import At, Cron, Every, times_of, upcoming
+from jobguard.jobs.times import At, Cron, Every, FromMidnight, times_of, upcoming
 from jobguard.jobs.window import split_window, utc_text
 from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.schedules import defined
@@ -337,7 +337,7 @@ def _definition_of(record: StoredSchedule) -> Definition:
     return Definition(
         task=record.task,
         cron=" ".join(record.text.split()[:5]) if isinstance(times, Cron) else "",
-        every_seconds=times.period.total_seconds() if isinstance(times, Every) else None,
+        every_seconds=times.period.total_seconds() if isinstance(times, Every | FromMidnight) else None,
         offset_seconds=times.offset.total_seconds() if isinstance(times, Every) else 0.0,
         at=times.moment if isinstance(times, At) else None,
         until=times.window.until,

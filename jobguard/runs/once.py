@@ -11,6 +11,7 @@ dead host has left. A process reads these keys, and `next_step` says what it doe
 was read. So after a lost answer the process reads again, and finds its own nonce if the write had succeeded.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
@@ -30,6 +31,7 @@ from jobguard.etcd.txn import (
 )
 from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.host.struct_types import structs_in, study
+from jobguard.jobs.times import FromMidnight, times_of, upcoming
 from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import Record, encode
 from jobguard.runs.records.run import Done, Verdict
@@ -76,8 +78,25 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class OnceJob(StoredSchedule, frozen=True, kw_only=True):
     """A job that hosts start themselves, stored under once/<job>. Its `by` is the host that wrote it last."""
 
-    latest: datetime  # the latest run that has begun, or was skipped
+    latest: datetime  # `latest_run` plus the lead of its times
     runs: tuple[OnceRun, ...] = ()  # in the order in which they came
+
+    @property
+    def latest_run(self) -> datetime:
+        """The latest run that has begun, or was skipped."""
+        return self.latest - _lead(self.fingerprint)
+
+
+def _lead(fingerprint: str) -> timedelta:
+    """Return how far `latest` is ahead of the latest run, so that hosts of release 0.1.0 leave the job.
+
+    They round a period such as 45m to one that cron fields can express, so they would run the same start
+    under another planned time. But they leave a run alone that is `_CLOCKS_APART` older than `latest`.
+    """
+    with suppress(ValueError):  # a later version wrote it
+        if isinstance(times := times_of(fingerprint), FromMidnight):
+            return times.period + 2 * _CLOCKS_APART
+    return timedelta()
 
 
 class OnceHolder(Record, frozen=True, kw_only=True):
@@ -102,7 +121,7 @@ class OnceHolder(Record, frozen=True, kw_only=True):
 class Candidate:
     """A process that was started for a run, and how it was told to behave."""
 
-    job: OnceJob  # as this process knows it, with its own run as `latest`
+    job: OnceJob  # as this process knows it
     holder: OnceHolder  # as it would be written now
     lease: int
     queues: bool = False  # wait for the run before, instead of skipping this one
@@ -148,9 +167,25 @@ class Situation:
             return holder.since
         return self.done.started if self.done else None
 
+    def read_otherwise(self, me: Candidate) -> list[datetime]:
+        """Return the runs that a host may have made of this start, if it reads the same line differently.
+
+        That host has release 0.1.0, with its own rules for periods and days, or it counts in another zone.
+        """
+        known = self.job.record if self.job else None
+        if known is None or known.fingerprint == me.job.fingerprint:
+            return []
+        same_fields = known.text.split()[:5] == me.job.text.split()[:5]
+        rounded = _lead(me.job.fingerprint) and not _lead(known.fingerprint)
+        if not (same_fields or rounded) or me.again or self.done or self.has_open(me.nominal):
+            return []
+        # An old host keeps a `latest` that is a little ahead of its own run.
+        near = upcoming(times_of(known.fingerprint), known.latest_run - _CLOCKS_APART, 2)
+        return sorted({known.latest_run, *near} - {me.nominal}, reverse=True)
+
     def other_work(self, me: Candidate) -> str:
         """Describe what another start has run as this process's run, if this process would run other work."""
-        if self.job and self.job.record.latest == me.nominal and self.has_open(me.nominal):
+        if self.job and self.job.record.latest_run == me.nominal and self.has_open(me.nominal):
             task, host = self.job.record.task, self.job.record.by
             work = next(run.work for run in self.job.record.runs if run.nominal == me.nominal)
         elif self.done and self.done.started:
@@ -259,7 +294,7 @@ def _retry(keys: Keys, now: Situation, done: Done, me: Candidate) -> Write | Non
     known = now.job.record if now.job else None
     if me.seen or not done.retryable or done.n >= me.tries or now.holder:
         return None
-    if known is None or known.runs or known.latest != me.nominal:
+    if known is None or known.runs or known.latest_run != me.nominal:
         return None
     if now.control and now.control.skips(me.holder.since):
         return None
@@ -275,8 +310,8 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
         return Refuse(f"a Celery beat plans a job called {me.job.job!r}: choose another name")
     if me.seen:
         return Leave("it has ended")
-    if known and not me.again and me.nominal <= known.latest - _CLOCKS_APART:
-        return Leave(f"a later run has begun, {stamp(known.latest)}")
+    if known and not me.again and me.nominal <= known.latest_run - _CLOCKS_APART:
+        return Leave(f"a later run has begun, {stamp(known.latest_run)}")
     if now.control and now.control.skips(me.nominal) and not me.again:
         reason = f"the job was paused by {now.control.by}: {now.control.why}"
         return Write(_skip(keys, now, known, me, reason=reason))
@@ -325,9 +360,9 @@ def _admitted(known: OnceJob | None, me: Candidate) -> OnceJob:
 
 def _with_my_times(known: OnceJob | None, me: Candidate) -> OnceJob:
     """Return the job's record with this process's times and command, since its crontab may be newer."""
+    latest = max(known.latest_run if known else me.nominal, me.nominal) + _lead(me.job.fingerprint)
     if known is None:
-        return me.job
-    latest = max(known.latest, me.nominal)
+        return msgspec.structs.replace(me.job, latest=latest)
     return msgspec.structs.replace(me.job, since=known.since, latest=latest, runs=known.runs)
 
 

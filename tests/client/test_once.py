@@ -5,6 +5,7 @@ import os
 import socket
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from threading import Barrier, Thread
 
 import msgspec
@@ -12,10 +13,12 @@ import pytest
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, Skipped
+from jobguard.host import local_zone
 from jobguard.jobs.times import cron
 from jobguard.observe.facts.locks import locks
 from jobguard.observe.facts.runs import run, runs
 from jobguard.observe.facts.schedules import schedules, upcoming_fires
+from jobguard.observe.health import overdue
 from jobguard.observe.health.job_health import job_health
 from jobguard.observe.views.overview import overview
 from jobguard.once import Ended, Turn
@@ -404,3 +407,26 @@ def test_a_start_long_after_the_one_that_ran_says_so(client: Client) -> None:
     done = decode(kv.value, Done)
     client.put(kv.key, encode(msgspec.structs.replace(done, started=done.nominal)))
     assert "this late start counts as the run of" in client.once("backup", **times).take().warning
+
+
+@pytest.mark.parametrize("zone", ["Etc/UTC", "UTC0", ":/etc/localtime", "CET-1CEST,M3.5.0,M10.5.0/3"])
+def test_tz_may_be_anything_that_libc_reads(
+    client: Client, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, zone: str
+) -> None:
+    monkeypatch.setattr(local_zone, "_LINK", tmp_path / "none")  # a host in UTC
+    with client.once("backup", every="1d", zone="UTC"):
+        pass
+    monkeypatch.setenv("TZ", zone.replace("/etc/localtime", str(tmp_path / "localtime")))
+    assert isinstance(client.once("backup", every="1d").take(), Ended)
+
+
+def test_a_period_that_cron_fields_cannot_express_is_shown_and_can_be_late(client: Client) -> None:
+    with client.once("poll", every="45m", zone="UTC") as turn:
+        pass
+    (shown,) = schedules(client).items
+    assert shown.words == "Every 45 minutes, counted from midnight"
+    key = Keys(client.namespace).once("poll")
+    record = decode(client.get(key).value, OnceJob)
+    client.put(key, encode(msgspec.structs.replace(record, latest=record.latest - timedelta(minutes=90))))
+    (missing,) = overdue.late(client).items
+    assert missing.nominal_time == turn.planned - timedelta(minutes=45)

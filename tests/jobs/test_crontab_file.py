@@ -35,10 +35,9 @@ def test_a_line(line: str, wanted: str) -> None:
 
 
 def test_lines_that_only_cron_can_start_stay_and_say_why() -> None:
-    reboot, either = converted("@reboot ./warm-up"), converted("0 0 1 * 1 ./report")
+    reboot = converted("@reboot ./warm-up")
     assert reboot.startswith("# Not converted: @reboot names no time")
     assert reboot.endswith("\n@reboot ./warm-up\n")
-    assert "write two lines" in either
 
 
 def test_two_lines_with_one_program_have_two_names() -> None:

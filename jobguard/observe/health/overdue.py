@@ -119,7 +119,7 @@ class Lateness:
 
     def _due_at_hosts(self, job: str) -> datetime | None:
         record = self.once.records.get(job)
-        return next(times_of(record.fingerprint).after(record.latest), None) if record else None
+        return next(times_of(record.fingerprint).after(record.latest_run), None) if record else None
 
     def _unpaused(self, job: str, due: datetime | None) -> datetime | None:
         """Return when hosts first have to start a job that is due, because a pause may cover that time."""
