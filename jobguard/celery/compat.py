@@ -37,9 +37,8 @@ def check() -> None:
         ("crontab", celery.schedules.crontab(), _CRONTAB),
         ("celery._state", sys.modules.get("celery._state"), ("_tls", "default_app")),
     )
-    if missing := [
-        f"{who}.{name}" for who, owner, names in owners for name in names if not hasattr(owner, name)
-    ]:
+    missing = [f"{who}.{name}" for who, owner, names in owners for name in names if not hasattr(owner, name)]
+    if missing:
         raise ConfigurationError(
             f"Celery {celery.__version__} has no {', '.join(missing)}, which jobguard needs: "
             'upgrade jobguard, or install "celery<5.8"'

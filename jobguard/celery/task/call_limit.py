@@ -46,23 +46,23 @@ def run(
     process: PoolProcess, option: TurnOption, task: Task, request: Context, key: str, body: Callable[[], Any]
 ) -> Any:
     """Run a task's body while this call holds `key` in the store, or skip the body if other calls hold it."""
-    claim = notes_of(request).claim
-    nonce = secrets.token_hex(16) if claim is None else claim.nonce + KEY_OF_RUN
-    call = Call(process, option, task, request, key, nonce, unscheduled=claim is None)
+    notes = notes_of(request)
+    stoppable = notes.claimed[0] if notes.claimed else StoppableBody(secrets.token_hex(16))
+    nonce = stoppable.nonce + KEY_OF_RUN if notes.claimed else stoppable.nonce
+    call = Call(process, option, task, request, key, nonce, unscheduled=notes.claimed is None)
     try:
-        return _run(call, body)
+        return _run(call, stoppable, body)
     finally:
         if call.unscheduled:
             process.report_end(nonce)
 
 
-def _run(call: Call, body: Callable[[], Any]) -> Any:
-    notes = notes_of(call.request)
+def _run(call: Call, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
     try:
         held = call.take()
     except Skipped as skipped:
         logger.info("%s skipped: %s", call, skipped)
-        notes.skipped = str(skipped)
+        notes_of(call.request).skipped = str(skipped)
         if call.option.raises:
             raise
         return None
@@ -72,7 +72,7 @@ def _run(call: Call, body: Callable[[], Any]) -> Any:
         raise Reject(f"it could not ask for {call.name}: {error}", requeue=True) from error
     if isinstance(held, Completed):
         return saved_results.decode_result(held.result)
-    run = _HeldRun(call, held, notes.claim.stoppable if notes.claim else StoppableBody(call.nonce))
+    run = _HeldRun(call, held, stoppable)
     return body_end.run(call.process, partial(run.call_body, body), run.record)
 
 
@@ -110,15 +110,15 @@ class _HeldRun:
             check_held=partial(process.check, self.call, self.stoppable, self.held.lease),
         )
         with current.within(current.HELD, held):
-            claim = notes_of(self.call.request).claim
-            if claim is not None:  # the body of a scheduled run is watched already
+            if claimed := notes_of(self.call.request).claimed:  # a scheduled run is watched already
+                _, lease = claimed
                 # The key may depend on a newer lease, if the worker has lost this one while the call waited.
-                process.ensure_lease(claim.lease)
+                process.ensure_lease(lease)
                 try:
                     return body()
                 finally:
                     # To give the key up may take until the lease ends. The run is not lost then.
-                    process.body_ended(claim.nonce, claim.lease)
+                    process.body_ended(self.stoppable.nonce, lease)
             with process.watched(self.stoppable, self.held.lease):
                 process.ensure_lease(self.held.lease)
                 return self.stoppable.call(body)

@@ -6,7 +6,7 @@ call, and its outcome is recorded after it. A request whose run cannot be claime
 
 import dataclasses
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -22,9 +22,8 @@ from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import ClaimedRun, Guard, held_tokens
 from jobguard.celery.task.notes import noted, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.rejected import Recorded
 from jobguard.celery.task.run_without_store import UnguardedRun
-from jobguard.celery.task.stopping import RunAborted, StoppableBody
+from jobguard.celery.task.stopping import StoppableBody
 from jobguard.errors import LockLost
 from jobguard.runs.records.header import HEADER
 
@@ -39,25 +38,28 @@ def takes_batches(cls: type) -> bool:
 
 def run_batch(guard: Guard, task: Task, requests: Any, body: Callable[[Any], Any]) -> Any:
     # In a plain call `requests` may be anything.
-    ours = [each for each in requests if _is_ours(each)] if isinstance(requests, list) else []
-    if not ours:
+    if not isinstance(requests, list) or not any(map(_is_ours, requests)):
         return body(requests)
     # All claims of a batch have the same nonce, because a process can report only one nonce at a time to the
     # worker's main process.
     process, nonce = guard.own_process(), secrets.token_hex(16)
     process.mark_guarded(task.name)
-    first_of_each = {(each.id, each.request_dict.get("retries")): each for each in reversed(ours)}
     stoppable = StoppableBody(nonce)  # one for all, because they have one body
     runs: dict[int, Run | None] = {}  # by the position of their requests
-    gone: dict[int, tuple[ClaimedRun, str]] = {}
+    gone: dict[int, tuple[ClaimedRun, str]] = {}  # with the reason why the claim is gone
+    seen = set()
     try:
-        for position, request in enumerate(requests):
+        for at, request in enumerate(requests):
             if _is_ours(request):
                 notes_of(request).passed = True
                 # A copy in the same batch has the same nonce, so its claim would pass for a repeated one.
-                is_copy = first_of_each[request.id, request.request_dict.get("retries")] is not request
-                runs[position] = None if is_copy else _claim_run(process, task, request, stoppable, position)
-        gone = _gone(process, {at: run for at, run in runs.items() if isinstance(run, ClaimedRun)})
+                name = request.id, request.request_dict.get("retries")
+                runs[at] = None if name in seen else _claim_run(process, task, request, stoppable, at)
+                seen.add(name)
+        claimed = {at: run for at, run in runs.items() if isinstance(run, ClaimedRun)}
+        # This process may have stood still since its claims.
+        held = held_tokens(process, [run.claim for run in claimed.values()], process.keys.prefix("active"))
+        gone = {at: (run, why) for at, run in claimed.items() if (why := run.why_gone(held))}
         runs |= dict.fromkeys(gone)
         accepted = [each for position, each in enumerate(requests) if runs.get(position, True)]
         started = [run for run in runs.values() if run]
@@ -76,7 +78,7 @@ def _is_ours(request: Any) -> bool:
 
 
 def _claim_run(
-    process: PoolProcess, task: Task, request: Any, stoppable: StoppableBody, position: int
+    process: PoolProcess, task: Task, request: Any, stoppable: StoppableBody, at: int
 ) -> Run | None:
     context = Context(request.request_dict, args=request.args, kwargs=request.kwargs)
     try:
@@ -86,24 +88,10 @@ def _claim_run(
         claimed = claim(process, delivery)
         if isinstance(claimed, Claim):
             claimed = dataclasses.replace(claimed, stoppable=stoppable)
-            return ClaimedRun.start(process, claimed, delivery, f"{stoppable.nonce}-{position}")
+            return ClaimedRun.start(process, claimed, delivery, f"{stoppable.nonce}-{at}")
     except (Ignore, Reject):
         return None
-    if isinstance(claimed, Recorded):  # a batch's body has no result for a single message
-        return None
-    return UnguardedRun(process, claimed.delivery, claimed.why)
-
-
-def _gone(process: PoolProcess, runs: Mapping[int, ClaimedRun]) -> dict[int, tuple[ClaimedRun, str]]:
-    """Return the runs whose claims are gone, with the reason. This process may have stood still since."""
-    held = held_tokens(process, [run.claim for run in runs.values()], process.keys.prefix("active"))
-    gone = {}
-    for position, run in runs.items():
-        try:
-            run.ensure_claim(held)
-        except RunAborted as aborted:
-            gone[position] = run, str(aborted)
-    return gone
+    return claimed if isinstance(claimed, UnguardedRun) else None  # a batch has no result for one message
 
 
 def _call_batch(body: Callable[[Any], Any], requests: list[Any]) -> Any:

@@ -16,7 +16,8 @@ from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Callers, Event
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.rejected import Recorded, reject, reject_other_namespace
+from jobguard.celery.task.rejected import reject, reject_other_namespace
+from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.worker_directory import Activity, WorkerLease
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Unavailable
@@ -24,7 +25,7 @@ from jobguard.etcd.txn import get_op
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Rejected, RejectionReason
-from jobguard.runs.records.run import Attempt, Open
+from jobguard.runs.records.run import Attempt, Done, Open
 from jobguard.runs.transaction_parts import Seen
 
 # Reasons that may be gone a moment later. A process's incarnation ends with the worker's lease, and another
@@ -47,23 +48,11 @@ class Claim:
     may_stop: bool  # by the policy on_suspect
     sent_at: float  # by `boottime`
 
-    @property
-    def nonce(self) -> str:
-        return self.attempt.nonce
 
-
-@dataclass(frozen=True, slots=True)
-class Unguarded:
-    """Permission to run a body without a claim, because the store is away and the job's policy allows it."""
-
-    delivery: Delivery
-    why: str
-
-
-def claim(process: PoolProcess, delivery: Delivery) -> Claim | Recorded | Unguarded:
+def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedRun:
     """Claim the attempt that a delivery asks for. Raises Ignore or Reject if its body must not run.
 
-    If the attempt has completed before, but Celery has not stored its result, returns the recorded outcome.
+    If the attempt has completed before, but Celery has not stored its result, returns the run's verdict.
     """
     reject_other_namespace(process, delivery)
     earlier_retry: Seen[Open] | None = None
@@ -72,7 +61,7 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Recorded | Unguar
         give_up_at = time.monotonic() + process.settings.claim_timeout
         while True:
             answer = _send_claim(process, claiming, give_up_at, earlier_retry)
-            if isinstance(answer, Claim | Unguarded):
+            if isinstance(answer, Claim | UnguardedRun):
                 return answer
             if answer.reason not in _PASSING or time.monotonic() >= give_up_at:
                 return reject(process, delivery, answer)
@@ -98,7 +87,7 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Recorded | Unguar
 
 def _send_claim(
     process: PoolProcess, delivery: Delivery, give_up_at: float, earlier_retry: Seen[Open] | None
-) -> Claim | Rejected | Unguarded:
+) -> Claim | Rejected | UnguardedRun:
     while True:
         try:
             lease = process.lease_to_claim_on(give_up_at)
@@ -155,7 +144,7 @@ def _take_back(process: PoolProcess, delivery: Delivery, attempt: Attempt, lease
     process.take_new_incarnation()
 
 
-def _without_store(process: PoolProcess, delivery: Delivery, error: Exception) -> Unguarded:
+def _without_store(process: PoolProcess, delivery: Delivery, error: Exception) -> UnguardedRun:
     """Raise Ignore, unless the job's `no_quorum` policy lets the body run without a claim."""
     chosen = process.policy(delivery.header.job).no_quorum
     in_turn = getattr(delivery.task, OPTION, None) is not None
@@ -163,7 +152,7 @@ def _without_store(process: PoolProcess, delivery: Delivery, error: Exception) -
     # store answers now, perhaps only this process had been suspended, and the store was never away.
     if chosen == "skip" or in_turn or isinstance(error, ServerError) or _store_answers(process):
         _leave_unclaimed(delivery, error)
-    return Unguarded(delivery.as_own_call() if delivery.header.own_call else delivery, str(error))
+    return UnguardedRun(process, delivery.as_own_call() if delivery.header.own_call else delivery, str(error))
 
 
 def _store_answers(process: PoolProcess) -> bool:

@@ -88,15 +88,14 @@ class Delivery:
         run = {"job": self.header.job, "nominal": self.occurrence.nominal, "task": self.task.name}
         return Done(**self._fields() | run | more, verdict=verdict, reason=reason, finished=datetime.now(UTC))
 
+    def ending_unguarded(self, keys: Keys, verdict: Verdict, reason: str, **more: Any) -> Transaction[bool]:
+        """Return the step that records the verdict of a body that ran without the store."""
+        done, identity = self.done_without_claim(verdict, reason, **more), self.header.identity
+        return claims.record_unguarded(keys, self.occurrence, done.n, done.r, done, identity=identity)
+
     def _fields(self) -> dict[str, Any]:
         worker = self.request.hostname or ""
         return {"n": self.header.n, "r": self.r, "host": HOST, "worker": worker, "nonce": self.nonce}
-
-    def ending_unguarded(self, keys: Keys, done: Done) -> Transaction[bool]:
-        """Return the step that records the verdict of a body that ran without the store."""
-        return claims.record_unguarded(
-            keys, self.occurrence, done.n, done.r, done, identity=self.header.identity
-        )
 
     def __str__(self) -> str:
         return self.header.text(self.r, self.request.id)

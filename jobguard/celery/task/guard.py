@@ -26,14 +26,14 @@ from jobguard.celery import compat, current
 from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task import body_end, resend, saved_results
 from jobguard.celery.task.body_end import BodyEnd, How
-from jobguard.celery.task.claiming import Claim, Unguarded, claim
+from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Event
 from jobguard.celery.task.notes import noted, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.rejected import Recorded
+from jobguard.celery.task.rejected import replay
 from jobguard.celery.task.run_without_store import UnguardedRun
-from jobguard.celery.task.stopping import CLAIM_TAKEN, RunAborted
+from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted
 from jobguard.celery.task.worker_directory import ActivityReport, WorkerDirectory
 from jobguard.errors import JobguardError, LockLost, NotGuarded
 from jobguard.etcd.txn import get_prefix_op
@@ -68,16 +68,17 @@ class Guard:
         delivery, notes = Delivery.read(task, request, header), notes_of(request)
         try:
             claimed = claim(process, delivery)
-            if isinstance(claimed, Recorded):
-                return claimed.give()
-            if isinstance(claimed, Unguarded):
-                unguarded = UnguardedRun(process, claimed.delivery, claimed.why)
-                return body_end.run(process, partial(unguarded.call, body), unguarded.record)
-            notes.claim = claimed
-            run = ClaimedRun.start(process, claimed, delivery, claimed.nonce)
+            if isinstance(claimed, Done):
+                return replay(claimed)
+            if isinstance(claimed, UnguardedRun):
+                return body_end.run(process, partial(claimed.call, body), claimed.record)
+            notes.claimed = claimed.stoppable, claimed.lease
+            run = ClaimedRun.start(process, claimed, delivery, delivery.nonce)
 
             def begin() -> Any:
-                run.ensure_claim(held_tokens(process, [claimed], process.keys.active(delivery.occurrence)))
+                held = held_tokens(process, [claimed], process.keys.active(delivery.occurrence))
+                if why := run.why_gone(held):
+                    raise RunAborted(why)
                 return body()
 
             return body_end.run(process, partial(run.call, begin), run.record)
@@ -172,17 +173,16 @@ class ClaimedRun:
             self._end_unstarted(Verdict.LATE, "its message came to a worker after its start_deadline")
 
     def _end_unstarted(self, verdict: Verdict, reason: str) -> NoReturn:
-        claim = self.claim
         with self.process.recording():
-            self._close(verdict_of(claim.opened.record, claim.attempt, claim.token, verdict, reason=reason))
+            self._close(verdict, reason=reason)
         resend.drop(self.delivery, self.delivery.fate(Event.OVER), reason)
 
-    def ensure_claim(self, held: Mapping[bytes, int] | None) -> None:
-        """Raise RunAborted if the claim is gone. `held` is the result of `held_tokens`."""
-        self.process.ensure_lease(self.claim.lease)
+    def why_gone(self, held: Mapping[bytes, int] | None) -> str:
+        """Return why the claim is gone, or "" if it holds. `held` is the result of `held_tokens`."""
+        if not self.process.holds(self.claim.lease):
+            return LEASE_ENDED
         key = self.process.keys.active(self.delivery.occurrence)
-        if held is not None and held.get(key) != self.claim.token:
-            raise RunAborted(CLAIM_TAKEN)
+        return CLAIM_TAKEN if held is not None and held.get(key) != self.claim.token else ""
 
     def call(self, body: Callable[[], Any]) -> Any:
         process, claim = self.process, self.claim
@@ -242,26 +242,22 @@ class ClaimedRun:
         resend.carry_out(delivery, delivery.fate(Event.HANDED_BACK))
 
     def _finish(self, verdict: Verdict, traceback: str = "", **how: Any) -> None:
-        done = verdict_of(self.claim.opened.record, self.claim.attempt, self.claim.token, verdict, **how)
-        if self._close(done, traceback):
+        if done := self._close(verdict, traceback, **how):
             self._log_end(done.finished, verdict, done.reason or done.error)
 
-    def _close(self, done: Done, traceback: str = "") -> bool:
-        """Write the run's verdict. Returns False if the claim is gone or the store does not answer in time.
+    def _close(self, verdict: Verdict, traceback: str = "", **how: Any) -> Done | None:
+        """Write the run's verdict. Returns None if the claim is gone or the store does not answer in time.
 
         If the verdict is "ran", this raises LockLost instead, because the task's result must not count.
         """
+        keys, run, claim = self.process.keys, self.delivery.occurrence, self.claim
+        done = verdict_of(claim.opened.record, claim.attempt, claim.token, verdict, **how)
         step = claim_endings.finish(
-            self.process.keys,
-            self.delivery.occurrence,
-            token=self.claim.token,
-            done=done,
-            attempt=self.claim.attempt,
-            traceback=traceback,
+            keys, run, token=claim.token, done=done, attempt=claim.attempt, traceback=traceback
         )
         answer = self._send(step)
         if isinstance(answer, Written):
-            return True
+            return done
         if answer is None:
             text = "its outcome could not be recorded in time; the worker goes on trying"
         else:
@@ -271,7 +267,7 @@ class ClaimedRun:
         logger.error("%s: %s", self.delivery, text)
         if done.verdict is Verdict.RAN:
             raise LockLost(f"{self.delivery} finished, but {text}")
-        return False
+        return None
 
     def _hand_over(self, eta: datetime) -> None:
         """Let the next retry begin, due at `eta`, once Celery has finished this delivery."""
@@ -287,7 +283,7 @@ class ClaimedRun:
             if state == RETRY:  # the retry will be rejected, and its callers would wait for ever
                 saved_results.store_failure(self.delivery.task, self.delivery.request, lost)
         finally:
-            self.process.report_end(self.claim.nonce)
+            self.process.report_end(self.delivery.nonce)
 
     def _open_next_retry(self, eta: datetime) -> None:
         """End this retry and open the next one, due at `eta`. Raises LockLost if the claim is gone."""

@@ -6,14 +6,15 @@ from datetime import datetime
 
 from celery.app.task import Context
 
-from jobguard.celery.task.claiming import Claim
+from jobguard.celery.task.stopping import StoppableBody
+from jobguard.celery.task.worker_directory import WorkerLease
 
 
 @dataclass(slots=True)
 class Notes:
     passed: bool = False  # the guard has seen this delivery of a scheduled run
+    claimed: tuple[StoppableBody, WorkerLease] | None = None  # the run's body, and the lease of its claim
     in_turn: bool = False  # it has asked for the key of the task's `jobguard` option
-    claim: Claim | None = None
     skipped: str = ""  # why it did not get that key
     retry_at: datetime | None = None  # Celery has published a retry, so the run does not end with this body
     retry_header: object = None  # our header for that retry

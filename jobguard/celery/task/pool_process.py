@@ -20,15 +20,8 @@ from typing import TypeVar
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.task.stopping import (
-    CLAIM_TAKEN,
-    RunAborted,
-    StoppableBody,
-    Stopper,
-    Watchdog,
-    lead_group,
-    without_soft_limit,
-)
+from jobguard.celery.task import stopping
+from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted, StoppableBody, Watchdog
 from jobguard.celery.task.worker_directory import Activity, ActivityReport, WorkerDirectory, WorkerLease
 from jobguard.client import Client
 from jobguard.errors import JobguardError, LeaseNotFound, LockLost, OutcomeUnknown, ServerError, Unavailable
@@ -99,10 +92,10 @@ class PoolProcess:
         self._guarded: set[str] = set()  # tasks that this process is marked to guard
         self.report_file = None
         if directory.main_pid != self.pid:
-            lead_group()
+            stopping.lead_group()
             self.report_file = directory.new_report_file()
-        self.stopper = Stopper(signal.Signals[settings.abort_signal])
-        self.watchdog = Watchdog(self._lease_file, self.stopper, directory.is_asked_to_stop)
+        signum = signal.Signals[settings.abort_signal]
+        self.watchdog = Watchdog(self._lease_file, signum, directory.is_asked_to_stop)
 
     @property
     def incarnation(self) -> str:
@@ -123,7 +116,7 @@ class PoolProcess:
         return self.report_file is not None and threading.current_thread() is threading.main_thread()
 
     def recording(self) -> AbstractContextManager[None]:
-        return without_soft_limit() if self.can_be_stopped() else nullcontext()
+        return stopping.without_soft_limit() if self.can_be_stopped() else nullcontext()
 
     def holds(self, lease: WorkerLease) -> bool:
         now = self.lease()
@@ -139,7 +132,7 @@ class PoolProcess:
     def ensure_lease(self, lease: WorkerLease) -> None:
         """Raise RunAborted if the lease has ended. This process may have been suspended since its claim."""
         if not self.holds(lease):
-            raise RunAborted("the worker's lease ended before the body began")
+            raise RunAborted(LEASE_ENDED)
 
     def check(self, call: object, body: StoppableBody, lease: WorkerLease) -> None:
         """Raise LockLost if the claim or the key of a running body may be gone. The text names `call`."""
@@ -154,7 +147,6 @@ class PoolProcess:
         stops = may_stop and self.can_be_stopped()
         self.report(Activity.STOPPABLE if stops else Activity.UNSTOPPABLE, body.nonce, lease.id)
         if stops:
-            self.stopper.arm(body)
             self.watchdog.watch(body, lease)
         try:
             yield
@@ -165,7 +157,6 @@ class PoolProcess:
         """Tell the watchdog and the main process that the body has ended, so neither kills this process."""
         if self.can_be_stopped():
             self.watchdog.unwatch()
-            self.stopper.disarm()
         self.report(Activity.NOTHING, nonce, lease.id)
 
     def report(self, activity: Activity, nonce: str, lease: int) -> None:

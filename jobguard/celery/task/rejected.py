@@ -5,7 +5,6 @@ What then happens to the message, and to the callers who wait for its result, is
 
 import logging
 import time
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cache, partial
 from typing import Any, NoReturn
@@ -16,12 +15,7 @@ from jobguard.celery.task import resend
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Event
 from jobguard.celery.task.pool_process import HOST, PoolProcess
-from jobguard.celery.task.saved_results import (
-    awaits_retry,
-    decode_result,
-    is_readable,
-    is_settled,
-)
+from jobguard.celery.task.saved_results import awaits_retry, decode_result, is_readable, is_settled
 from jobguard.errors import JobguardError
 from jobguard.runs import claims
 from jobguard.runs.claims import Rejected, RejectionReason
@@ -56,16 +50,11 @@ class RunFailed(JobguardError):
     """The recorded error of an attempt that failed, but whose process died before Celery stored the error."""
 
 
-@dataclass(frozen=True, slots=True)
-class Recorded:
-    """The recorded outcome of a completed attempt whose result Celery has not stored."""
-
-    done: Done
-
-    def give(self) -> Any:
-        if self.done.verdict is Verdict.FAILED:
-            raise RunFailed(self.done.error)
-        return decode_result(self.done.result)
+def replay(done: Done) -> Any:
+    """End as a completed attempt did, whose result Celery has not stored."""
+    if done.verdict is Verdict.FAILED:
+        raise RunFailed(done.error)
+    return decode_result(done.result)
 
 
 def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
@@ -82,11 +71,10 @@ def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
     resend.drop(delivery, delivery.fate(Event.OTHER_NAMESPACE), why)
 
 
-def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Recorded:
+def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
     """Drop a delivery whose claim was rejected, by raising Ignore or Reject.
 
-    If the attempt has completed, but Celery has not stored its result, this returns the recorded outcome
-    instead.
+    If the attempt has completed, but Celery has not stored its result, this returns the verdict to `replay`.
     """
     # If the message was sent without the store, another beat may have planned the run to wait for its turn.
     overlap = refused.waiting.record.overlap if refused.waiting else delivery.header.overlap
@@ -99,7 +87,7 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Recor
     fate = delivery.fate(event)
     if fate.callers is Callers.REPLAY and refused.done:
         logger.info("%s not run: %s; giving the recorded outcome", delivery, why)
-        return Recorded(refused.done)
+        return refused.done
     if refused.reason is RejectionReason.ELSEWHERE and fate.action is Action.RESEND:
         logger.log(
             logging.INFO if delivery.header.passed_on else logging.WARNING,

@@ -4,7 +4,7 @@ import logging
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 from celery.exceptions import Ignore, Reject
@@ -49,18 +49,11 @@ def carry_out(
     return fate
 
 
-def drop(
-    delivery: Delivery,
-    fate: Fate,
-    why: str,
-    *,
-    level: int = logging.INFO,
-    tell_beat: Callable[[], None] | None = None,
-) -> NoReturn:
+def drop(delivery: Delivery, fate: Fate, why: str, *, level: int = logging.INFO, **how: Any) -> NoReturn:
     """End a delivery in a pool process. After `Ignore`, Celery acknowledges it, and stores no result."""
     why = fate.why.format(why)
     logger.log(level, "%s not run: %s", delivery, why)
-    if carry_out(delivery, fate, why, tell_beat=tell_beat).action is Action.REQUEUE:
+    if carry_out(delivery, fate, why, **how).action is Action.REQUEUE:
         raise Reject(why, requeue=True)
     raise Ignore(why)
 

@@ -23,7 +23,7 @@ from jobguard.runs.records.run import Verdict
 
 logger = get_logger(__name__)
 
-REASON = "unguarded, as the store was away"
+UNGUARDED = "unguarded, as the store was away"
 
 
 class UnguardedRun:
@@ -32,7 +32,7 @@ class UnguardedRun:
     def __init__(self, process: PoolProcess, delivery: Delivery, store_error: str) -> None:
         logger.warning("%s runs unguarded: %s", delivery, store_error)
         self._process, self._delivery = process, delivery
-        self._reason, self._started = f"{REASON}: {store_error}", datetime.now(UTC)
+        self._reason, self._started = f"{UNGUARDED}: {store_error}", datetime.now(UTC)
 
     def call(self, body: Callable[[], Any]) -> Any:
         # If the process dies now, the main process knows that the body had begun.
@@ -55,8 +55,6 @@ class UnguardedRun:
     def _leave(self, verdict: Verdict, error: str) -> None:
         process, delivery = self._process, self._delivery
         fields = {"pid": process.pid, "started": self._started, "error": error}
-        step = delivery.ending_unguarded(
-            process.keys, delivery.done_without_claim(verdict, self._reason, **fields)
-        )
+        step = delivery.ending_unguarded(process.keys, verdict, self._reason, **fields)
         # All runs of a batch have the same nonce.
         process.leave_unsent(f"{delivery.nonce}-unguarded-{secrets.token_hex(4)}", step)

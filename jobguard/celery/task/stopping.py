@@ -30,6 +30,7 @@ from jobguard.host.boot_clock import boottime
 RESEND_S = 0.25
 
 CLAIM_TAKEN = "its claim was taken from it"
+LEASE_ENDED = "the worker's lease ended before the body began"
 
 _QUIET_ROUNDS = 8  # without a body, before the watchdog sleeps until the next one
 
@@ -96,26 +97,20 @@ class Stopper:
             frame = frame.f_back
 
 
-@dataclass(frozen=True, slots=True)
-class _Watched:
-    body: StoppableBody
-    lease: WorkerLease  # as it was when the body was claimed
-
-
 class Watchdog:
     """A thread that stops a running body when its worker's lease is about to expire, or its claim is gone."""
 
-    def __init__(
-        self, lease_file: LeaseFile, stopper: Stopper, is_asked_to_stop: Callable[[str], bool]
-    ) -> None:
-        self._lease_file, self._stopper, self._is_asked_to_stop = lease_file, stopper, is_asked_to_stop
-        self._watched: _Watched | None = None
+    def __init__(self, lease_file: LeaseFile, signum: int, is_asked_to_stop: Callable[[str], bool]) -> None:
+        self._lease_file, self._is_asked_to_stop = lease_file, is_asked_to_stop
+        self._stopper = Stopper(signum)
+        self._watched: tuple[StoppableBody, WorkerLease] | None = None  # with its lease as it was claimed
         self._wake = threading.Event()
         self._asleep = True
         self._thread: threading.Thread | None = None
 
     def watch(self, body: StoppableBody, lease: WorkerLease) -> None:
-        self._watched = _Watched(body, lease)
+        self._stopper.arm(body)
+        self._watched = body, lease
         if self._asleep:
             self._asleep = False
             self._wake.set()
@@ -125,6 +120,7 @@ class Watchdog:
 
     def unwatch(self) -> None:
         self._watched = None
+        self._stopper.disarm()
 
     def _run(self) -> None:
         quiet = 0
@@ -139,8 +135,9 @@ class Watchdog:
             elif watched is None:
                 time.sleep(RESEND_S)
             else:
-                self._look(watched)
-                time.sleep(min(RESEND_S, watched.lease.ttl / 40))
+                body, lease = watched
+                self._look(body, lease)
+                time.sleep(min(RESEND_S, lease.ttl / 40))
 
     def _sleep_until_next_body(self) -> None:
         self._wake.clear()
@@ -148,9 +145,8 @@ class Watchdog:
         if self._watched is None:
             self._wake.wait()
 
-    def _look(self, watched: _Watched) -> None:
+    def _look(self, body: StoppableBody, lease: WorkerLease) -> None:
         """Stop the body if its lease or claim is lost. Kill the process if the body does not stop in time."""
-        body, lease = watched.body, watched.lease
         now, current = boottime(), self._lease_file.read()
         if current.id != lease.id:
             body.flag("the worker's lease was lost", now)

@@ -79,9 +79,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         setattr(worker, _MAIN, main)
         remote_control.tell_serves(app, main.entry.serves)
         signals.task_revoked.connect(partial(on_revoked, main.shared), weak=False, dispatch_uid=__name__)
-        signals.worker_shutting_down.connect(
-            lambda **_: main.entry.takes_no_more(), weak=False, dispatch_uid=__name__
-        )
+        signals.worker_shutting_down.connect(main.entry.takes_no_more, weak=False, dispatch_uid=__name__)
 
     def include(self, worker: Any) -> bool:
         worker.steps.insert(0, self)
@@ -89,19 +87,17 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def start(self, worker: Any) -> None:
         """Guard the tasks that a later boot step has added, and all that are added while the worker runs."""
-        self._wrap_tasks(worker)
+        wrap = partial(wrap_tasks, worker.app, self._guard, getattr(worker, _MAIN))
+        wrap()
         look_at_tasks = worker.consumer.update_strategies
 
         # Celery calls `update_strategies` after it has added tasks, for example for
         # `control.pool_restart(modules=…)`.
         def guard_them_first() -> None:
-            self._wrap_tasks(worker)
+            wrap()
             look_at_tasks()
 
         worker.consumer.update_strategies = guard_them_first
-
-    def _wrap_tasks(self, worker: Any) -> None:
-        wrap_tasks(worker.app, self._guard, getattr(worker, _MAIN))
 
     def stop(self, worker: Any) -> None:
         signals.task_revoked.disconnect(dispatch_uid=__name__)
@@ -117,10 +113,7 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
 
     label = "Guard's lease"
     requires = ("celery.worker.components:Hub", "celery.worker.components:Pool")
-
-    def __init__(self, worker: Any, **kwargs: Any) -> None:
-        super().__init__(worker, **kwargs)
-        self._timer: Any = None
+    _timer: Any = None
 
     def start(self, worker: Any) -> None:
         hub = worker.hub

@@ -13,17 +13,17 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 
 import billiard
 from celery.utils.log import get_logger
 
-from jobguard.celery.task import run_without_store
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import abandoning, verdict_of
+from jobguard.celery.task.message_fate import Death
 from jobguard.celery.task.pool_process import HOST
+from jobguard.celery.task.run_without_store import UNGUARDED
 from jobguard.celery.task.stopping import kill_group
 from jobguard.celery.task.worker_directory import Activity, ActivityReport
 from jobguard.celery.worker import claim_audit
@@ -37,9 +37,8 @@ from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.claims import Rejected, RejectionReason
-from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.header import Header
-from jobguard.runs.records.run import Attempt, Done, Verdict
+from jobguard.runs.records.run import Attempt, Verdict
 from jobguard.runs.state import Standing, reads, state_of
 from jobguard.runs.transaction_parts import see
 
@@ -57,19 +56,8 @@ class Ending(Enum):
     STOPPED = "stopped"  # by a hard time limit or a revoke: the run has failed, and does not run again
 
 
-@dataclass(frozen=True, slots=True)
-class Unstarted:
-    """The pool process died before it began the task under a claim, so the task still has to run.
-
-    If `resend` is true, no other delivery has claimed the attempt, so the task's message must be sent again.
-    """
-
-    resend: bool
-    own_call: bool = False  # by the run's record; the header of an old worker's retry does not say so
-
-
-Left = Done | Unstarted | None  # of a delivery whose process died: see `free_claim`
-Tell = Callable[[Left], None]
+Found = tuple[Death, Delivery] | None  # None if the store has not answered, or if the task was not scheduled
+Tell = Callable[[Found], None]
 
 
 class Reaper:
@@ -82,7 +70,7 @@ class Reaper:
         self._loop_went_round = True
         self._reaping: list[int | None] = []  # a process id for each delivery that is not settled yet
         self._untold: list[Tell] = []  # calls of `then` for these deliveries
-        self._reaped: deque[tuple[Tell, Left]] = deque()  # Celery's part, to be called in the event loop
+        self._reaped: deque[tuple[Tell, Found]] = deque()  # Celery's part, to be called in the event loop
 
     def process_ended(
         self,
@@ -113,9 +101,9 @@ class Reaper:
             if to_end is not None:
                 end_process_group(to_end)
                 to_end = None  # only once, because the system may soon give its id to another process
-            left: Left = None
+            found: Found = None
             try:
-                left = self._reap(pid, delivery, ending, reason)
+                found = self._reap(pid, delivery, ending, reason)
             except JobguardError as error:
                 logger.warning("jobguard: process %s ended; its claim is not freed yet: %s", pid, error)
                 again = AGAIN_S if self._shared.session or late else None
@@ -126,27 +114,25 @@ class Reaper:
             if tell is not None and tell in self._untold:
                 if again is None or not self._shared.session or boottime() >= patience:
                     self._untold.remove(tell)
-                    tell(left)
+                    tell(found)
             elif again is None and late is not None:
-                self._call_in_loop(late, left)
+                self._call_in_loop(late, found)
             return again
 
         self._shared.background.add(work)
 
-    def _call_in_loop(self, then: Tell, left: Left) -> None:
-        self._reaped.append((then, left))
+    def _call_in_loop(self, then: Tell, found: Found) -> None:
+        self._reaped.append((then, found))
         self.in_loop(self._call_reaped)
 
     def _call_reaped(self) -> None:
         while self._reaped:
-            then, left = self._reaped.popleft()
+            then, found = self._reaped.popleft()
             try:
-                then(left)
+                then(found)
             except Exception:
                 # For example, the result backend may fail. In the event loop that would end the worker.
-                logger.exception(
-                    "jobguard: Celery could not say how the task of a process that died has ended"
-                )
+                logger.exception("jobguard: Celery could not report how the task of a dead process has ended")
 
     def finish(self, patience_s: float) -> None:
         """Give the background thread some time to reap, end it, and let Celery notify all callers."""
@@ -158,22 +144,19 @@ class Reaper:
             self._untold.pop()(None)
         self._call_reaped()  # the event loop, which would call them, may have ended
 
-    def _reap(self, pid: int | None, delivery: Delivery | None, ending: Ending, reason: str) -> Left:
+    def _reap(self, pid: int | None, delivery: Delivery | None, ending: Ending, reason: str) -> Found:
         shared, report = self._shared, self._clean_up_after(pid)
         if delivery is None:
             return None
         if ending is Ending.STOPPED and report.runs_without_store:
             fields = {"error": reason, "nonce": report.nonce}
-            done = delivery.done_without_claim(Verdict.FAILED, run_without_store.REASON, **fields)
-            shared.send(delivery.ending_unguarded(shared.keys, done))
-        left = free_claim(
-            shared, delivery.occurrence, (delivery.header.n, delivery.r), report, ending, reason
-        )
+            shared.send(delivery.ending_unguarded(shared.keys, Verdict.FAILED, UNGUARDED, **fields))
+        death, delivery = free_claim(shared, delivery, report, ending, reason)
         logger.warning("%s: its process, %s pid %s, has ended: %s", delivery, HOST, pid or "unknown", reason)
-        if isinstance(left, Unstarted) and left.resend and delivery.task.name in self._unclaimed_runs.tasks:
+        if death is Death.BEFORE_BODY and delivery.task.name in self._unclaimed_runs.tasks:
             self._unclaimed_runs.check(delivery)  # its process does not report when such a body begins
-            return None
-        return left
+            death = Death.OTHERWISE
+        return death, delivery
 
     def _clean_up_after(self, pid: int | None) -> ActivityReport:
         """Free the lock that a dead pool process's task held, and return the process's last report."""
@@ -246,35 +229,36 @@ def is_running(pid: int) -> bool:
 
 
 def free_claim(
-    shared: Shared, run: Occurrence, at: tuple[int, int], report: ActivityReport, ending: Ending, reason: str
-) -> Left:
-    """Free the claim that a dead pool process has on a run, if it has one. `at` is the attempt and retry.
+    shared: Shared, delivery: Delivery, report: ActivityReport, ending: Ending, reason: str
+) -> tuple[Death, Delivery]:
+    """Free the claim of a dead pool process, if it has one. `report` is the last report of that process.
 
-    `report` is the last report of that process. Returns the run's verdict if the run has ended, and None if
-    the attempt is lost. Returns Unstarted if the process had not claimed this attempt and retry.
+    Returns when the process died, and the delivery with what the run's record says about it.
     """
-    keys = shared.keys
+    keys, run, at = shared.keys, delivery.occurrence, (delivery.header.n, delivery.r)
     if ending is Ending.LOST and report.activity is Activity.CLAIMING:
         claim = see(shared.client.get(keys.attempt(run, *at)), Attempt)
         if claim is not None and claim.record.nonce == report.nonce:
             shared.send(claim_endings.give_back(keys, run, attempt=claim.record, lease=0, delete_child=False))
     state = state_of(shared.client.txn(success=reads(keys, run, *at)))
     active, opened, standing = state.active, state.open, state.standing(*at)
-    if opened is None:
-        return state.done.record if state.done else None
-    if active is None or active.record.child != report.incarnation:
-        if standing in (Standing.OPEN, Standing.EARLY):
-            # If it had a body, that ran without the store. A beat sends the run again, unless it cannot.
-            own_call = opened.record.own_call
-            return Unstarted(resend=own_call or not report.has_body, own_call=own_call)
-        return Unstarted(resend=False) if standing is Standing.RUNNING else None
-    token = int(active.create_revision)
-    if ending is Ending.LOST:
-        shared.send(abandoning(keys, run, active.record, token, reason))
-        return None
-    verdict = verdict_of(opened.record, active.record, token, Verdict.FAILED, reason=reason, error=reason)
-    shared.send(claim_endings.finish(keys, run, token=token, done=verdict))
-    return verdict
+    done = state.done.record if state.done and not opened else None
+    if opened and active and active.record.child == report.incarnation:
+        held, token = active.record, int(active.create_revision)
+        if ending is Ending.LOST:
+            shared.send(abandoning(keys, run, held, token, reason))
+        else:
+            done = verdict_of(opened.record, held, token, Verdict.FAILED, reason=reason, error=reason)
+            shared.send(claim_endings.finish(keys, run, token=token, done=done))
+    elif opened and standing in (Standing.OPEN, Standing.EARLY):
+        if opened.record.own_call:  # the header of an old worker's retry does not say so
+            return Death.BEFORE_BODY, delivery.with_header(own_call=True)
+        # If it had a body, that ran without the store, and a beat sends the run again.
+        return Death.NOT_NEEDED if report.has_body else Death.BEFORE_BODY, delivery
+    elif standing is Standing.RUNNING:
+        return Death.NOT_NEEDED, delivery
+    completed = done and done.n == at[0] and done.verdict in (Verdict.RAN, Verdict.FAILED)
+    return Death.AFTER_VERDICT if completed else Death.OTHERWISE, delivery
 
 
 def lose_unstarted(shared: Shared, header: Header, attempt: Attempt) -> float | None:

@@ -28,15 +28,11 @@ RECEIVED = "jobguard_received"
 COMMANDS = (RECEIVED,)
 """The commands that this version answers."""
 
-_received: "WeakSet[Any]" = WeakSet()
+requests_received: "WeakSet[Any]" = WeakSet()
 """Deliveries of scheduled runs. Celery keeps a request while it waits for its ETA, for a rate limit or for a
 process of the pool. It drops the request when the task has ended, and when the connection to the broker is
 lost.
 """
-
-
-def note_received(request: Request) -> None:
-    _received.add(request)
 
 
 @inspect_command(name=RECEIVED, visible=False)  # type: ignore[untyped-decorator]
@@ -49,7 +45,7 @@ def received(state: Any, ids: list[str], tasks: list[str], **_: object) -> dict[
     Also returns which of `tasks` have a rate limit here, and which are unknown, so Celery throws their
     messages away.
     """
-    asked = [request for request in tuple(_received) if request.id in ids and not _has_ended(request)]
+    asked = [request for request in tuple(requests_received) if request.id in ids and not _has_ended(request)]
     limits = {} if state.consumer.disable_rate_limits else state.consumer.task_buckets
     return {
         "received": sorted({request.id for request in asked if not request.hangs_before_claim()}),

@@ -39,12 +39,12 @@ class BackgroundWork:
         self._thread.start()
 
     def add(self, work: Work, after_s: float = 0.0) -> None:
-        with self._changed:
-            self._add_at(time.monotonic() + after_s, work)
-            self._changed.notify()
+        self._add_at(time.monotonic() + after_s, work)
 
     def _add_at(self, when: float, work: Work) -> None:
-        heapq.heappush(self._due, (when, next(self._number), work))
+        with self._changed:
+            heapq.heappush(self._due, (when, next(self._number), work))
+            self._changed.notify()
 
     def stop(self, patience_s: float) -> None:
         """Start no more work, and wait up to `patience_s` seconds for the work that is being done."""
@@ -66,8 +66,7 @@ class BackgroundWork:
                 logger.exception("jobguard: background work failed; trying again in %d s", AFTER_BUG_S)
                 again = AFTER_BUG_S
             if again is not None:
-                with self._changed:
-                    self._add_at(round((time.monotonic() + again) / _TOGETHER_S) * _TOGETHER_S, work)
+                self._add_at(round((time.monotonic() + again) / _TOGETHER_S) * _TOGETHER_S, work)
 
     def _next(self) -> Work | None:
         with self._changed:

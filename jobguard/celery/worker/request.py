@@ -25,14 +25,14 @@ from jobguard.celery.task.message_fate import Action, Callers, Death, Fate
 from jobguard.celery.task.saved_results import is_settled
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.celery.worker.reaper import Ending, Left, Unstarted
+from jobguard.celery.worker.reaper import Ending, Found
 from jobguard.runs.records.header import HEADER
-from jobguard.runs.records.run import Done, Verdict
 
 logger = get_logger(__name__)
 
 _HANGS_S = 60.0
 """After so long, a process that has a message and has not claimed its run probably hangs."""
+_UNSTARTED = (Death.BEFORE_BODY, Death.NOT_NEEDED)
 
 if TYPE_CHECKING:
     from jobguard.celery.protocols import Request
@@ -56,7 +56,7 @@ class GuardedRequest(AsksBeforeRetry, Request):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         if HEADER in self.request_dict:
-            remote_control.note_received(self)
+            remote_control.requests_received.add(self)
 
     def hangs_before_claim(self) -> bool:
         """Whether the process that has this message probably hangs. Ask only if the run is not claimed."""
@@ -98,9 +98,8 @@ class GuardedRequest(AsksBeforeRetry, Request):
             # delivery would be dropped as a second one.
             return reap(Ending.LOST, reason, lambda _: proceed())
         # After a time limit or a revoke, Celery need not wait, because the run has failed in any case.
-        found_late = partial(self._found_late, delivery)
         if isinstance(exc, TimeLimitExceeded) and not self._repeats_after_limit():
-            reap(Ending.STOPPED, f"hard time limit: {exc}", late=found_late)
+            reap(Ending.STOPPED, f"hard time limit: {exc}", late=self._found_late)
             return proceed()
         # Terminated alone is no proof of a revoke. Billiard raises it for any death of a process that was
         # ever sent that signal.
@@ -108,13 +107,14 @@ class GuardedRequest(AsksBeforeRetry, Request):
             reap(Ending.STOPPED, "terminated by a revoke")
             return proceed()
 
-        def then(left: Left) -> None:
-            if not self._leave_to_others(exc, delivery, left):
+        def then(found: Found) -> None:
+            death, known = found or (Death.OTHERWISE, delivery)
+            if not self._leave_to_others(exc, death, known):
                 proceed()
-                if not isinstance(left, Unstarted):
+                if death not in _UNSTARTED:
                     self._fail_cancelled(exc, delivery.request)
 
-        return reap(Ending.LOST, reason, then, found_late)
+        return reap(Ending.LOST, reason, then, self._found_late)
 
     def _repeats_after_limit(self) -> bool:
         """Whether Celery alone would deliver the task again and again after a hard time limit.
@@ -146,43 +146,34 @@ class GuardedRequest(AsksBeforeRetry, Request):
             lost = WorkerLostError(f"its worker was stopped: {exc}")
             self.task.backend.mark_as_failure(self.id, lost, request=request, store_result=self.store_errors)
 
-    def _leave_to_others(self, exc: BaseException, delivery: Delivery, left: Left) -> bool:
+    def _leave_to_others(self, exc: BaseException, death: Death, delivery: Delivery) -> bool:
         """Let another delivery give the result, if one can. Returns False if Celery must handle `exc`."""
-        task, death = self.task, Death.OTHERWISE
-        match left:
-            case Done(n=delivery.header.n, verdict=Verdict.RAN | Verdict.FAILED):
-                if not is_settled(task, delivery.request):
-                    death = Death.AFTER_VERDICT
-                    logger.warning(
-                        "%s: outcome was recorded before its process died; delivering it again", self
-                    )
-            case Unstarted() if not (isinstance(exc, Terminated) or self._is_withdrawn()):
-                death = Death.BEFORE_BODY if left.resend else Death.NOT_NEEDED
+        task, ended_by_us = self.task, isinstance(exc, Terminated) or was_cancelled(self) or was_revoked(self)
+        settled = death is Death.AFTER_VERDICT and is_settled(task, delivery.request)
+        if settled or (death in _UNSTARTED and ended_by_us):
+            death = Death.OTHERWISE
         task_ready(self)
         requeues = self._goes_back or bool(task.acks_late and task.reject_on_worker_lost)
-        fate = self._carry_out(death, delivery, left, requeues)
+        fate = self._carry_out(death, delivery, requeues)
         if fate.callers is Callers.ERROR:
             return False
-        if isinstance(left, Unstarted):
+        if death in _UNSTARTED:
             follows = "sent again" if fate.action is Action.RESEND else "left to the next delivery"
             logger.warning("%s: its process died before a guarded body began; %s", self, follows)
+        else:
+            logger.warning("%s: outcome was recorded before its process died; delivering it again", self)
         if fate.action is Action.REQUEUE:
             self.reject(requeue=True)
         elif task.acks_late and not self.acknowledged:
             self.acknowledge()
         return True
 
-    def _found_late(self, delivery: Delivery, left: Left) -> None:
+    def _found_late(self, found: Found) -> None:
         """Look after a message whose run is still open, although Celery has reported the call as failed."""
-        if isinstance(left, Unstarted) and left.resend and not self._is_withdrawn():
-            self._carry_out(Death.FOUND_LATE, delivery, left, self._goes_back)
+        if found and found[0] is Death.BEFORE_BODY and not (was_cancelled(self) or was_revoked(self)):
+            self._carry_out(Death.FOUND_LATE, found[1], self._goes_back)
 
-    def _is_withdrawn(self) -> bool:
-        return was_cancelled(self) or was_revoked(self)
-
-    def _carry_out(self, death: Death, delivery: Delivery, left: Left, celery_requeues: bool) -> Fate:
-        if isinstance(left, Unstarted) and left.own_call:
-            delivery = delivery.with_header(own_call=True)
+    def _carry_out(self, death: Death, delivery: Delivery, celery_requeues: bool) -> Fate:
         unacknowledged = self.task.acks_late and not self.acknowledged
         fate = delivery.fate(death, unacknowledged=unacknowledged, celery_requeues=celery_requeues)
         give_up = partial(self._main.reaper.give_up, delivery)

@@ -46,7 +46,7 @@ class WorkerEntry:
         self._read_identity()
         self._written = lease, escaping
 
-    def takes_no_more(self) -> None:
+    def takes_no_more(self, **_: object) -> None:
         """Note that the worker takes no more messages, although its last tasks may still run for hours.
 
         If a project moves to another broker, its beats wait until no worker takes messages from the old one.
@@ -76,17 +76,15 @@ class WorkerEntry:
 
         Returns None while the worker has no lease, because it claims nothing then.
         """
-        if not self._shared.lease.id:
+        shared = self._shared
+        if not shared.lease.id:
             return None
-        self._shared.background.add(
-            self._read_identity
-        )  # for the next question; this answer comes from memory
-        settings = self._shared.settings
+        shared.background.add(self._read_identity)  # for the next question; this answer comes from memory
         return remote_control.Serves(
-            namespace=settings.namespace,
-            endpoints=settings.endpoints,
+            namespace=shared.settings.namespace,
+            endpoints=shared.settings.endpoints,
             identity=self._identity,
-            cluster=cluster_name(self._shared.client.known_cluster_id),
+            cluster=cluster_name(shared.client.known_cluster_id),
         )
 
 

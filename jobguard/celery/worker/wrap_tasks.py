@@ -13,7 +13,7 @@ Invariant: a task that cannot be guarded is an error, and the worker does not st
 import sys
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import partial, partialmethod
 from types import TracebackType
 from typing import Any
 
@@ -35,6 +35,8 @@ from jobguard.runs.records.header import HEADER
 
 _MARK = "__jobguard__"
 _NOT_THE_BODY = ("jobguard.celery.", "celery.app.trace")  # modules between the tracer and a body
+
+Method = Callable[..., Any]
 
 
 class CannotGuard(JobguardError):
@@ -68,19 +70,20 @@ def _wrap_class(cls: Any, guard: Guard, main: MainProcess | None) -> None:
     cls._jobguard_guard = guard  # at each call, because tests start several workers in one process
     if _is_marked(cls):
         return
-    cls.on_replace = _wrapped_on_replace(cls)
-    cls.retry = _wrapped_retry(cls)
-    cls.signature_from_request = _wrapped_signature_from_request(cls)
-    cls.__call__ = _wrapped_call(cls)
+    for wrapper in (on_replace, retry, signature_from_request):
+        setattr(cls, wrapper.__name__, partialmethod(wrapper, _previous_method(cls, wrapper.__name__)))
+    call = _wrapped_call(cls)
+    setattr(call, _MARK, True)
+    cls.__call__ = call
     if not _is_marked(cls):
         raise TypeError(f"{cls.__qualname__} does not keep a __call__ that is set on it")
 
 
-def _wrapped_call(cls: type) -> Callable[..., Any]:
+def _wrapped_call(cls: type) -> Method:
     """Make a `__call__` that claims a scheduled run, and takes the lock that a `jobguard` option asks for."""
     previous = _previous_method(cls, "__call__")
     if celery_batches.takes_batches(cls):
-        return _wrapped_batch_call(previous)
+        return lambda self, *args, **kwargs: _guard_batch(self, previous, *args, **kwargs)
     if celery_aio_pool.LIBRARY in sys.modules:
         previous = celery_aio_pool.awaiting_coroutines(previous)
 
@@ -93,7 +96,7 @@ def _wrapped_call(cls: type) -> Callable[..., Any]:
         header, option = getattr(request, HEADER, None), getattr(self, "_jobguard_option", None)
         # Plain and eager calls pass, because no message was delivered. A message without our header, for a
         # task without our option, passes after three look-ups.
-        if (header is None and option is None) or not _is_delivered(request):
+        if (header is None and option is None) or not request or request.called_directly or request.is_eager:
             return previous(self, *args, **kwargs)
         guard: Guard = self._jobguard_guard
         notes = notes_of(request)
@@ -114,19 +117,14 @@ def _wrapped_call(cls: type) -> Callable[..., Any]:
             error.__traceback__ = _traceback_of_body(error)
             raise
 
-    setattr(__call__, _MARK, True)
     return __call__
 
 
-def _wrapped_batch_call(previous: Callable[..., Any]) -> Callable[..., Any]:
-    def __call__(self: Task, requests: Any, *args: Any, **kwargs: Any) -> Any:
-        def body(accepted: list[Any]) -> Any:
-            return previous(self, accepted, *args, **kwargs)
+def _guard_batch(self: Task, previous: Method, /, requests: Any, *args: Any, **kwargs: Any) -> Any:
+    def body(accepted: list[Any]) -> Any:
+        return previous(self, accepted, *args, **kwargs)
 
-        return celery_batches.run_batch(self._jobguard_guard, self, requests, body)
-
-    setattr(__call__, _MARK, True)
-    return __call__
+    return celery_batches.run_batch(self._jobguard_guard, self, requests, body)
 
 
 def _traceback_of_body(error: Exception) -> TracebackType | None:
@@ -141,49 +139,35 @@ def _traceback_of_body(error: Exception) -> TracebackType | None:
     return trace if trace is not None or isinstance(error, Ignore) else whole
 
 
-def _is_delivered(request: Context | None) -> bool:
-    return request is not None and not request.called_directly and not request.is_eager
-
-
-def _wrapped_on_replace(cls: type) -> Callable[..., Any]:
-    """Make an `on_replace` that gives the `jobguard` header to the task that replaces this one.
+def on_replace(self: Task, previous: Method, sig: Any) -> Any:
+    """Give the `jobguard` header to the task that replaces this one.
 
     Celery gives the new task the id of the old one, but not its headers. The new task counts as a retry, so
     that its message is not taken for a second delivery of the old one.
     """
-    previous = _previous_method(cls, "on_replace")
-
-    def replace(self: Task, sig: Any) -> Any:
-        request = _as_delivered(self, self.request)
-        # If `sig` is a workflow, the run ends with this task, because no single task ends a workflow.
-        if (notes := _guarded(request)) and type(sig) is Signature:
-            notes.own_call = True
-            sig.set(retries=request.retries + 1)
-            if (header := getattr(request, HEADER, None)) is not None:
-                set_header(sig, {**header, "own_call": True})
-                notes.replaced = True
-        with header_kept(request.id, lambda: (sig.options.get("headers") or {}).get(HEADER)):
-            return previous(self, sig)
-
-    return replace
+    request = _as_delivered(self, self.request)
+    # If `sig` is a workflow, the run ends with this task, because no single task ends a workflow.
+    if (notes := _guarded(request)) and type(sig) is Signature:
+        notes.own_call = True
+        sig.set(retries=request.retries + 1)
+        if (header := getattr(request, HEADER, None)) is not None:
+            set_header(sig, {**header, "own_call": True})
+            notes.replaced = True
+    with header_kept(request.id, lambda: (sig.options.get("headers") or {}).get(HEADER)):
+        return previous(self, sig)
 
 
-def _wrapped_retry(cls: type) -> Callable[..., Any]:
-    """Make a `retry` that notes when Celery has published a retry."""
-    previous = _previous_method(cls, "retry")
-
-    def retry(self: Task, *args: Any, **kwargs: Any) -> Any:
-        request = _as_delivered(self, self.request)
-        try:
-            with header_kept(request.id, lambda: (noted(request) or Notes()).retry_header):
-                returned = previous(self, *args, **kwargs)
-        except Retry as published:
-            _note_retry(request, published)
-            raise
-        _note_retry(request, returned)  # with throw=False, the body goes on
-        return returned
-
-    return retry
+def retry(self: Task, previous: Method, /, *args: Any, **kwargs: Any) -> Any:
+    """Note when Celery has published a retry."""
+    request = _as_delivered(self, self.request)
+    try:
+        with header_kept(request.id, lambda: (noted(request) or Notes()).retry_header):
+            returned = previous(self, *args, **kwargs)
+    except Retry as published:
+        _note_retry(request, published)
+        raise
+    _note_retry(request, returned)  # with throw=False, the body goes on
+    return returned
 
 
 def _note_retry(request: Context, retry: Retry) -> None:
@@ -210,25 +194,22 @@ def _is_the_same_call(request: Context, retry: Any) -> bool:
         return False
 
 
-def _wrapped_signature_from_request(cls: type) -> Callable[..., Any]:
-    """Make a `signature_from_request` that keeps the `jobguard` header if a retry has headers of its own.
+def signature_from_request(
+    self: Task, previous: Method, request: Context | None = None, *args: Any, **options: Any
+) -> Any:
+    """Keep the `jobguard` header if a retry has headers of its own.
 
     If the retry has new arguments, the header says so. Beats know only the arguments in the schedule, so they
     must not send this message again.
     """
-    previous = _previous_method(cls, "signature_from_request")
-
-    def signature_from_request(self: Task, request: Context | None = None, *args: Any, **options: Any) -> Any:
-        signature = previous(self, request, *args, **options)
-        asked = _as_delivered(self, self.request if request is None else request)
-        header = getattr(asked, HEADER, None)
-        if header is not None:
-            ours = header if _is_the_same_call(asked, signature) else {**header, "own_call": True}
-            set_header(signature, ours)
-            notes_of(asked).retry_header = ours
-        return signature
-
-    return signature_from_request
+    signature = previous(self, request, *args, **options)
+    asked = _as_delivered(self, self.request if request is None else request)
+    header = getattr(asked, HEADER, None)
+    if header is not None:
+        ours = header if _is_the_same_call(asked, signature) else {**header, "own_call": True}
+        set_header(signature, ours)
+        notes_of(asked).retry_header = ours
+    return signature
 
 
 def _as_delivered(task: Task, request: Context) -> Context:
@@ -244,7 +225,7 @@ def _guarded(request: Context) -> Notes | None:
     return notes if notes and (notes.passed or notes.in_turn) else None
 
 
-def _previous_method(cls: type, name: str) -> Callable[..., Any]:
+def _previous_method(cls: type, name: str) -> Method:
     own = cls.__dict__.get(name)
     if own is not None:
         return own  # type: ignore[no-any-return]

@@ -76,8 +76,8 @@ def ending(bench: Bench, task: Any, how: How, fact: str) -> tuple[str, bool]:
     notes = notes_of(task.request)
 
     def body() -> None:
-        assert notes.claim is not None
-        notes.claim.stoppable.flagged = "told to" if fact == "flagged" else None
+        assert notes.claimed is not None
+        notes.claimed[0].flagged = "told to" if fact == "flagged" else None
         notes.retry_at = datetime.now(UTC) if fact in ("flagged", "retried") else None
         notes.skipped = "taken" if fact in ("flagged", "retried", "skipped") else ""
         notes.replaced = fact == "replaced"

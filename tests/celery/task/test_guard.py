@@ -253,7 +253,7 @@ def test_a_body_that_was_told_to_stop_and_returned_has_not_completed(
     """It has caught RunAborted. With the option `once`, the next attempt would be skipped."""
 
     def swallow() -> None:
-        notes_of(locked.request).claim.stoppable.flag("the worker's lease was lost", 0.0)
+        notes_of(locked.request).claimed[0].flag("the worker's lease was lost", 0.0)
 
     with pytest.raises(LockLost, match="was stopped"):
         run_in_turn(bench, app, locked, bench.plan("stopped", "locked"), swallow, window=60)

@@ -21,7 +21,6 @@ from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Death, Event, Message, decide
 from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.worker_directory import WorkerLease
-from jobguard.celery.worker.reaper import Unstarted
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import Unavailable
 from jobguard.jobs.policy import policy_of
@@ -233,8 +232,15 @@ class Worker:
         run = UnguardedRun(process, self.delivery(), "no leader")
         self.answers_celery(lambda: body_end.run(process, body, run.record))
 
-    def dies(self, left: object, how: type[Exception] = WorkerLostError, *, late: bool = False) -> None:
-        delivery, worker = self.delivery(), self
+    def dies(
+        self,
+        death: Death,
+        how: type[Exception] = WorkerLostError,
+        *,
+        late: bool = False,
+        stored: str = "PENDING",
+    ) -> None:
+        delivery, worker, self.stored = self.delivery(), self, stored
 
         class Request:
             _already_cancelled = _already_revoked = acknowledged = False
@@ -253,9 +259,9 @@ class Worker:
 
         def process_ended(*told: Any) -> None:
             in_time, too_late = told[-2:]
-            in_time(None if late else left)
+            in_time(None if late else (death, delivery))
             if late:
-                too_late(left)
+                too_late((death, delivery))
 
         reaper = SimpleNamespace(
             process_ended=process_ended, give_up=lambda *_: self.did.append(Action.GIVE_UP)
@@ -308,16 +314,19 @@ SITUATIONS: dict[str, tuple[Event | Death, Callable[[Worker], None]]] = {
     "another attempt ran": (Event.OVER, claims(RejectionReason.DONE, done=replace(RAN, n=2))),
     "late": (Event.OVER, claims(RejectionReason.DONE, done=replace(RAN, verdict=Verdict.LATE))),
     "handed back": (Event.HANDED_BACK, Worker.hands_back),
-    "died": (Death.BEFORE_BODY, lambda worker: worker.dies(Unstarted(resend=True))),
+    "died": (Death.BEFORE_BODY, lambda worker: worker.dies(Death.BEFORE_BODY)),
     "died, found late": (
         Death.FOUND_LATE,
-        lambda worker: worker.dies(Unstarted(resend=True), late=True),
+        lambda worker: worker.dies(Death.BEFORE_BODY, late=True),
     ),
-    "died beside a copy": (Death.NOT_NEEDED, lambda worker: worker.dies(Unstarted(resend=False))),
-    "died after its verdict": (Death.AFTER_VERDICT, lambda worker: worker.dies(RAN)),
-    "died in the body": (Death.OTHERWISE, lambda worker: worker.dies(None)),
-    "died in another attempt": (Death.OTHERWISE, lambda worker: worker.dies(replace(RAN, n=2))),
-    "terminated": (Death.OTHERWISE, lambda worker: worker.dies(Unstarted(resend=True), Terminated)),
+    "died beside a copy": (Death.NOT_NEEDED, lambda worker: worker.dies(Death.NOT_NEEDED)),
+    "died after its verdict": (Death.AFTER_VERDICT, lambda worker: worker.dies(Death.AFTER_VERDICT)),
+    "died in the body": (Death.OTHERWISE, lambda worker: worker.dies(Death.OTHERWISE)),
+    "died after its result": (
+        Death.OTHERWISE,
+        lambda worker: worker.dies(Death.AFTER_VERDICT, stored="SUCCESS"),
+    ),
+    "terminated": (Death.OTHERWISE, lambda worker: worker.dies(Death.BEFORE_BODY, Terminated)),
 }
 
 

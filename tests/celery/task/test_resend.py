@@ -25,15 +25,15 @@ from msgspec.structs import replace
 
 from jobguard.celery.compat import keep_receivers_in_one_list
 from jobguard.celery.task import body_end, claiming, rejected, resend
-from jobguard.celery.task.claiming import Claim, Unguarded
+from jobguard.celery.task.claiming import Claim
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import ClaimedRun, Guard, after_delivery
-from jobguard.celery.task.message_fate import Action, Event
+from jobguard.celery.task.message_fate import Action, Death, Event
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.worker_directory import WorkerLease
-from jobguard.celery.worker.reaper import Ending, Unstarted
+from jobguard.celery.worker.reaper import Ending
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.errors import OutcomeUnknown, Unavailable
@@ -299,8 +299,8 @@ def test_the_retry_of_an_old_worker_says_that_no_beat_sends_it_also_in_a_body_wi
     request = delivered(PLANNED)
     unguarded = claiming.claim(process, Delivery.read(task, request, PLANNED))
     assert getattr(request, HEADER).get("own_call"), "a retry copies this header"
-    assert isinstance(unguarded, Unguarded)
-    assert unguarded.delivery.header.own_call
+    assert isinstance(unguarded, UnguardedRun)
+    assert unguarded._delivery.header.own_call
 
 
 def test_a_redelivery_of_a_namespace_that_no_worker_serves_ends_within_minutes(
@@ -417,9 +417,11 @@ def died(task: Any, ours: dict[str, Any], how: Exception) -> Any:
     """A request whose process died, with what MainProcess would call: `then` in time, or `late`."""
     told = SimpleNamespace(lost=[])
 
-    def process_ended(*report: Any, late: Any = None) -> None:
-        told.ending = report[2]
-        told.then, told.late = (*report[4:], late)[:2] if len(report) > 4 else (None, late)
+    def process_ended(_pid: int, delivery: Delivery, ending: Ending, *more: Any, late: Any = None) -> None:
+        then, late = more[1:] or (None, late)
+        told.ending = ending
+        told.then = lambda death, **known: then((death, delivery.with_header(**known)))
+        told.late = lambda death, **known: late(death and (death, delivery.with_header(**known)))
 
     main: Any = SimpleNamespace(reaper=SimpleNamespace(process_ended=process_ended, give_up=told.lost.append))
     request = guarded_request(Request, main)(task, ours)
@@ -431,13 +433,13 @@ def died(task: Any, ours: dict[str, Any], how: Exception) -> Any:
 def test_what_kills_each_process_comes_at_a_pace_though_no_beat_can_send_it(
     task: Any, sent: list[dict[str, Any]]
 ) -> None:
-    died(task, OWN, WorkerLostError()).then(Unstarted(resend=True))
+    died(task, OWN, WorkerLostError()).then(Death.BEFORE_BODY)
     (first,) = sent
     assert (first["eta"], first[HEADER]["replaces"]) == (None, 1)
     sent.clear()
-    died(task, {**PLANNED, "replaces": 1}, WorkerLostError()).then(Unstarted(resend=True))
+    died(task, {**PLANNED, "replaces": 1}, WorkerLostError()).then(Death.BEFORE_BODY)
     assert sent == []
-    died(task, first[HEADER], WorkerLostError()).then(Unstarted(resend=True))
+    died(task, first[HEADER], WorkerLostError()).then(Death.BEFORE_BODY)
     assert_later(sent)
 
 
@@ -446,7 +448,7 @@ def test_so_does_the_retry_of_an_old_worker_whose_header_does_not_say_so(
     task: Any, sent: list[dict[str, Any]], when: str
 ) -> None:
     second_death = died(task, {**PLANNED, "replaces": 1}, WorkerLostError())
-    getattr(second_death, when)(Unstarted(resend=True, own_call=True))
+    getattr(second_death, when)(Death.BEFORE_BODY, own_call=True)
     assert_later(sent)
 
 
@@ -455,10 +457,10 @@ def test_what_kills_each_process_is_lost_in_the_end(task: Any, sent: list[dict[s
     """No beat can send it, so its worker did, every half a minute, and the job stood still for ever."""
     ours = OWN
     for _ in range(3):
-        getattr(died(task, ours, WorkerLostError()), when)(Unstarted(resend=True))
+        getattr(died(task, ours, WorkerLostError()), when)(Death.BEFORE_BODY)
         ours = sent.pop()[HEADER]
     last = died(task, ours, WorkerLostError())
-    getattr(last, when)(Unstarted(resend=True))
+    getattr(last, when)(Death.BEFORE_BODY)
     assert (len(sent), len(last.lost)) == (0, 1)
 
 
@@ -481,7 +483,7 @@ def test_a_hard_limit_is_a_loss_where_the_user_wants_another_try(
     assert ending() is Ending.LOST
     again = died(task, PLANNED, TimeLimitExceeded(1))
     again.request.reject(requeue=True)  # by Celery, when the limit struck
-    again.then(Unstarted(resend=True))
+    again.then(Death.BEFORE_BODY)
     assert sent == []
 
 
@@ -490,15 +492,14 @@ def test_a_failure_that_was_reported_too_early_loses_no_message(
     task: Any, sent: list[dict[str, Any]], how: Exception
 ) -> None:
     """The limit struck before the claim, or the store was away when the process died."""
-    died(task, PLANNED, how).late(Unstarted(resend=True))
-    over = Done(job="work", nominal=START, verdict=Verdict.LOST, nonce="a", finished=START)
-    for left in (None, over, Unstarted(resend=False)):
+    died(task, PLANNED, how).late(Death.BEFORE_BODY)
+    for left in (None, Death.OTHERWISE, Death.NOT_NEEDED):
         died(task, OWN, how).late(left)
     returned = died(task, OWN, how)
     returned.request.reject(requeue=True)
-    returned.late(Unstarted(resend=True))
+    returned.late(Death.BEFORE_BODY)
     assert sent == []
-    died(task, OWN, how).late(Unstarted(resend=True))
+    died(task, OWN, how).late(Death.BEFORE_BODY)
     assert_later(sent)
 
 
@@ -532,7 +533,7 @@ def test_where_no_result_is_found_only_a_death_calls_the_links_again(
             )
         except Ignore:
             return False
-        assert found == rejected.Recorded(RAN)
+        assert found == RAN
         return True
 
     assert not calls_links(PLANNED)
@@ -554,7 +555,7 @@ def test_the_retry_of_an_unguarded_copy_gives_the_outcome_that_the_copy_has_over
         return claiming.claim(rejected_claim, Delivery.read(task, request, PLANNED))
 
     task.backend.store_result(request.id, None, "RETRY")
-    assert found() == rejected.Recorded(RAN)
+    assert found() == RAN
     task.backend.store_result(request.id, 7, "SUCCESS")
     with pytest.raises(Ignore):
         found()
@@ -564,5 +565,5 @@ def test_an_outcome_whose_process_died_is_given_by_a_message_that_says_so(
     task: Any, sent: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("jobguard.celery.worker.request.is_settled", lambda *_: False)
-    died(task, PLANNED, WorkerLostError()).then(RAN)
+    died(task, PLANNED, WorkerLostError()).then(Death.AFTER_VERDICT)
     assert [message[HEADER]["replaces"] for message in sent] == [1]

@@ -19,7 +19,7 @@ from jobguard import schedules
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.send_without_store import OfflineSender
 from jobguard.celery.task import body_end, claiming, notes, resend
-from jobguard.celery.task.claiming import Claim, Unguarded
+from jobguard.celery.task.claiming import Claim
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.notes import Notes, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
@@ -114,7 +114,7 @@ def test_a_run_that_needs_its_turn_or_whose_process_was_suspended_is_left_unclai
         delivery = Delivery.read(task, request, ours)
         return claiming._without_store(process, delivery, Unavailable("it is away"))
 
-    assert isinstance(without_store(), Unguarded)
+    assert isinstance(without_store(), UnguardedRun)
     asked.answers = True  # so it was this process that was suspended
     with pytest.raises(Ignore, match="left unclaimed"):
         without_store()

@@ -120,7 +120,7 @@ def test_a_blocking_call_is_interrupted(stopper: Stopper) -> None:
 
 
 def test_a_watchdog_that_looks_late_kills_before_the_lease_can_pass_on(
-    stopper: Stopper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The grace was counted from its look, so on a busy host a deaf body outlived the lease."""
     killed: list[int] = []
@@ -128,8 +128,8 @@ def test_a_watchdog_that_looks_late_kills_before_the_lease_can_pass_on(
     lease = LeaseFile(tmp_path / "lease", create=True)
     lease.write(WorkerLease(id=7, expires_at=boottime() + 0.01, ttl=60))  # kill_at was three seconds ago
     stoppable = StoppableBody("nonce", frame=sys._getframe())
-    watchdog = stopping.Watchdog(lease, stopper, lambda nonce: False)
-    watchdog._look(stopping._Watched(stoppable, lease.read()))
+    watchdog = stopping.Watchdog(lease, SIGNAL, lambda nonce: False)
+    watchdog._look(stoppable, lease.read())
     assert killed == [os.getpid()]
 
 

@@ -13,6 +13,7 @@ from celery.worker.request import Request, create_request_cls
 
 from jobguard.celery.doctor.app import past_the_guard
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.message_fate import Death
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.worker import bodies_without_claim
 from jobguard.celery.worker.main_process import MainProcess
@@ -138,7 +139,7 @@ def test_such_a_body_whose_process_dies_is_not_started_again(main: MainProcess, 
     main.reaper.process_ended(None, ours, Ending.LOST, "killed", told.append)
     assert bench.verdict(occurrence).verdict is Verdict.UNCLAIMED
     until(lambda: told, "Celery goes on")
-    assert told == [None]
+    assert told == [(Death.OTHERWISE, ours)]
 
 
 def test_the_doctor_names_such_tasks() -> None:

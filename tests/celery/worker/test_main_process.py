@@ -23,6 +23,7 @@ from kombu.exceptions import EncodeError
 from jobguard.celery.task import guard
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.message_fate import Death
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.worker_directory import (
@@ -35,7 +36,7 @@ from jobguard.celery.task.worker_directory import (
 from jobguard.celery.worker import claim_audit, reaper, revoked_messages
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.celery.worker.reaper import Ending, Unstarted
+from jobguard.celery.worker.reaper import Ending
 from jobguard.celery.worker.repeat_store_calls import BackgroundWork
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.shared import Shared
@@ -94,8 +95,13 @@ def request_of(run: Occurrence, retries: int = 0) -> Context:
     return Context(id="1", retries=retries, hostname="w1@test", jobguard=header("default", run, 1))
 
 
-def delivery(run: Occurrence, retries: int = 0) -> Delivery | None:
-    return Delivery.of(TASK, request_of(run, retries))
+def delivery(run: Occurrence, retries: int = 0) -> Delivery:
+    request = request_of(run, retries)
+    return Delivery.read(TASK, request, request.jobguard)
+
+
+def deaths(told: list[Any]) -> list[Death | None]:
+    return [found and found[0] for found in told]
 
 
 @pytest.fixture
@@ -301,7 +307,7 @@ def test_a_worker_does_not_reap_itself(
     main.reaper.process_ended(os.getpid(), None, Ending.LOST, "terminated", told.append)
     main.reaper.process_ended(os.getpid(), delivery(occurrence), Ending.LOST, "terminated", told.append)
     until(lambda: len(told) == 2, "Celery goes on with both")
-    assert (killed, told) == ([], [None, Unstarted(resend=True)])
+    assert (killed, deaths(told)) == ([], [None, Death.BEFORE_BODY])
 
 
 @pytest.mark.parametrize("system", ["Linux", "macOS"])
@@ -334,11 +340,12 @@ def test_the_last_report_of_a_process_stays_until_it_is_reaped(
     report.write(Activity.STOPPABLE, "a" * 32, main.shared.lease.id)
     freed, failed = [], threading.Event()
 
-    def free(store: Any, occurrence: Any, number: Any, last: ActivityReport, *_: Any) -> None:
+    def free(_: Shared, ours: Delivery, last: ActivityReport, *__: Any) -> tuple[Death, Delivery]:
         if not failed.is_set():
             failed.set()
             raise Unavailable("as if no node answered")
         freed.append(last.incarnation)
+        return Death.OTHERWISE, ours
 
     monkeypatch.setattr(reaper, "free_claim", free)
     os.kill(pid, signal.SIGKILL)
@@ -357,9 +364,10 @@ def test_a_process_is_killed_once_however_long_the_store_is_away(
     ((pid, _),) = main.shared.directory.reports().items()
     killed, tries = list[int](), itertools.count(1)
 
-    def free(*_: object) -> None:
+    def free(_: Shared, ours: Delivery, *__: object) -> tuple[Death, Delivery]:
         if next(tries) < 4:
             raise Unavailable("as if no node answered")
+        return Death.OTHERWISE, ours
 
     monkeypatch.setattr(reaper, "free_claim", free)
     monkeypatch.setattr(reaper, "end_process_group", killed.append)
@@ -385,7 +393,7 @@ def test_a_process_that_took_another_task_after_a_time_limit_has_lost_that_one_t
     for ended, ending in ((bench.plan("limited", "run_once"), Ending.STOPPED), (occurrence, Ending.LOST)):
         main.reaper.process_ended(pid, delivery(ended), ending, "killed", told.append)
     until(lambda: len(told) == 2, "both are reported")
-    assert told[1] is None, "Celery tells the caller that the worker was lost"
+    assert deaths(told)[1] is Death.OTHERWISE, "Celery tells the caller that the worker was lost"
 
 
 def test_the_incarnation_of_a_process_that_died_between_deliveries_is_deleted(
@@ -406,10 +414,10 @@ def store_away_until_celery_is_told(monkeypatch: pytest.MonkeyPatch) -> list[obj
     """Return a list for the results that Celery gets. While it is empty, freeing a claim fails."""
     told: list[object] = []
 
-    def free(*_: object) -> Unstarted:
+    def free(_: Shared, ours: Delivery, *__: object) -> tuple[Death, Delivery]:
         if not told:
             raise Unavailable("as if no node answered")
-        return Unstarted(resend=True)
+        return Death.BEFORE_BODY, ours
 
     monkeypatch.setattr(reaper, "free_claim", free)
     return told
@@ -425,7 +433,7 @@ def test_what_is_left_of_an_attempt_is_told_though_celery_could_not_wait_for_it(
     main.shared.settings = dataclasses.replace(main.shared.settings, claim_timeout=0.0)
     os.kill(pid, signal.SIGKILL)
     main.reaper.process_ended(pid, delivery(SOME_RUN), Ending.LOST, "killed", told.append, told.append)
-    until(lambda: told == [None, Unstarted(resend=True)], "nothing in time, and the rest when it is known")
+    until(lambda: deaths(told) == [None, Death.BEFORE_BODY], "nothing in time, and the rest when it is known")
 
 
 def test_a_worker_that_never_had_a_lease_also_finds_out_what_is_left_of_an_attempt(
@@ -442,7 +450,8 @@ def test_a_worker_that_never_had_a_lease_also_finds_out_what_is_left_of_an_attem
             None, delivery(SOME_RUN, 1), Ending.LOST, "killed", told.append, told.append
         )
         until(
-            lambda: told == [None, Unstarted(resend=True)], "nothing at once, and the rest when it is known"
+            lambda: deaths(told) == [None, Death.BEFORE_BODY],
+            "nothing at once, and the rest when it is known",
         )
     finally:
         main.stop()
@@ -455,17 +464,37 @@ def test_a_message_goes_out_once_more_only_where_no_body_has_begun(
     dead = ActivityReport("dead", Activity.CLAIMING, "d" * 32, main.shared.lease.id)
 
     def left(occurrence: Occurrence, last: ActivityReport, r: int = 0) -> object:
-        return reaper.free_claim(main.shared, occurrence, (1, r), last, Ending.LOST, "killed")
+        return reaper.free_claim(main.shared, delivery(occurrence, r), last, Ending.LOST, "killed")[0]
 
     planned = bench.plan("planned", "run_once")
-    assert left(planned, dead) == Unstarted(resend=True)
-    assert left(planned, dead, r=1) == Unstarted(resend=True)  # it waited for the try before it to hand over
-    assert left(planned, dataclasses.replace(dead, activity=Activity.UNSTOPPABLE)) == Unstarted(resend=False)
+    assert left(planned, dead) is Death.BEFORE_BODY
+    assert left(planned, dead, r=1) is Death.BEFORE_BODY  # it waited for the try before it to hand over
+    assert left(planned, dataclasses.replace(dead, activity=Activity.UNSTOPPABLE)) is Death.NOT_NEEDED
     claimed = claim(bench, main, report)
-    assert left(claimed, dead) == Unstarted(resend=False)
+    assert left(claimed, dead) is Death.NOT_NEEDED
     holder = ActivityReport("", Activity.CLAIMING, "a" * 32, main.shared.lease.id)
-    assert left(claimed, holder) == Unstarted(resend=True)
+    assert left(claimed, holder) is Death.BEFORE_BODY
     assert (bench.active(claimed), bench.attempt(claimed, 1)) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("n", "verdict", "death"),
+    [
+        (1, Verdict.RAN, Death.AFTER_VERDICT),
+        (1, Verdict.FAILED, Death.AFTER_VERDICT),
+        (1, Verdict.LOST, Death.OTHERWISE),
+        (2, Verdict.RAN, Death.OTHERWISE),
+    ],
+)
+def test_only_the_outcome_of_this_attempt_is_delivered_again(
+    bench: Bench, main: MainProcess, n: int, verdict: Verdict, death: Death
+) -> None:
+    done = Done(
+        job="work", nominal=SOME_RUN.nominal, verdict=verdict, nonce="a", finished=SOME_RUN.nominal, n=n
+    )
+    bench.client.put(bench.keys.done(SOME_RUN), msgspec.json.encode(done))
+    dead = ActivityReport("dead", Activity.NOTHING, "", 0)
+    assert reaper.free_claim(main.shared, delivery(SOME_RUN), dead, Ending.LOST, "killed")[0] is death
 
 
 def test_a_retry_that_no_beat_can_send_goes_out_again_if_it_died_in_an_unguarded_body(
@@ -474,8 +503,8 @@ def test_a_retry_that_no_beat_can_send_goes_out_again_if_it_died_in_an_unguarded
     """A beat would send any other run again. This one kept its job waiting for a day."""
     dead = ActivityReport("dead", Activity.UNSTOPPABLE, "d" * 32, 0)
     retry = bench.plan("retried", "run_once", r=1, own_call=True)
-    left = reaper.free_claim(main.shared, retry, (1, 1), dead, Ending.LOST, "killed")
-    assert left == Unstarted(resend=True, own_call=True)
+    death, known = reaper.free_claim(main.shared, delivery(retry, 1), dead, Ending.LOST, "killed")
+    assert (death, known.header.own_call) == (Death.BEFORE_BODY, True)
 
 
 def test_an_unguarded_body_that_reaches_its_time_limit_has_failed_and_is_not_sent_again(
@@ -489,7 +518,12 @@ def test_an_unguarded_body_that_reaches_its_time_limit_has_failed_and_is_not_sen
     main.reaper.process_ended(None, delivery(retry, 1), Ending.STOPPED, "hard time limit", then=told.append)
     until(lambda: told, "what is left of it")
     done = bench.verdict(retry)
-    assert (told, done.verdict, done.r, done.error) == ([done], Verdict.FAILED, 1, "hard time limit")
+    assert (*deaths(told), done.verdict, done.r, done.error) == (
+        Death.AFTER_VERDICT,
+        Verdict.FAILED,
+        1,
+        "hard time limit",
+    )
 
 
 def test_a_key_that_was_given_up_meanwhile_is_not_said_to_be_freed(main: MainProcess, caplog: Any) -> None:

@@ -104,11 +104,11 @@ _BUGS = [
         "efb620e Keep our header in a retry that is given headers of its own: it ran unguarded, and then "
         "again by the leader",
         "jobguard.celery.worker.wrap_tasks",
-        "_wrapped_signature_from_request",
+        "signature_from_request",
         r"""
--        if header is not None:
-+        if header is not None and not options.get("headers"):
-             ours = header if _is_the_same_call(asked, signature) else {**header, "own_call": True}
+-    if header is not None:
++    if header is not None and not options.get("headers"):
+         ours = header if _is_the_same_call(asked, signature) else {**header, "own_call": True}
 """,
         Temper(faults=("kill",), pause_s=40, habits=("retries",)),
     ),

@@ -145,7 +145,7 @@ _WEAK_SETS = (
     worker_state.reserved_requests,
     worker_state.active_requests,
     worker_state.scheduled_requests,
-    remote_control._received,
+    remote_control.requests_received,
 )
 
 
