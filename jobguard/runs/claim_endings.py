@@ -27,7 +27,7 @@ from jobguard.etcd.wire import RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Attempt, Done, Open, Verdict
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
 from jobguard.runs.transaction_parts import (
     Ops,
     Seen,
@@ -49,6 +49,9 @@ from jobguard.runs.transaction_parts import (
 @dataclass(frozen=True, slots=True)
 class Gone:
     """The worker no longer has its claim on the run, which was lost, given back or released."""
+
+    holder: Active | None = None  # who has the run now; `finish` reads it, for the log
+    done: Done | None = None
 
 
 def finish(
@@ -76,18 +79,18 @@ def finish(
     def read(answer: TxnResponse) -> Written | Gone:
         if answer.succeeded:
             return Written(answer.revision)
-        verdict = see(first(answer, 0), Done)
+        verdict, holder = see(first(answer, 0), Done), see(first(answer, 1), Active)
         if verdict and verdict.record.nonce == done.nonce and verdict.record.verdict is done.verdict:
             return Written(verdict.mod_revision)
-        written = answer.responses[1].response_txn if attempt else None
+        written = answer.responses[2].response_txn if attempt else None
         if written and written.succeeded and late.verdict is done.verdict:
             return Written(answer.revision)
-        return Gone()
+        return Gone(holder.record if holder else None, verdict.record if verdict else None)
 
     return Transaction(
         compare=(compare_created(active, token),),
         success=(delete_op(active), *ended, *put_attempt(keys, occurrence, failed)),
-        failure=(get_op(keys.done(occurrence)), *without_lease),
+        failure=(get_op(keys.done(occurrence)), get_op(active), *without_lease),
         read=read,
     )
 

@@ -315,8 +315,7 @@ def test_a_late_holder_cannot_complete(world: World) -> None:
     world.do(beat_transactions.reopen(world.keys, world.fence, world.open(), attempt=None, not_before=TWO))
     now = world.claimed("n2", n=2)
     assert now.token > late.token
-    assert world.finish(late) == Gone()
-    assert world.read(world.keys.active(world.occurrence), Active) == world.attempt("n2", n=2).as_active()
+    assert world.finish(late) == Gone(world.attempt("n2", n=2).as_active())
     assert isinstance(world.finish(now, "n2"), Written)
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 from celery import Celery, signals
@@ -46,6 +46,8 @@ from jobguard.runs.recovery import DEADLINE_GRACE
 from jobguard.runs.restore import RESTORED, is_from_backup
 from jobguard.runs.transaction_parts import Transaction, Written, kvs
 from jobguard.settings import Settings
+
+T = TypeVar("T")
 
 logger = get_logger(__name__)
 
@@ -321,7 +323,7 @@ class ClaimedRun:
         self.process.send_briefly(self.unsent_name, step, time.monotonic() + 1.0)
         self._log_end(datetime.now(UTC), "stopped", reason, logging.ERROR)
 
-    def _send(self, step: Transaction[Any]) -> Any:
+    def _send(self, step: Transaction[T]) -> T | None:
         return self.process.send_or_leave(self.unsent_name, step, self.claim.lease)
 
     def _log_end(self, at: datetime, how: str, why: str, level: int = logging.INFO) -> None:

@@ -5,6 +5,7 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 import pytest
@@ -183,6 +184,16 @@ def test_no_body_begins_after_an_operator_has_released_its_run(
     with pytest.raises(LockLost, match="was taken from it"):
         Guard(app).run(task, task.request, header(bench.namespace, occurrence, 1), lambda: began.append("it"))
     assert began == []
+
+
+def test_a_body_that_returns_after_its_claim_is_gone_has_no_result(
+    bench: Bench, app: Celery, task: Any
+) -> None:
+    occurrence = bench.plan("released", "t")
+    release = partial(bench.client.delete, bench.keys.active(occurrence))
+    with pytest.raises(LockLost, match=r"its claim \(token \d+\) was gone: not recorded as ran"):
+        Guard(app).run(task, task.request, header(bench.namespace, occurrence, 1), release)
+    assert bench.verdict(occurrence).verdict is Verdict.UNRECORDED
 
 
 @pytest.fixture
