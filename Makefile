@@ -16,7 +16,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo quick test bounds chaos chaos-celery hosts late-writers sim fuzz parity check up bench failover isolation scale viewers clean help
+.PHONY: demo quick test bounds chaos chaos-celery hosts late-writers sim fuzz parity check up bench failover isolation scale viewers rows clean help
 
 help:
 	@echo "Try it"
@@ -52,6 +52,7 @@ help:
 	@echo "  make scale         start, memory and catching up of a node with a million keys"
 	@echo "                     (ARGS=\"--revisions 10000000 --folder DIR\" gives it a past, and keeps the file)"
 	@echo "  make viewers       how long the first page of the web UI takes with 25 viewers, 5,000 jobs and 100,000 runs"
+	@echo "  make rows          what 5,000 rows of django-celery-beat cost an idle beat, and how soon an edit takes effect"
 
 $(READY): pyproject.toml constraints.txt
 	@echo "Setting up $(VENV): jobguard with its extras, a broker and the test tools (about half a minute, once)"
@@ -137,6 +138,9 @@ scale: $(READY)
 
 viewers: $(READY)
 	@$(BIN)/python -m benchmarks.viewers $(ARGS)
+
+rows: $(READY)
+	@$(BIN)/python -m benchmarks.rows $(ARGS)
 
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis

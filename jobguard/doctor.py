@@ -25,6 +25,7 @@ from jobguard.jobs.times import CLOCK_LIMIT_S, Times, times_of
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts import real_etcd
 from jobguard.observe.facts.cluster import make_room
+from jobguard.observe.facts.schedulers import schedulers
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, decode_known
 from jobguard.runs.records.run import Active, Done
@@ -130,6 +131,7 @@ def check_store(client: Client) -> Iterator[Finding]:
     yield from _check_clock(nodes)
     yield from run_check("beats", lambda: _check_beats(client))
     yield from run_check("schedulers", lambda: _check_other_beats(client))
+    yield from run_check("entries", lambda: _check_entries(client))
     yield from run_check("webhook", lambda: _check_webhook(client))
     yield from run_check("dst", lambda: _check_clock_changes(client))
 
@@ -270,6 +272,23 @@ def _check_beats(client: Client) -> Iterator[Finding]:
 
 def _has(client: Client, prefix: str | bytes) -> bool:
     return bool(client.range(prefix, prefix_end(prefix), limit=1, keys_only=True).kvs)
+
+
+def _check_entries(client: Client) -> Iterator[Finding]:
+    found = schedulers(client)
+    unsent = found.unsent
+    if found.others:
+        yield failed("entries", found.difference, "start all beats with the same scheduler and settings")
+    if unsent.unreadable:
+        text = f"the leading beat cannot read {found.leading}: {unsent.unreadable}"
+        yield failed("entries", text, "see that its database is up")
+    by_reason: dict[str, list[str]] = {}
+    for name, why in unsent.reasons.items():
+        by_reason.setdefault(why, []).append(name)
+    for why, names in by_reason.items():
+        yield failed("entries", f"no beat sends {named(names)}", why)
+    if more := unsent.count - len(unsent.reasons):
+        yield failed("entries", f"{more} more entries are not sent", "fix those above, and ask again")
 
 
 def _check_other_beats(client: Client) -> Iterator[Finding]:

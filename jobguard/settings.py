@@ -75,6 +75,13 @@ _seconds, _days = _amount("seconds"), _amount("days")
 _SIGNALS_IN_USE = frozenset({"SIGKILL", "SIGSTOP", "SIGTERM", "SIGUSR1", "SIGCHLD"})
 
 
+def _switch(value: Any) -> bool:
+    word = str(value).strip(_AROUND).lower()
+    if word not in ("1", "true", "yes", "on", "0", "false", "no", "off", ""):
+        raise ValueError("1 or 0 is needed")
+    return word in ("1", "true", "yes", "on")
+
+
 def _signal(value: Any) -> str:
     name = str(value).upper()
     if name not in signal.Signals.__members__ or name in _SIGNALS_IN_USE:
@@ -140,6 +147,9 @@ def _secret(value: Any) -> str:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """All settings, checked. A new setting is one field here and one line in docs/settings.md."""
+
+    enabled: bool = _setting(False, _switch)
+    """Whether jobguard guards the app's workers and leads its beats, without a call of `jobguard.install`."""
 
     endpoints: tuple[str, ...] = _setting(("http://127.0.0.1:2379",), endpoint_urls)
     """The client URLs of the store's nodes. The first is preferred until it fails."""
@@ -237,10 +247,7 @@ class Settings:
             raise ConfigurationError(wrong)
         found = {}
         for each in fields(cls):
-            source, value = f"{_PREFIX}{each.name}", configured(each.name)
-            if value is None:
-                source = source.upper()
-                value = os.environ.get(source)
+            source, value = _look_up(each.name, configured(each.name))
             if value is not None:
                 found[each.name] = _checked(
                     source, value, each.metadata["read"], secret="secret" in each.metadata
@@ -248,6 +255,18 @@ class Settings:
         if "session_ttl" in found:
             found.setdefault("beat_ttl", found["session_ttl"])
         return cls(**found)
+
+
+def is_enabled(app: Any) -> bool:
+    """Read `jobguard_enabled` alone, because the other settings are no concern of an app that has it off."""
+    source, value = _look_up("enabled", _from_conf(app.conf, "enabled"))
+    return value is not None and bool(_checked(source, value, _switch, secret=False))
+
+
+def _look_up(name: str, configured: Any) -> tuple[str, Any]:
+    """Return a setting's name as the user wrote it, and its value. The configuration comes first."""
+    source = f"{_PREFIX}{name}"
+    return (source.upper(), os.environ.get(source.upper())) if configured is None else (source, configured)
 
 
 def _checked(source: str, value: Any, read: Callable[[Any], Any], *, secret: bool) -> Any:

@@ -26,7 +26,9 @@ jobguard.demo jobguard.testing
 jobguard.celery.commands
 jobguard.celery.doctor
 jobguard.celery.old_schedules
+jobguard.celery.spawned
 jobguard.celery.install
+jobguard.celery.kept_scheduler
 jobguard.celery.beat
 jobguard.celery.worker
 jobguard.celery.task

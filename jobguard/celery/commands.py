@@ -1,7 +1,9 @@
 """`celery -A proj jobguard …`: the `jobguard` command with the settings of that project's Celery app.
 
-Invariant: this module loads nothing heavy before a command is called, because every `celery` command imports
-it.
+Every `celery` command imports this module, through an entry point. That is how `jobguard_enabled` takes
+effect in a project that never imports jobguard.
+
+Invariant: this module loads nothing heavy before a command is called.
 """
 
 from collections.abc import Iterable
@@ -10,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from jobguard.celery.install import obey_setting
 from jobguard.cli import Commands
 
 if TYPE_CHECKING:
@@ -18,6 +21,8 @@ if TYPE_CHECKING:
     from jobguard.client import Client
     from jobguard.doctor import Finding
     from jobguard.operate.import_schedules import OldSchedule
+
+obey_setting()
 
 
 class AppCommands(Commands):

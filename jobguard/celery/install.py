@@ -1,36 +1,103 @@
-"""`jobguard.install(app)`: let the workers of this app guard its tasks.
+"""Switch jobguard on for a Celery app: by the setting `jobguard_enabled`, or by `jobguard.install(app)`.
 
-Nothing happens until a worker boots. Then every task is guarded, or the worker refuses to start.
+Both let the app's workers guard its tasks. Nothing happens until a worker boots. Then every task is guarded,
+or the worker refuses to start.
 
-A beat of this app that uses another scheduler than jobguard's stops when a jobguard beat sends the same jobs.
-So no job is sent twice for long.
+The setting also puts jobguard in charge of every beat. Without it, a beat that uses another scheduler than
+jobguard's stops when a jobguard beat sends the same jobs. So no job is sent twice for long.
 
-Invariant: this module imports nothing that only a worker needs, because web processes and commands load it,
-too. So it names the boot steps as text.
+Invariant: this module imports nothing that only a worker or a beat needs, because web processes and every
+`celery` command load it, too. So it names the boot steps as text.
 """
 
+import logging
 import os
+import signal
+import time
+from threading import Thread
 from typing import Any
 
 from celery import Celery, signals
 
+from jobguard.celery.startup_errors import in_one_sentence
+from jobguard.settings import is_enabled
+
 STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.worker.boot:KeepLease"))
+
+_SPAWNED = "jobguard.celery.spawned"
+_PARENT_LOOK_S = 1.0
 
 
 def install(app: Celery) -> None:
     """Guard the tasks of `app` in every worker that boots with it. A second call changes nothing."""
     app.steps["worker"].update(STEPS)
+    obey_setting()
     signals.beat_init.connect(_on_beat_init, weak=False, dispatch_uid=__name__)
+    signals.beat_embedded_init.connect(_end_with_worker, weak=False, dispatch_uid=__name__)
+    guard_if_spawned()
+
+
+def guard_if_spawned() -> None:
+    """Guard the tasks of this process, if a guarded worker has spawned it for its pool."""
     # The worker's main process sets it. Celery's own FORKED_BY_MULTIPROCESSING may come too late: where
     # billiard spawns by itself, as on macOS, a pool process sets that after it has loaded the app.
     if "JOBGUARD_WORKER_DIRECTORY" in os.environ:
-        from jobguard.celery.worker.boot import guard_if_spawned
+        from jobguard.celery.worker import boot
 
-        guard_if_spawned()
+        boot.guard_if_spawned()
+
+
+def obey_setting() -> None:
+    """Switch jobguard on for each app that has `jobguard_enabled`, when a worker or a beat starts with it."""
+    signals.import_modules.connect(_on_import_modules, weak=False, dispatch_uid=__name__)
+
+
+@in_one_sentence()
+def _on_import_modules(sender: Celery, **_: object) -> None:
+    if is_enabled(sender):
+        from jobguard.celery.kept_scheduler.choose import serve_beats
+
+        install(sender)
+        serve_beats()
+        signals.worker_init.connect(_on_worker_init, weak=False, dispatch_uid=__name__)
+
+
+def _on_worker_init(sender: Any, **_: object) -> None:
+    if is_enabled(sender.app):
+        _unmute()
+        # A pool process that is spawned and not forked loads no entry point, but it imports what this names.
+        sender.app.conf.include = (*sender.app.conf.include, _SPAWNED)
 
 
 def _on_beat_init(sender: Any, **_: object) -> None:
-    if sender.app.steps["worker"] >= STEPS:
+    if is_enabled(sender.app):
+        from jobguard.celery.kept_scheduler.choose import Service
+
+        _unmute()
+        if not isinstance(sender, Service):
+            raise SystemExit(
+                "jobguard: this beat was started in a way that jobguard cannot take part in: use celery beat "
+                "or celery worker -B"
+            )
+    elif sender.app.steps["worker"] >= STEPS:
         from jobguard.celery.beat.stop_stock_beat import end_when_replaced
 
         end_when_replaced(sender)
+
+
+def _unmute() -> None:
+    """Undo `disable_existing_loggers` for our loggers, which exist before Django applies its `LOGGING`."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if name.partition(".")[0] == "jobguard" and isinstance(logger, logging.Logger):
+            logger.disabled = False
+
+
+def _end_with_worker(**_: object) -> None:
+    """End the beat of `celery worker -B` if its worker is killed. It would keep running with the old code."""
+
+    def watch(worker: int) -> None:
+        while os.getppid() == worker:
+            time.sleep(_PARENT_LOOK_S)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    Thread(target=watch, args=(os.getppid(),), name="jobguard-worker-watch", daemon=True).start()

@@ -20,7 +20,6 @@ from celery import schedules as celery_schedules
 from celery.utils.time import maybe_make_aware
 from kombu.utils import json as kombu_json
 
-from jobguard.celery.beat.check_namespace import CLEAN_UP
 from jobguard.celery.beat.crontab_zones import named_zone
 from jobguard.celery.beat.entries import times_said
 from jobguard.client import Client
@@ -32,7 +31,7 @@ from jobguard.jobs.times import At, Cron, Every, Times, cron
 from jobguard.observe.facts.other_beats import OtherBeat, other_beats
 from jobguard.operate.definition import Definition
 from jobguard.operate.import_schedules import OldSchedule
-from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule
 
 _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)

@@ -28,7 +28,7 @@ from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.records.schedule import MESSAGE_FIELDS, Deploy, Identity, StoredSchedule
+from jobguard.runs.records.schedule import CODE, MESSAGE_FIELDS, RUN_TIME, Deploy, Identity, StoredSchedule
 from jobguard.runs.transaction_parts import Seen, see
 
 _BEFORE_ALL = datetime(1970, 1, 1, tzinfo=UTC)
@@ -198,8 +198,13 @@ def _forget(client: Client, seen: Seen[OnceJob], actor: Actor, revision: int | N
 
 
 def _exists(there: observe.Schedule) -> ScheduleExists:
-    whose = "comes from the code" if there.source == "code" else f"was made at run time by {there.by}"
+    made = there.source == RUN_TIME
+    whose = f"was made at run time by {there.by}" if made else f"comes from {_origin(there.source)}"
     return ScheduleExists(f"there is a schedule {there.job} already: it {whose}")
+
+
+def _origin(source: str) -> str:
+    return "the code" if source == CODE else source
 
 
 def get(client: Client, job: str) -> Definition:
@@ -290,7 +295,8 @@ def _changed(
 def _made_at_run_time(client: Client, job: str, revision: int | None) -> Seen[StoredSchedule]:
     seen = defined(client, job)
     if not seen.record.made_at_run_time:
-        raise ConfigurationError(f"the schedule {job} comes from the code: change it there, or pause it")
+        origin = _origin(seen.record.source)
+        raise ConfigurationError(f"the schedule {job} comes from {origin}: change it there, or pause it")
     _check_revision(client, job, seen, revision)
     return seen
 

@@ -63,6 +63,12 @@ def install(
     )
 
 
+def finish(keys: Keys, fence: Fence, schedule: StoredSchedule, schedule_mod: int) -> Transaction[Led]:
+    """Write a schedule that is marked as finished."""
+    key = keys.schedule(schedule.job)
+    return put_as_leader(fence, key, schedule, [compare_mod(key, schedule_mod)])
+
+
 def withdraw(
     keys: Keys, fence: Fence, job: str, schedule_mod: int, *, deploy_mod: int, audit: Audit, nonce: str
 ) -> Transaction[bool]:

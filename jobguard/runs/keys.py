@@ -86,6 +86,9 @@ class Keys:
     def deploy(self) -> bytes:
         return self.key("deploy")
 
+    def unsent(self) -> bytes:
+        return self.key("unsent")
+
     def identity(self) -> bytes:
         return self.key("identity")
 

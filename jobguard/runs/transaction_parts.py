@@ -177,6 +177,7 @@ def next_attempt(record: Open, *, lost: int, not_before: datetime) -> Open:
         unguarded="",
         own_call=False,
         expires=record.expiry_lasting(not_before + RERUN_PATIENCE),
+        task_id="",
     )
 
 
@@ -202,7 +203,7 @@ def put_attempt(keys: Keys, occurrence: Occurrence, attempt: Attempt | None) -> 
 
 def tell_callers(keys: Keys, given_up: Open, reason: str, at: datetime) -> RequestOp:
     """Have the leading beat tell the callers of the open attempt that no worker stores its result."""
-    key = keys.unanswered(task_id(keys.namespace, given_up.occurrence, given_up.n))
+    key = keys.unanswered(given_up.task_id or task_id(keys.namespace, given_up.occurrence, given_up.n))
     return put_op(key, encode(Unanswered(task=given_up.task, reason=reason, at=at)))
 
 

@@ -14,11 +14,13 @@ from celery.worker.request import Request
 import jobguard
 from jobguard.celery import compat
 from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.celery.kept_scheduler.any_scheduler import Source
 from jobguard.celery.worker.boot import GuardTasks
 from jobguard.errors import ConfigurationError
 
 PACKAGE = Path(jobguard.__file__).parent
-OF_OTHERS = {"_default_manager", "_getframe"}  # Django's and Python's, which both document them
+OF_OTHERS = {"_default_manager", "_meta", "_getframe"}  # Django's and Python's, which both document them
+OF_OUR_BASES = {*vars(Scheduler), *vars(Source)} - set(dir(celery.beat.Scheduler))
 EXTENDED = (Request, Task, celery.beat.Scheduler, bootsteps.StartStopStep)
 
 
@@ -49,7 +51,7 @@ def private_names(source: str) -> set[str]:
                 used.update(module.split("."), (each.name for each in names))
             case ast.ClassDef(bases=[_, *_], body=body):
                 overridden |= {each.name for each in body if isinstance(each, ast.FunctionDef)} & inherited
-    return {str(name) for name in (used - own) | overridden if is_private(name)} - OF_OTHERS
+    return {str(name) for name in (used - own) | overridden if is_private(name)} - OF_OTHERS - OF_OUR_BASES
 
 
 def modules_that_meet_celery() -> Iterator[Path]:

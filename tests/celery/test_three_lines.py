@@ -1,4 +1,4 @@
-"""What README promises to an existing project: three lines, and its schedule stays as it is."""
+"""What the manual promises to an existing project: three lines, and its schedule stays as it is."""
 
 import re
 import sys
@@ -7,9 +7,10 @@ from pathlib import Path
 
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
-from tests.celery.test_examples import README, running
+from tests.celery.test_examples import running
 from tests.harness.workers import Bench, until
 
+PAGE = Path(__file__).parents[2] / "docs/celery.md"
 EXISTING = """
 import os
 from celery import Celery
@@ -26,7 +27,7 @@ def digest(self):
 
 def test_they_are_all_that_an_existing_project_needs(bench: Bench, tmp_path: Path) -> None:
     """Written below what is there. Two beats and two workers: each occurrence runs once."""
-    said = re.search(r"an import and three lines.*?```python\n(.*?)```", README, re.DOTALL)
+    said = re.search(r"\*\*In code\.\*\*.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     assert said
     lines = said[1].split("\n")
     assert sum(map(bool, lines)) == 4

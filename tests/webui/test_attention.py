@@ -132,14 +132,16 @@ def test_the_card_of_a_hanging_job_has_what_mends_it(client: Client, pages: Flas
 def test_beats_need_a_leader_and_a_standby(client: Client) -> None:
     assert concerns(client) == {"The beats": "no leader"}
     beats(client, "h1")
-    assert concerns(client) == {"The beats": "alone"}
+    assert concerns(client) == {"The beats": "alone", "The schedule": "empty"}
     beats(client, "h2")
+    schedules.add(client, "yearly", YEARLY, actor=ANN)
     assert concerns(client) == {}
 
 
 def test_a_removed_job_needs_no_attention(client: Client) -> None:
     """After a deploy without the job, its pause and the verdict of its last run are still stored."""
     beats(client, "h1", "h2")
+    schedules.add(client, "new", YEARLY, actor=ANN)
     schedules.add(client, "old", YEARLY, actor=ANN)
     schedules.pause(client, "old", actor=ANN)
     ended(client, done("old", 60, Verdict.FAILED))

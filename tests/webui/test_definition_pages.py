@@ -12,6 +12,7 @@ from werkzeug.datastructures import MultiDict
 from jobguard import Client, observe, schedules
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Deploy
 from tests.harness.sample_records import NOW, put
 from tests.webui.conftest import OURS
@@ -181,6 +182,16 @@ def test_a_job_of_the_code_is_changed_there(client: Client, pages: FlaskClient) 
         assert "Change or remove it there, and deploy" in text
         assert send(pages, f"{path_of('poll')}/{page}", MultiDict({"step": "save"})).status_code in (400, 422)
     assert observe.schedule(client, "poll").source == "code"
+
+
+def test_a_row_of_django_celery_beat_points_to_the_admin(client: Client, pages: FlaskClient) -> None:
+    record = NIGHTLY.record("poll", by="beat-1", since=datetime.now(UTC))
+    row = replace(record, source="django-celery-beat")
+    client.put(Keys(client.namespace).schedule("poll"), encode(row))
+    assert "edit it in the Django admin" in pages.get(path_of("poll")).text
+    for page in ("edit", "remove"):
+        assert "Change or remove it in the Django admin" in pages.get(f"{path_of('poll')}/{page}").text
+        assert send(pages, f"{path_of('poll')}/{page}", MultiDict({"step": "save"})).status_code in (400, 422)
 
 
 def test_a_change_that_the_audit_log_does_not_have_is_not_found(client: Client, pages: FlaskClient) -> None:

@@ -46,11 +46,14 @@ class Campaign:
         settings: Settings,
         objection: Callable[[Client], str] = lambda _: "",
         is_unsure: Callable[[], bool] = lambda: False,
+        source: str = "",
     ) -> None:
         """`objection` returns why this beat must not lead, or an empty text if it may.
 
-        `is_unsure` says that this answer may soon change.
+        `is_unsure` says that this answer may soon change. `source` names the project's own scheduler, if this
+        beat has its jobs from one.
         """
+        self._source = source
         self._objection, self._is_unsure = objection, is_unsure
         self._settings = settings
         self._client = Client.from_settings(settings)
@@ -138,7 +141,7 @@ class Campaign:
                     self._report("")
                     self._election.ttl = self._ttl()
                     self.campaigning_since = time.monotonic()
-                    if self._election.campaign():
+                    if self._election.campaign(self._source):
                         self._won.set()
                         self._hold_leadership()
             except JobguardError as error:

@@ -30,15 +30,12 @@ from jobguard.etcd.txn import compare_absent, get_op, put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import decode, encode
-from jobguard.runs.records.schedule import Identity, StoredSchedule
+from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import first, see
 from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
-
-CLEAN_UP = "celery.backend_cleanup"
-"""Celery's own entry, which every schedule has."""
 
 _WORKER_LOOKS_S = 0.5
 """A worker that was asked has read its store again after this time."""

@@ -24,6 +24,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.jobs.message_times import AT_ONCE, Timing, timing_of
 from jobguard.jobs.policy import Policy, from_stored, policies
 from jobguard.jobs.polled import PollAnswer, Polled
+from jobguard.jobs.rows import Row, settle
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import (
     DAY,
@@ -42,7 +43,7 @@ from jobguard.jobs.times import (
 )
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Done, Open, Verdict
-from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.schedule import CODE, StoredSchedule
 from jobguard.settings import Settings
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
@@ -76,6 +77,19 @@ class Job:
     options: Mapping[str, Any] = field(default_factory=dict)  # of apply_async
     former_fingerprint: str = ""  # of the same times, as written by versions that kept zones without a name
     catch_up_within: timedelta = DAY  # how long after it was due the last missed run is caught up
+    source: str = CODE
+    # If a project's own scheduler is the source:
+    row: Row | None = None
+    entry: Any = None  # a plain beat entry with the job's message
+    since: datetime | None = None  # the runs after this time are owed
+
+    def settled(self, stored: StoredSchedule | None, now: datetime, *, is_new: bool) -> "Job":
+        """Return the job with its planned times. Those of a row may depend on its `stored` definition."""
+        if self.row is None:
+            return self
+        before = planned_times(stored) if stored and not stored.finished else None
+        found = settle(self.times, self.row, before, now, is_new=is_new)
+        return replace(self, times=found.times, since=found.since, former_fingerprint="")
 
     def is_planned_as(self, record: StoredSchedule) -> bool:
         """Return whether a stored definition has the same planned times as this job."""
@@ -97,6 +111,7 @@ class Job:
             zone=zone_name(self.times.zone) if isinstance(self.times, Cron) else "UTC",
             since=since,
             policy=self.policy.stored(self.reruns),
+            source=self.source,
             by=by,
             args=plain.args,
             kwargs=plain.kwargs,
@@ -179,10 +194,11 @@ class Job:
 def jobs(app: Celery, schedule: Mapping[str, Any], settings: Settings) -> dict[str, Job]:
     """Return the job of each beat entry, by name. Raises ConfigurationError if one cannot be planned."""
     chosen = policies(settings.jobs, list(schedule))
-    return {name: _job(app, name, entry, chosen[name]) for name, entry in schedule.items()}
+    return {name: job_of(app, name, entry, chosen[name]) for name, entry in schedule.items()}
 
 
-def _job(app: Celery, name: str, entry: Any, policy: Policy) -> Job:
+def job_of(app: Celery, name: str, entry: Any, policy: Policy) -> Job:
+    """Return the job of one beat entry. Raises ConfigurationError if it cannot be planned."""
     times = within(times_said(name, entry.schedule, policy), None, policy.until)
     deadline = app.conf.beat_cron_starting_deadline if isinstance(times, Cron) else None
     return Job(
@@ -224,7 +240,16 @@ def stored_job(record: StoredSchedule) -> Job:
         stored=record,
         timing=timing_of(record.options),
         options=record.options,
+        source=record.source,
     )
+
+
+def planned_times(record: StoredSchedule) -> Times | None:
+    """Return the times of a stored definition; None if only the app's code knows them."""
+    try:
+        return times_of(record.fingerprint)
+    except ValueError:
+        return None
 
 
 def stored_entry(record: StoredSchedule) -> dict[str, Any]:

@@ -8,7 +8,7 @@ Invariant: a definition that newer code installed, or that an operator made at r
 import logging
 import secrets
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
@@ -16,17 +16,18 @@ import msgspec
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.check_namespace import NAMELESS, Project, replaces_all
-from jobguard.celery.beat.entries import Job, stored_job
+from jobguard.celery.beat.entries import Job, planned_times, stored_job
 from jobguard.celery.beat.send_as_leader import LONG_AGO, NamespaceTaken, Stale, send, send_all
 from jobguard.client import Client
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
+from jobguard.jobs.times import DAY, next_look
 from jobguard.operate.audited import store_time
 from jobguard.runs import deploy_transactions
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.schedule import Control, Cursor, Deploy, Identity, StoredSchedule
+from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, Identity, StoredSchedule
 from jobguard.runs.restore import first_cursor, is_from_backup, start_of_new_times
 from jobguard.runs.transaction_parts import Fence, Led, Seen, Transaction, Written, first, see
 
@@ -50,7 +51,8 @@ class Definitions:
     """Holds the definition of each job that the leading beat plans, and the time up to which it is planned.
 
     `code` has this beat's own jobs. They replace the stored schedule if their `version` is higher or, with
-    the same version, if they were `registered` later.
+    the same version, if they were `registered` later. If their `source` is a project's own scheduler, they
+    always replace it, as long as `is_code_current`.
     """
 
     client: Client
@@ -61,6 +63,9 @@ class Definitions:
     registered: datetime = LONG_AGO
     host: str = ""
     project: Project = NAMELESS
+    source: str = CODE
+    is_code_current: bool = True
+    shadowed: set[str] = field(default_factory=set)  # names in `code` that a run-time schedule has taken
     jobs: dict[str, Job] = field(default_factory=dict)
     cursors: dict[str, Seen[Cursor]] = field(default_factory=dict)
     controls: dict[str, Seen[Control] | None] = field(default_factory=dict)
@@ -72,6 +77,7 @@ class Definitions:
     _is_ours_in_force: bool = False
     _stored: dict[str, StoredRecords] = field(default_factory=dict)
     _removed: dict[str, Job] = field(default_factory=dict)
+    _finished: dict[str, datetime] = field(default_factory=dict)  # until when each stays in the schedule
 
     @property
     def cluster(self) -> str:
@@ -86,8 +92,11 @@ class Definitions:
         parts = [self._read(part) for part in ("schedules", "cursors", "controls", "removed")]
         self.jobs, self.cursors, self.controls, self.revisions, self._removed = {}, {}, {}, {}, {}
         schedules, *_, removed = parts
+        self.shadowed, self._finished = set(), {}
         self._is_ours_in_force = self._register(schedules)
-        if self._is_ours_in_force and replaces_all(self.code, schedules.values()):
+        if self.source != CODE:
+            self._is_ours_in_force = self.is_code_current
+        elif self._is_ours_in_force and replaces_all(self.code, schedules.values()):
             logger.warning(
                 "jobguard: this beat's schedule replaces one that has no job in common with it. If that is "
                 "another project's, set jobguard_namespace in one of the two"
@@ -119,7 +128,8 @@ class Definitions:
             return True
         handed_over = owner is not None and owner.record.handed_over and owner.record.app == self.project.app
         if found and not handed_over and not found.record.gives_way_to(self.version, self.registered):
-            self._log_schedule_in_force(found.record)
+            if self.source == CODE:
+                self._log_schedule_in_force(found.record)
             return False
         over = found.record.over if found and found.record.version == self.version else 0
         ours = Deploy(version=self.version, registered=self.registered, by=self.host, over=over)
@@ -195,13 +205,17 @@ class Definitions:
         Otherwise, put the job into `jobs` if this beat can plan it.
         """
         schedule_kv, cursor_kv, control_kv, removed_kv = self._stored[name]
-        for known in (self.cursors, self.jobs, self._removed):
+        before = self.find_job(name)
+        for known in (self.cursors, self.jobs, self._removed, self._finished):
             known.pop(name, None)
+        self.shadowed.discard(name)
         old, cursor = see(schedule_kv, StoredSchedule), see(cursor_kv, Cursor)
         self.controls[name] = see(control_kv, Control)
         own = self.code.get(name)
+        own = own and own.settled(old.record if old else None, now, is_new=cursor is None)
         if old and old.record.made_at_run_time:
             if own:
+                self.shadowed.add(name)
                 logger.error(
                     "jobguard: %s was made at run time by %s; the beat entry of that name is not planned: "
                     "rename or remove one of the two",
@@ -210,6 +224,10 @@ class Definitions:
             self._adopt(stored_job(old.record), old, cursor)
         elif self._is_ours_in_force and own:
             return self._installation(own, old, cursor, now)
+        elif (
+            self._is_ours_in_force and old and cursor and self._has_just_ended(old.record, cursor.record, now)
+        ):
+            self._finish(old, cursor, before)
         elif self._is_ours_in_force and old:
             self._withdraw(name, old, now)
         elif old:
@@ -217,6 +235,28 @@ class Definitions:
         elif removed := see(removed_kv, StoredSchedule):
             self._removed[name] = stored_job(removed.record)
         return None
+
+    def _has_just_ended(self, record: StoredSchedule, cursor: Cursor, now: datetime) -> bool:
+        """Return whether a row has had its last run within a day, such as a one-off that is disabled now."""
+        times = planned_times(record) if record.source == self.source != CODE else None
+        return times is not None and next_look(times, cursor.nominal) is None and now < cursor.nominal + DAY
+
+    def _finish(self, old: Seen[StoredSchedule], cursor: Seen[Cursor], before: Job | None) -> None:
+        """Keep a job in the schedule after its last run, which may yet need a rerun, or may have failed."""
+        if not old.record.finished:
+            record = msgspec.structs.replace(old.record, finished=True)
+            outcome = send(
+                self.client, deploy_transactions.finish(self.keys, self.fence, record, old.mod_revision)
+            )
+            if not isinstance(outcome, Written):
+                raise Stale(record.job)
+            old = Seen(record, outcome.revision)
+        self._finished[old.record.job] = cursor.record.nominal + DAY
+        self._adopt(stored_job(old.record) if old.record.portable else before, old, cursor)
+
+    def finished_long_ago(self, now: datetime) -> list[str]:
+        """Return the finished jobs that `reload` would now withdraw."""
+        return [name for name, until in self._finished.items() if until <= now]
 
     def _adopt(self, job: Job | None, old: Seen[StoredSchedule], cursor: Seen[Cursor] | None) -> None:
         """Plan a job by its stored definition `old`, from the time when that came into force."""
@@ -250,6 +290,7 @@ class Definitions:
     ) -> Installation | None:
         """Prepare to replace a job's stored definition `old` by this code's; None if both say the same."""
         if old and cursor and job.is_planned_as(old.record):
+            job = replace(job, since=old.record.since)
             new = job.definition(old.record.since, self.version, self.host)
             if old.record.says_the_same(new):
                 self.jobs[job.name], self.cursors[job.name] = job, cursor
@@ -257,7 +298,7 @@ class Definitions:
                 return None
             following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
         else:
-            since = start_of_new_times(self._owner, now)
+            since = job.since if job.since and job.since < now else start_of_new_times(self._owner, now)
             new = job.definition(since, self.version, self.host)
             start = max(cursor.record.nominal, since) if cursor else since
             following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=self.cluster)
@@ -303,7 +344,7 @@ class Definitions:
             via="beat",
             action="install" if after else "withdraw",
             target=f"schedule {name}",
-            reason=f"version {self.version}",
+            reason=f"version {self.version}" if self.source == CODE else f"as in {self.source}",
             before=encode(before).decode() if before else "",
             after=encode(after).decode() if after else "",
         )

@@ -63,6 +63,17 @@ class Sent(Enum):
 
 
 @dataclass(frozen=True, slots=True)
+class OwnMessage:
+    """What a project's own scheduler did with a run: it sent it under `task_id`, or it is `unguarded`.
+
+    No beat sends such a run again. That would repeat whatever else the scheduler does for a message.
+    """
+
+    task_id: str = ""
+    unguarded: str = ""  # why no worker can claim the run
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
     """The due runs of one job, with the transaction that writes them to the store."""
 
@@ -107,7 +118,7 @@ class Leader:
     """Plans and publishes the jobs during one term of leadership."""
 
     definitions: Definitions
-    publish: Callable[[Open, Job], Sent]
+    publish: Callable[[Open, Job], Sent | OwnMessage]
     clock: Callable[[], datetime]
     # Planned times, by job, of runs that were sent while the store was away, and are not published again.
     sent_offline: Mapping[str, Collection[datetime]] = field(default_factory=dict)
@@ -357,15 +368,15 @@ class Leader:
     def publish_planned(self, planned: Seen[Open]) -> bool:
         """Publish a run's message. Return whether the broker took it, and note that in the run's record."""
         sent = self._hand_over(planned)
-        self._note_published([planned] if sent else [])
-        return sent
+        self._note_published([sent] if sent else [])
+        return sent is not None
 
     def _publish_part(self, part: Sequence[Seen[Open]]) -> None:
         sent = []
         for planned in self.declare_intent(part):
             with isolated(occurrence_text(planned.record.occurrence)):
-                if self._hand_over(planned):
-                    sent.append(planned)
+                if each := self._hand_over(planned):
+                    sent.append(each)
         self._note_published(sent)
 
     def declare_intent(self, part: Sequence[Seen[Open]]) -> list[Seen[Open]]:
@@ -389,10 +400,11 @@ class Leader:
     def _is_held_back(self, record: Open) -> bool:
         return max(self._paused.get(_message_key(record), LONG_AGO), self._broker_away_until) > self.clock()
 
-    def _hand_over(self, planned: Seen[Open]) -> bool:
+    def _hand_over(self, planned: Seen[Open]) -> Seen[Open] | None:
+        """Publish a run's message. If the broker took it, return the record to note as published."""
         record, message = planned.record, _message_key(planned.record)
         if self._is_held_back(record):
-            return False
+            return None
         job = self.definitions.find_job(record.job)
         assert job is not None, "callers publish only jobs that this beat knows"
         sent = self.publish(record, job)
@@ -402,7 +414,19 @@ class Leader:
             self._attempted.add(message)
         if sent in (Sent.MAYBE, Sent.UNANSWERED):
             self._paused[message] = self.clock() + AFTER_FAILURE
-        return sent is Sent.YES
+        if not isinstance(sent, OwnMessage):
+            return planned if sent is Sent.YES else None
+        if sent.unguarded:
+            self._end_unclaimed(planned, sent.unguarded)
+            return None
+        return Seen(
+            msgspec.structs.replace(record, own_call=True, task_id=sent.task_id), planned.mod_revision
+        )
+
+    def _end_unclaimed(self, planned: Seen[Open], reason: str) -> None:
+        done = planned.record.ended(Verdict.UNCLAIMED, reason=reason, finished=self.clock(), nonce=self.nonce)
+        self.send(beat_transactions.close(self.keys, self.fence, planned, done))
+        logger.warning("jobguard: %s: %s, %s", occurrence_text(done.occurrence), done.verdict, reason)
 
     def _note_published(self, sent: Sequence[Seen[Open]]) -> None:
         now = self.clock()

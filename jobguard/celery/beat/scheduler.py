@@ -13,7 +13,7 @@ import copy
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -34,12 +34,13 @@ from jobguard.celery.beat.heartbeat import Heartbeat
 from jobguard.celery.beat.ignored_settings import check, without_effect
 from jobguard.celery.beat.install_definitions import Definitions
 from jobguard.celery.beat.overdue_log import Standby
-from jobguard.celery.beat.plan_and_publish import Leader, Sent
+from jobguard.celery.beat.plan_and_publish import Leader, OwnMessage, Sent
 from jobguard.celery.beat.recover_runs import Upkeep
 from jobguard.celery.beat.send_as_leader import LeadershipEnded, NamespaceTaken, Stale, isolated
 from jobguard.celery.beat.send_without_store import OfflineSender
 from jobguard.celery.beat.summarise_jobs import Summaries
 from jobguard.celery.beat.trim_history import HistoryLimits, HistoryTrimmer
+from jobguard.celery.beat.unsent_entries import Leftovers, UnsentReport
 from jobguard.celery.beat.webhook import Webhook
 from jobguard.celery.beat.workers_with_message import Fleet
 from jobguard.celery.message_header import header_kept
@@ -53,6 +54,7 @@ from jobguard.operate.audited import store_time
 from jobguard.runs.keys import Keys, task_id
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Open
+from jobguard.runs.records.schedule import CLEAN_UP, CODE
 from jobguard.runs.recovery import PACE
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
@@ -75,7 +77,7 @@ _EXIT_S = 3.0
 
 
 @dataclass
-class _Term:
+class Term:
     """What this beat knows while it leads, from one election until it loses the lead.
 
     The beat keeps it through a short outage of the store, because the store may not know yet which messages
@@ -109,6 +111,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
 
     max_interval = 1.0
     pace = PACE
+    lock_key = None  # redbeat's receiver of beat_init asks every scheduler, and would wait for that lock
+    _source = CODE
 
     @in_one_sentence()
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
@@ -123,7 +127,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._webhook: Webhook | None = None
         self._client: Client | None = None
         self._fleet: Fleet | None = None  # kept from term to term
-        self._term: _Term | None = None
+        self._term: Term | None = None
         self._offline: OfflineSender | None = None
         self._sent_offline: dict[str, set[datetime]] = {}
         self._dispatch: _Dispatch | None = None
@@ -133,7 +137,10 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._unanswered_at = 0.0
         self._identity = ""  # of the namespace, when this beat last led
         self._pulse = Pulse(self._settings.namespace)
-        self._namespace_owner = NamespaceOwner(app, self._settings, lambda: self._jobs)
+        self._namespace_owner = NamespaceOwner(app, self._settings, self._own_jobs)
+        self._leftovers = Leftovers(app, self._settings, lambda: self._term is not None)
+        self._loaded_at = boottime()
+        self._registered: datetime | None = None
         self._schedule_filename = kwargs.get("schedule_filename")
         super().__init__(app, *args, **kwargs)
 
@@ -154,8 +161,10 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self.old_schedulers = copy.copy(self.schedule)
         self._jobs = jobs(self.app, self.schedule, self._settings)
         self._entries = copy.copy(self.schedule)
-        self._loaded_at = boottime()
-        self._registered: datetime | None = None
+        self._loaded_at, self._registered = boottime(), None
+
+    def _own_jobs(self) -> Mapping[str, Job]:
+        return self._jobs
 
     def _registration(self) -> datetime:
         """Return when this beat loaded its entries, by the store's clock."""
@@ -232,7 +241,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             return _STALE_S
         return _FOLLOW_S
 
-    def _current_term(self) -> _Term | None:
+    def _current_term(self) -> Term | None:
         """Return this beat's term of leadership, a new one after each election; None if it does not lead."""
         campaign = self._ensure_campaign()
         fence = campaign.fence()
@@ -249,17 +258,18 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             self._term = self._new_term(fence)
         return self._term
 
-    def _new_term(self, fence: Fence) -> _Term:
+    def _new_term(self, fence: Fence) -> Term:
         settings, client = self._settings, self._store()
         definitions = Definitions(
             client,
             self._keys,
             fence,
-            self._jobs,
+            self._own_jobs(),
             version=settings.schedule_version,
             registered=self._registration(),
             host=f"{socket.gethostname()} pid {os.getpid()}",
             project=self._namespace_owner.project,
+            source=self._source,
         )
         leader = Leader(definitions, self._publish, self._ensure_campaign().clock, self._sent_offline)
         self._fleet = self._fleet or Fleet(self.app, client, self._keys)
@@ -271,8 +281,13 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             "the history": HistoryTrimmer(leader, limits).round,
             "the summaries of the jobs": summaries.round,
             "the callers of runs without a result": Callers(self.app, leader).round,
+            "the report of entries that are not sent": UnsentReport(leader, self._unsent).round,
         }
-        return _Term(leader, Upkeep(leader, self._fleet, self.pace), summaries, duties)
+        return Term(leader, Upkeep(leader, self._fleet, self.pace), summaries, duties)
+
+    def _unsent(self) -> tuple[Mapping[str, str], str]:
+        """Return why each entry is not sent, by name, and why the entries cannot be read, if that is so."""
+        return self._leftovers.found(), ""
 
     def _stop_or_send_offline(self) -> None:
         if self._store_is_away():
@@ -308,8 +323,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         else:
             self._end_term()
 
-    def _lead(self, term: _Term) -> float:
-        self._apply_stored_changes(term)
+    def _lead(self, term: Term) -> float:
+        self._apply_changes(term)
         if not term.begun:
             self._begin(term)
         upcoming = term.leader.plan_due()
@@ -330,7 +345,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         heard_since = max(self._unanswered_at, self._ensure_campaign().campaigning_since)
         return time.monotonic() - heard_since < _WORKERS_REPORT_S
 
-    def _begin(self, term: _Term) -> None:
+    def _begin(self, term: Term) -> None:
         term.end()
         term.leader.begin()
         term.changes = Changes(self._store())
@@ -344,8 +359,12 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._identity = term.leader.definitions.identity
         count = len(term.leader.jobs)
         logger.info("jobguard: this beat leads and plans %d %s", count, "job" if count == 1 else "jobs")
+        if term.leader.definitions.is_code_current and not term.leader.jobs.keys() - {CLEAN_UP}:
+            logger.warning(
+                "jobguard: the schedule has no jobs; is this the right app, and the right scheduler?"
+            )
 
-    def _apply_stored_changes(self, term: _Term) -> None:
+    def _apply_changes(self, term: Term) -> None:
         if not term.begun or term.changes is None:
             return
         new, definitions = [], term.leader.definitions
@@ -362,8 +381,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
 
     def _ensure_campaign(self) -> Campaign:
         if self._campaign is None:
-            owner = self._namespace_owner
-            self._campaign = Campaign(self._settings, owner.before_leading, owner.is_unsure)
+            owner, source = self._namespace_owner, "" if self._source == CODE else self._source
+            self._campaign = Campaign(self._settings, owner.before_leading, owner.is_unsure, source)
             self._standby = Standby(self._settings, lambda: self._term is not None, self._stand_back)
             self._standby.start()
             if self._settings.heartbeat:
@@ -400,14 +419,14 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             self._heartbeat.close()
         if self._webhook is not None:
             self._webhook.close()
+        self._leftovers.close()
         self._pulse.close()
         super().close()
 
     # --- publishing ---
 
-    def _publish(self, record: Open, job: Job) -> Sent:
+    def _publish(self, record: Open, job: Job) -> Sent | OwnMessage:
         """Publish a run's message as Celery's own beat would, and return what became of it."""
-        entry = self._entry(job)
         if record.eta is None:  # an operator started it, and the store does not have the message's options
             record = msgspec.structs.replace(record, eta=job.timing.start(record.nominal))
         try:
@@ -417,6 +436,10 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
                 "jobguard: no connection to the broker; %s is published later: %s", record.job, error
             )
             return Sent.NO
+        return self._send(record, job, producer)
+
+    def _send(self, record: Open, job: Job, producer: Any) -> Sent | OwnMessage:
+        entry = self._entry(job)
         dispatched = copy.copy(entry)
         dispatched.options = _copied(entry.options)
         self._dispatch = _Dispatch(record)
@@ -453,14 +476,23 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             with header_kept(ours["task_id"], lambda: ours["headers"][HEADER]):
                 result = super().apply_async(entry, producer=producer, advance=False, **kwargs)
         except Exception as error:
-            if _is_unanswered(error, self.connection.connection_errors):
-                dispatch.sent = Sent.UNANSWERED
+            dispatch.sent = self._after_failure(error)
             raise
         dispatch.sent = Sent.YES
         return result
 
+    def _after_failure(self, error: Exception) -> Sent:
+        return Sent.UNANSWERED if _is_unanswered(error, self.connection.connection_errors) else Sent.MAYBE
+
     def _options(self, record: Open, options: dict[str, Any]) -> dict[str, Any]:
-        ours = header(
+        changed = self._timed(record, options)
+        changed["headers"] = {**(options.get("headers") or {}), HEADER: self._header(record)}
+        changed["task_id"] = task_id(self._settings.namespace, record.occurrence, record.n)
+        changed.setdefault("confirm_timeout", _CONFIRM_S)
+        return changed
+
+    def _header(self, record: Open) -> dict[str, Any]:
+        return header(
             self._settings.namespace,
             record.occurrence,
             record.n,
@@ -469,18 +501,16 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             published=record.published,
             without_store=self._offline is not None,
         )
-        changed = {
-            **options,
-            "headers": {**(options.get("headers") or {}), HEADER: ours},
-            "task_id": task_id(self._settings.namespace, record.occurrence, record.n),
-        }
+
+    def _timed(self, record: Open, options: dict[str, Any]) -> dict[str, Any]:
+        """Return a copy of an entry's options, with the times and the retry of this run."""
+        changed = _copied(options)
         if record.r:
             changed["retries"] = record.r
         if record.eta:  # a countdown would start again with each message
             changed |= {"countdown": None, "eta": record.eta if record.eta > _now() else None}
         if record.expires:
             changed["expires"] = record.expires
-        changed.setdefault("confirm_timeout", _CONFIRM_S)
         return changed
 
     def _report(self, trouble: str) -> None:

@@ -13,7 +13,7 @@ from datetime import datetime
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.entries import Job, occurrence_text
-from jobguard.celery.beat.plan_and_publish import Leader, Sent
+from jobguard.celery.beat.plan_and_publish import Leader, OwnMessage, Sent
 from jobguard.celery.beat.send_as_leader import AFTER_FAILURE, LeadershipEnded
 from jobguard.runs.records.run import Open
 
@@ -28,7 +28,7 @@ class OfflineSender:
     """
 
     def __init__(self, leader: Leader, sent: dict[str, set[datetime]]) -> None:
-        self._publish: Callable[[Open, Job], Sent] = leader.publish
+        self._publish: Callable[[Open, Job], Sent | OwnMessage] = leader.publish
         self._clock, self._nonce, self._sent = leader.clock, leader.nonce, sent
         cursors, controls = leader.definitions.cursors, leader.definitions.controls
         self._jobs = {

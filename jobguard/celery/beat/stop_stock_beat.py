@@ -21,7 +21,7 @@ import msgspec
 from celery.signals import before_task_publish
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.check_namespace import CLEAN_UP, NamespaceOwner
+from jobguard.celery.beat.check_namespace import NamespaceOwner
 from jobguard.celery.beat.entries import configured_jobs
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.worker.other_beats import BEAT_HEADER
@@ -33,7 +33,7 @@ from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.locks import election_leaders
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.schedule import Identity, StoredSchedule
+from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
 from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")

@@ -17,8 +17,8 @@ from jobguard.celery.beat.check_namespace import NamespaceOwner
 from jobguard.celery.beat.entries import Job, configured_jobs
 from jobguard.celery.beat.ignored_settings import without_effect
 from jobguard.celery.doctor.broker import broker, explained, messages, remedy
-from jobguard.celery.doctor.other_schedulers import Facts, other_schedulers
-from jobguard.celery.doctor.schedule import in_force, often_skipped
+from jobguard.celery.doctor.other_schedulers import Facts, kept_scheduler, other_schedulers
+from jobguard.celery.doctor.schedule import in_force, jobs_of_scheduler, of_scheduler, often_skipped
 from jobguard.celery.doctor.workers_of_other_projects import strangers, thrown_away, without_remote_control
 from jobguard.celery.install import STEPS
 from jobguard.celery.old_schedules import SCHEDULERS, old_schedules
@@ -44,9 +44,10 @@ from jobguard.doctor import (
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.jobs.policy import DEFAULTS
 from jobguard.observe import confirm
+from jobguard.observe.facts.schedulers import Schedulers, schedulers
 from jobguard.operate.import_schedules import imported
 from jobguard.runs.records.worker import Worker
-from jobguard.settings import Settings
+from jobguard.settings import Settings, is_enabled
 
 _INSPECT_S = 1.0
 _KILLS_BODIES = "prefork"
@@ -74,18 +75,24 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
         store_answers &= (finding.check, finding.status) != ("endpoints", "fail")
         yield finding
     store_answers = store_answers and _quorum_answers(client)
+    leader = schedulers(client) if store_answers else Schedulers()
     yield from _unset(app)
     yield from _versions()
-    yield from _install(app)
     yield from _safely("guardable", lambda: _guardable(app))
     yield from _always_eager(app)
     yield from _protocol(app)
-    planned = yield from _check_schedule(app, client, store_answers)
+    try:
+        kept = kept_scheduler(app, leader)
+    except (ConfigurationError, ImportError) as error:
+        yield failed("schedule", str(error), "correct beat_scheduler")
+        kept = str(app.conf.beat_scheduler)
+    planned = yield from _check_schedule(app, client, store_answers, kept)
     from_broker = broker(app)
     yield from_broker
     broker_answers = from_broker.status != "fail"
     workers = _ask_workers(app, client, store_answers, broker_answers)
     workers = workers.without_strangers(app, planned.values())
+    yield from _install(app, workers)
     if broker_answers:
         yield from without_remote_control(app)
         yield from _workers(workers, store_answers)
@@ -98,16 +105,28 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
     yield from _tasks(tasks, workers)
     if broker_answers:
         yield from thrown_away(app, workers.tasks, planned.values())
-    facts = Facts(workers=workers.answered, tasks=tasks, broker_answers=broker_answers)
+    facts = Facts(
+        workers=workers.answered,
+        tasks=tasks,
+        broker_answers=broker_answers,
+        kept=kept,
+        a_beat_leads=bool(leader.leading),
+    )
     yield from _safely("schedulers", lambda: other_schedulers(app, facts, one_was_found=another_sends))
     longest = longest_runs(client) if store_answers else {}
     yield from _safely("redelivery", lambda: messages(app, tasks, longest))
 
 
 def _check_schedule(
-    app: Celery, client: Client, store_answers: bool
+    app: Celery, client: Client, store_answers: bool, kept: str
 ) -> Generator[Finding, None, dict[str, Job]]:
     """Yield the findings about the schedule, and return its jobs by name; none if it cannot be planned."""
+    if kept:  # only a beat may create that scheduler, because it writes to its tables
+        planned = jobs_of_scheduler(client, kept) if store_answers else {}
+        if store_answers:
+            yield from of_scheduler(kept, planned, Settings.from_app(app).jobs, latest_verdicts(client))
+            yield from run_check("overlap", lambda: often_skipped(latest_verdicts(client)))
+        return planned
     try:
         planned = configured_jobs(app)
     except ConfigurationError as error:
@@ -186,19 +205,25 @@ def _versions() -> Iterator[Finding]:
         )
 
 
-def _install(app: Celery) -> Iterator[Finding]:
-    if app.steps["worker"] >= STEPS:
+def _install(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
+    """Find out how jobguard is switched on. The task modules are imported, because one of them may do it."""
+    if is_enabled(app):
+        yield passed("install", f"jobguard_enabled is on for app {app.main or app!r}")
+    elif app.steps["worker"] >= STEPS:
         yield passed("install", f"jobguard.install was called on app {app.main or app!r}")
+    elif workers.answered and workers.answered.keys() <= workers.guarding.keys():
+        yield passed("install", "jobguard is not switched on here, but it is in all workers that answer")
     else:
         yield failed(
             "install",
-            "jobguard.install(app) was not called, so workers of this app guard nothing",
-            "call jobguard.install(app) in the module that makes the app",
+            "jobguard is not switched on, so workers of this app guard nothing",
+            "set JOBGUARD_ENABLED=1, or call jobguard.install(app) in the module that makes the app",
         )
 
 
 def _guardable(app: Celery) -> Iterator[Finding]:
     app.loader.import_default_modules()
+    app.finalize()  # some projects add their beat entries only then
     # Wrap all tasks in guards, as a worker does. That changes them, but this process never runs them.
     try:
         wrap_tasks(app, Guard(app))
@@ -300,7 +325,8 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
             "workers",
             f"{named(unguarded)} answer{'s' * (len(unguarded) == 1)} and guard{'s' * (len(unguarded) == 1)} "
             "nothing: what they take may run twice",
-            "call jobguard.install(app) there, with the same endpoints and namespace",
+            "set JOBGUARD_ENABLED=1 there, or call jobguard.install(app), with the same endpoints and "
+            "namespace",
         )
     else:
         count = len(workers.answered)

@@ -5,6 +5,7 @@ file, a lock in Redis, or a row in Django's database. `jobguard/doctor.py` repor
 reached a worker.
 """
 
+import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -16,9 +17,13 @@ from typing import Any
 
 from celery import Celery
 
-from jobguard.celery.beat.check_namespace import CLEAN_UP
 from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.celery.kept_scheduler.any_scheduler import name_of
+from jobguard.celery.kept_scheduler.choose import is_kept, scheduler_class
 from jobguard.doctor import Finding, failed, named, passed, warned
+from jobguard.observe.facts.schedulers import Schedulers
+from jobguard.runs.records.schedule import CLEAN_UP
+from jobguard.settings import is_enabled
 
 _FRESH_S = 600.0  # stock beat writes its file every three minutes, and django-celery-beat its tables
 _REDIS_S = 3.0
@@ -32,6 +37,20 @@ class Facts:
     workers: Mapping[str, Mapping[str, Any]]  # the settings of each
     tasks: Mapping[str, str]  # of each job that jobguard sends
     broker_answers: bool
+    kept: str = ""  # the project's own scheduler, if the jobs come from it
+    a_beat_leads: bool = False
+
+
+def kept_scheduler(app: Celery, leader: Schedulers) -> str:
+    """Return the name of the project's own scheduler if the jobs come from it. Raises ConfigurationError."""
+    if leader.leading:  # only a beat knows what its -S says
+        return leader.leading if leader.is_kept else ""
+    kind = scheduler_class(_named_scheduler(app)) if is_enabled(app) else Scheduler
+    return name_of(kind) if is_kept(kind) else ""
+
+
+def _named_scheduler(app: Celery) -> Any:
+    return os.environ.get("CELERY_BEAT_SCHEDULER") or app.conf.beat_scheduler  # the variable stands for -S
 
 
 def other_schedulers(app: Celery, facts: Facts, *, one_was_found: bool) -> Iterator[Finding]:
@@ -43,16 +62,21 @@ def other_schedulers(app: Celery, facts: Facts, *, one_was_found: bool) -> Itera
         yield passed("schedulers", "no other scheduler is set or seen")
 
 
-def _another_is_set(app: Celery, _: Facts) -> Iterator[Finding]:
-    if not _is_ours(app.conf.beat_scheduler):
-        yield failed(
-            "schedulers",
-            f"beat_scheduler is {app.conf.beat_scheduler!r}, so this app's beat publishes unguarded messages",
-            'set beat_scheduler = "jobguard"',
-        )
+def _another_is_set(app: Celery, facts: Facts) -> Iterator[Finding]:
+    if facts.kept or is_enabled(app) or _is_ours(_named_scheduler(app)):
+        return
+    # The beats may have a variable or an option that this command lacks.
+    yield (warned if facts.a_beat_leads else failed)(
+        "schedulers",
+        f"beat_scheduler is {app.conf.beat_scheduler!r}, so a beat with the settings of this command "
+        "publishes unguarded messages",
+        'set JOBGUARD_ENABLED=1, or beat_scheduler = "jobguard"',
+    )
 
 
-def _another_is_set_elsewhere(_: Celery, facts: Facts) -> Iterator[Finding]:
+def _another_is_set_elsewhere(app: Celery, facts: Facts) -> Iterator[Finding]:
+    if facts.kept or is_enabled(app) or not _is_ours(app.conf.beat_scheduler):
+        return
     others = {
         node: conf["beat_scheduler"]
         for node, conf in facts.workers.items()
@@ -67,7 +91,9 @@ def _another_is_set_elsewhere(_: Celery, facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _stock_beat_wrote(app: Celery, _: Facts) -> Iterator[Finding]:
+def _stock_beat_wrote(app: Celery, facts: Facts) -> Iterator[Finding]:
+    if facts.kept:  # it may write this file itself
+        return
     path = Path(app.conf.beat_schedule_filename)
     ages = [time.time() - each.stat().st_mtime for each in path.parent.glob(f"{path.name}*")]
     if ages and min(ages) < _FRESH_S:
@@ -138,7 +164,7 @@ class PeriodicTaskRow:
 
 def _django_has_another(_: Celery, facts: Facts) -> Iterator[Finding]:
     apps = sys.modules.get("django.apps")
-    if apps is None or not apps.apps.ready or not apps.apps.is_installed("django_celery_beat"):
+    if facts.kept or apps is None or not apps.apps.ready or not apps.apps.is_installed("django_celery_beat"):
         return
     try:
         model = apps.apps.get_model("django_celery_beat", "PeriodicTask")
@@ -167,7 +193,8 @@ def compare_rows(
         yield warned(
             "schedulers",
             f"django_celery_beat's tables have enabled tasks that jobguard does not send: {named(theirs)}",
-            "bring them with `jobguard schedules import django-celery-beat`, or disable them there",
+            "start the beats with JOBGUARD_ENABLED=1 and its DatabaseScheduler, bring them with `jobguard "
+            "schedules import django-celery-beat`, or disable them there",
         )
     ages = {
         row.name: (now - (row.last_run_at if row.last_run_at.tzinfo else row.last_run_at.replace(tzinfo=UTC)))

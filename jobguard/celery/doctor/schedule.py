@@ -8,15 +8,20 @@ import msgspec
 from jobguard.celery.beat.entries import Job
 from jobguard.client import Client
 from jobguard.doctor import Finding, named, passed, warned
+from jobguard.jobs.policy import DEFAULTS, Policy
+from jobguard.jobs.times import At
 from jobguard.observe.facts.schedule_version import Deploy, find_deploy
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.encoding import decode, decode_known
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule
 
 _LATEST = 20  # verdicts looked at, of each job
 _SKIPPED_MIN = 3
 _OFTEN = 0.25
+_NO_JOBS = warned(
+    "schedule", "the schedule has no jobs", "see that the beats run with the right app and scheduler"
+)
 
 
 def in_force(client: Client, planned: Mapping[str, Job], version: int) -> Iterator[Finding]:
@@ -55,6 +60,8 @@ def compared(
         )
         if names
     ]
+    if not said and not stored.keys() - {CLEAN_UP}:
+        return _NO_JOBS
     if not said:
         return passed("schedule", f"every job of this code is in force: {len(planned)}")
     registered = f"version {deploy.version}, registered by {deploy.by or 'an operator'}"
@@ -74,6 +81,34 @@ def _difference(record: StoredSchedule, job: Job) -> str:
         same = {name: getattr(record, name) for name in ("fingerprint", "text", "zone")}
         ours = msgspec.structs.replace(ours, **same)
     return "" if record.says_the_same(ours) else ours.changes_from(record) or "in its times"
+
+
+def jobs_of_scheduler(client: Client, scheduler: str) -> dict[str, Job]:
+    """Return the stored jobs that come from a project's own scheduler, without their times."""
+    found = client.prefix(Keys(client.namespace).prefix("schedules")).kvs
+    return {
+        each.job: Job(each.job, each.task, At(each.since), Policy(), reruns=0, options=each.options)
+        for each in decode_known((kv.value for kv in found), StoredSchedule)
+        if each.source == scheduler
+    }
+
+
+def of_scheduler(
+    scheduler: str, planned: Mapping[str, Job], with_policy: Iterable[str], latest_first: Iterable[Done]
+) -> Iterator[Finding]:
+    """Check the jobs that come from a project's own scheduler."""
+    if planned.keys() - {CLEAN_UP}:
+        yield passed("schedule", f"the jobs come from {scheduler}: {len(planned)}")
+    else:
+        yield _NO_JOBS
+    if unknown := set(with_policy) - planned.keys() - {DEFAULTS}:
+        text = f"jobguard_jobs names {named(unknown)}, but {scheduler} has no such job at present"
+        yield warned("schedule", text, "correct the name, unless the job is only disabled")
+    latest = {done.job: done for done in reversed(list(latest_first)) if done.job in planned}
+    for job, done in sorted(latest.items()):
+        if done.verdict is Verdict.UNCLAIMED:
+            fix = "such a run is never sent again, and its outcome is not known; have a guarded worker run it"
+            yield warned("unclaimed", f"{job}: {done.reason}", fix)
 
 
 def often_skipped(latest_first: Iterable[Done]) -> Iterator[Finding]:

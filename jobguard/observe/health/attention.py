@@ -13,14 +13,16 @@ import msgspec
 from jobguard.observe.facts.cluster import Cluster
 from jobguard.observe.facts.locks import Leader
 from jobguard.observe.facts.other_beats import OtherBeat
+from jobguard.observe.facts.schedulers import Schedulers
 from jobguard.observe.health.job_health import JobHealth, need_beat
 from jobguard.observe.health.overdue import LATE
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.schedule import CLEAN_UP
 
 _VARYING = re.compile(r"\b0x[0-9a-f]+\b|\d+", re.IGNORECASE)
 """Parts of an error that differ although the cause is the same: addresses, process ids, numbers of rows."""
 
-STORE, BEATS = "The store", "The beats"
+STORE, BEATS, SCHEDULE = "The store", "The beats", "The schedule"
 _NAME_MAX = 60
 _ENDED = frozenset(map(str, Verdict))
 
@@ -63,6 +65,7 @@ def attention(
     leaders: Sequence[Leader],
     jobs: Sequence[JobHealth],
     others: Iterable[OtherBeat] = (),
+    schedulers: Schedulers | None = None,
 ) -> list[Concern]:
     """Return what is wrong: first with the store, then what is urgent, then what can wait.
 
@@ -74,7 +77,7 @@ def attention(
     unplanned = [] if planned else [each for each in troubled if each.state == "not planned"]
     rest = [each for each in troubled if planned or each.state != "not planned"]
     beats = _beats(leaders, unplanned) if planned or need_beat(jobs) else ()
-    found = [*beats, *_others(others), *_jobs(rest)]
+    found = [*beats, *_others(others), *_schedulers(schedulers or Schedulers(), jobs), *_jobs(rest)]
     return [*_store(cluster), *sorted(found, key=_order)]
 
 
@@ -152,6 +155,45 @@ def _others(others: Iterable[OtherBeat]) -> Iterator[Concern]:
         )
 
 
+def _schedulers(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
+    unsent = found.unsent
+    if found.others:
+        yield Concern(
+            urgent=True,
+            subject=BEATS,
+            state="different schedulers",
+            headline="The beats use different schedulers",
+            text=f"{found.difference[0].upper()}{found.difference[1:]}.",
+        )
+    if unsent.unreadable:
+        yield Concern(
+            urgent=True,
+            subject=SCHEDULE,
+            state="unreadable",
+            headline="The schedule cannot be read",
+            text=f"The leading beat cannot read {found.leading}. It plans the jobs as it last saw them.",
+            error=unsent.unreadable,
+        )
+    if unsent.count:
+        name, why = next(iter(unsent.reasons.items()))
+        yield Concern(
+            urgent=True,
+            subject=SCHEDULE,
+            state="not sent",
+            headline=f"No beat sends {_shortened(name) if unsent.count == 1 else f'{unsent.count} entries'}",
+            text=f"{name}: {why}." if unsent.count == 1 else f"For example {name}: {why}.",
+        )
+    elif found.leading and not unsent.unreadable and all(each.job == CLEAN_UP for each in jobs):
+        text = "A beat leads, but its schedule has no jobs."
+        yield Concern(
+            urgent=False, subject=SCHEDULE, state="empty", headline="The schedule is empty", text=text
+        )
+
+
+def _shortened(name: str) -> str:
+    return name if len(name) <= _NAME_MAX else f"{name[:_NAME_MAX]}…"
+
+
 def _jobs(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
     causes: dict[tuple[bool, str, str], list[JobHealth]] = {}
     for each in jobs:
@@ -191,7 +233,7 @@ def _cause(job: JobHealth) -> tuple[str, str]:
 
 
 def _one(job: JobHealth) -> Concern:
-    name = job.job if len(job.job) <= _NAME_MAX else f"{job.job[:_NAME_MAX]}…"
+    name = _shortened(job.job)
     match job.state:
         case "hanging":
             told = f"{name} hangs"

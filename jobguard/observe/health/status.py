@@ -23,6 +23,10 @@ _BY_STATE = {
     "not started": "see that a worker runs and takes messages from the job's queue",
     "slower": "the job's page in the web UI shows the last 90 days",
     "no leader": "start a beat; if one runs, its log says why it does not lead",
+    "different schedulers": "start all beats with the same scheduler and the same JOBGUARD_ENABLED",
+    "unreadable": "see that the scheduler's database is up; the beat's log has the whole error",
+    "not sent": "jobguard doctor names the entries",
+    "empty": "see that the beats run with the right app and scheduler",
 }
 
 

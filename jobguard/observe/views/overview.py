@@ -15,6 +15,7 @@ from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_lo
 from jobguard.observe.facts.other_beats import other_beats
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.runs import Run
+from jobguard.observe.facts.schedulers import schedulers
 from jobguard.observe.health.attention import Concern, attention, headline
 from jobguard.observe.health.job_health import HealthCheck, JobHealth, need_beat
 from jobguard.observe.views.last_hours import LastHours, last_hours
@@ -111,7 +112,9 @@ class FirstPage:
         now = datetime.now(UTC)
         leaders = election_leaders(keys, elections)
         locks = held_locks(keys, *held)
-        concerns = attention(store, leaders, health, other_beats(client, stale=stale))
+        concerns = attention(
+            store, leaders, health, other_beats(client, stale=stale), schedulers(client, stale=stale)
+        )
         due = {each.job: each.due_next for each in health if each.troubled}
         past = self._past.get(
             lambda: last_hours(client, concerns, runs, due, now, stale=stale),

@@ -37,6 +37,7 @@ class Open(Record, frozen=True, kw_only=True):
     cluster: str = ""  # where the run was planned, or where an operator had it started again
     eta: datetime | None = None  # the message tells workers to wait until then
     expires: datetime | None = None  # when the first message of attempt n expires; later ones expire with it
+    task_id: str = ""  # of attempt n, if the project's own scheduler has chosen it
 
     @property
     def occurrence(self) -> Occurrence:

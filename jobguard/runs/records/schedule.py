@@ -1,5 +1,6 @@
 """Define the records of the active schedule: its jobs, their pauses, and how far they are planned."""
 
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
@@ -11,8 +12,15 @@ from jobguard.runs.records.encoding import Record
 CODE, RUN_TIME, HOSTS = "code", "run time", "hosts"
 """Where a schedule comes from. No deploy changes or removes one that was made at run time.
 
-Hosts have their own, such as lines in their crontabs, and start the job themselves.
+Hosts have their own, such as lines in their crontabs, and start the job themselves. Any other source is the
+name of a project's own scheduler, which `jobguard_enabled` has kept.
 """
+DJANGO_CELERY_BEAT = "django-celery-beat"
+
+CLEAN_UP = "celery.backend_cleanup"
+"""Celery's own entry, which every schedule has."""
+
+_UNSENT_NAMED_MAX, _REASON_MAX = 20, 500
 
 MESSAGE_FIELDS = ("args", "kwargs", "options")
 """What a schedule hands to Celery. There may be secrets in it."""
@@ -35,10 +43,15 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     kwargs: dict[str, Any] = {}
     options: dict[str, Any] = {}
     portable: bool = False  # whether any beat can send its message, as these three fields are all of it
+    finished: bool = False  # its scheduler has dropped it after its last run, and it stays for a while
 
     @property
     def made_at_run_time(self) -> bool:
         return self.source == RUN_TIME
+
+    @property
+    def is_from_scheduler(self) -> bool:
+        return self.source not in (CODE, RUN_TIME, HOSTS)
 
     def says_the_same(self, other: "StoredSchedule") -> bool:
         """Whether two schedules differ at most in who installed them and with which version."""
@@ -64,6 +77,20 @@ class Imported(Record, frozen=True, kw_only=True):
     """
 
     digest: str
+
+
+class Unsent(Record, frozen=True, kw_only=True):
+    """Entries of the project's scheduler that the leading beat does not send, stored under the key unsent."""
+
+    leader: int = 0  # the fencing token of the beat that wrote it; under another leader it means nothing
+    count: int = 0
+    reasons: dict[str, str] = {}  # for the first few, by name
+    unreadable: str = ""  # why the entries cannot be read at present
+
+    @classmethod
+    def of(cls, reasons: Mapping[str, str]) -> "Unsent":
+        first = sorted(reasons)[:_UNSENT_NAMED_MAX]
+        return cls(count=len(reasons), reasons={name: reasons[name][:_REASON_MAX] for name in first})
 
 
 class Deploy(Record, frozen=True, kw_only=True):

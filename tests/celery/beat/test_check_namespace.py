@@ -12,14 +12,14 @@ import pytest
 from celery import Celery
 
 from jobguard.celery.beat import check_namespace
-from jobguard.celery.beat.check_namespace import CLEAN_UP, NamespaceOwner, Project
+from jobguard.celery.beat.check_namespace import NamespaceOwner, Project
 from jobguard.celery.beat.entries import PlainMessage
 from jobguard.celery.worker.remote_control import SERVES, Serves, asked_at, read_serves, tell_serves
 from jobguard.client import Client
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import decode, encode
-from jobguard.runs.records.schedule import Identity, StoredSchedule
+from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
 from jobguard.runs.records.worker import Worker
 from jobguard.schedules import take_over
 from jobguard.settings import Settings

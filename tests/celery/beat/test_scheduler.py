@@ -19,7 +19,7 @@ from kombu.exceptions import OperationalError
 from redis.exceptions import ResponseError
 
 from jobguard.celery.beat.plan_and_publish import Sent
-from jobguard.celery.beat.scheduler import Scheduler, _Term
+from jobguard.celery.beat.scheduler import Scheduler, Term
 from jobguard.errors import Unavailable
 from jobguard.runs.keys import task_id
 from jobguard.runs.records.header import read_header
@@ -133,7 +133,7 @@ def test_only_a_turn_that_succeeded_counts_as_work(app: Celery, monkeypatch: pyt
             case pause:
                 return float(pause)
 
-    monkeypatch.setattr(scheduler, "_current_term", lambda: _Term(None, None, None, None))  # type: ignore[arg-type]
+    monkeypatch.setattr(scheduler, "_current_term", lambda: Term(None, None, None, None))  # type: ignore[arg-type]
     monkeypatch.setattr(scheduler, "_lead", lead)
     found = []
     for _ in range(4):

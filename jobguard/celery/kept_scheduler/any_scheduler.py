@@ -1,0 +1,171 @@
+"""Read the jobs of a project's own scheduler, and report their runs to it, through Celery's interface alone.
+
+Invariant: a reading has all entries, or raises. So an outage never looks like an empty schedule.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Any
+
+import celery.beat
+from celery import schedules
+from celery.utils.time import maybe_make_aware
+
+from jobguard.celery.at import at
+from jobguard.celery.beat.crontab_zones import named_zone
+from jobguard.celery.beat.entries import Job, job_of
+from jobguard.errors import ConfigurationError
+from jobguard.jobs.policy import Policy, policy_of
+from jobguard.jobs.rows import Row
+from jobguard.settings import Settings
+
+_SENDING = ("apply_entry", "apply_async", "send_task")
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """The jobs of a scheduler, and why each of its other entries cannot be planned, both by name.
+
+    An unchanged job is the same object as in the reading before.
+    """
+
+    jobs: dict[str, Job] = field(default_factory=dict)
+    unsent: dict[str, str] = field(default_factory=dict)
+
+
+def name_of(kind: Any) -> str:
+    return f"{kind.__module__}.{getattr(kind, '__qualname__', type(kind).__qualname__)}"
+
+
+def overrides(kind: type, stock: type, *methods: str) -> bool:
+    """Return whether the class `kind` has its own version of any of these methods of its base `stock`."""
+    return any(getattr(kind, name, None) is not getattr(stock, name, None) for name in methods)
+
+
+def copy_of(original: Any, kind: type | None = None) -> Any:
+    """Return a shallow copy, as a `kind` if given. `copy.copy` fails for most subclasses of an entry."""
+    copied: Any = object.__new__(kind or type(original))
+    vars(copied).update(vars(original))
+    return copied
+
+
+class Source:
+    """A project's own scheduler as the source of the schedule. Only beat's main thread may call it."""
+
+    counts_once = False
+    """Whether `note_runs` ignores a run that it has counted before."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self.scheduler, self.app = scheduler, scheduler.app
+        self.name = name_of(type(scheduler))
+        self.sends_itself = overrides(type(scheduler), celery.beat.Scheduler, *_SENDING)
+        self._policies = Settings.from_app(self.app).jobs
+        self._last = Reading()
+        self._entries: dict[str, Any] = {}
+
+    def has_changed(self) -> bool:
+        """Return True if a cheap question shows that the next reading should come early."""
+        return False
+
+    def forget(self) -> None:
+        """Make the next reading start from scratch, because another beat may have sent runs meanwhile."""
+        self._last = Reading()
+
+    def recover(self) -> None:
+        """Drop this thread's broken connections, so that the next call connects again."""
+
+    def read(self) -> Reading:
+        self._entries = {str(key): entry for key, entry in self.scheduler.schedule.items()}
+        found = Reading()
+        for name, entry in self._entries.items():
+            with self._one_entry(name, found):
+                if _is_enabled(entry):
+                    last_run = entry.last_run_at and maybe_make_aware(entry.last_run_at)
+                    job, before = self._job(name, entry, Row(last_run=last_run)), self._last.jobs.get(name)
+                    found.jobs[name] = before if before and _is_same(before, job) else job
+        self._last = found
+        return found
+
+    def entry_to_send(self, job: Job) -> Any:
+        """Return the scheduler's own entry for a job, as up to date as possible. None if it is gone."""
+        return self._entries.get(job.name)
+
+    def note_runs(self, name: str, planned: Sequence[datetime]) -> None:
+        """Let the scheduler update the last run and the count of a job whose runs were sent."""
+        if name in self._entries:
+            for _ in planned:
+                self._entries[name] = self.scheduler.reserve(self._entries[name])
+
+    @contextmanager
+    def _one_entry(self, name: str, found: Reading) -> Iterator[None]:
+        """If the `with` block raises, record why the entry is not planned. Other entries are not affected."""
+        try:
+            yield
+        except ConfigurationError as error:
+            found.unsent[name] = str(error)
+        except Exception as error:
+            if self._is_outage(error):
+                raise
+            found.unsent[name] = f"{type(error).__name__}: {error}"
+
+    def _is_outage(self, error: Exception) -> bool:
+        # The database drivers share no base class, but PEP 249 gives their errors the same names.
+        kinds = {kind.__name__ for kind in type(error).__mro__}
+        return not kinds.isdisjoint(("OperationalError", "InterfaceError", "ConnectionError", "TimeoutError"))
+
+    def _job(self, name: str, entry: Any, row: Row) -> Job:
+        schedule, policy = _plain_schedule(entry.schedule, policy_of(self._policies, name))
+        options = dict(entry.options or {})
+        if isinstance(options.get("expires"), datetime):  # as text, the store can keep it
+            options["expires"] = maybe_make_aware(options["expires"]).isoformat()
+        message = {"args": entry.args, "kwargs": entry.kwargs, "options": options}
+        plain = celery.beat.ScheduleEntry(name, entry.task, schedule=schedule, app=self.app, **message)
+        job = job_of(self.app, name, plain, policy)
+        # The store cannot hold what the scheduler's own code does for each message.
+        return replace(
+            job, source=self.name, row=row, entry=plain, plain=None if self.sends_itself else job.plain
+        )
+
+
+def _plain_schedule(schedule: Any, policy: Policy) -> tuple[Any, Policy]:
+    """Return a schedule with known times for the two classes of django-celery-beat, which others copy."""
+    match type(schedule).__name__:
+        case "clocked":
+            return at(maybe_make_aware(schedule.clocked_time)), policy
+        case "TzAwareCrontab":
+            zone = policy.zone or named_zone(schedule.tz)
+            return copy_of(schedule, schedules.crontab), replace(policy, zone=zone)
+    return schedule, policy
+
+
+def _is_same(before: Job, now: Job) -> bool:
+    facts = [
+        (job.times.fingerprint, job.task, job.entry.args, job.entry.kwargs, job.options)
+        for job in (before, now)
+    ]
+    return facts[0] == facts[1]
+
+
+class _AlwaysDue(schedules.BaseSchedule):  # type: ignore[misc]
+    was_asked = False
+
+    def is_due(self, last_run_at: datetime) -> Any:
+        self.was_asked = True
+        return schedules.schedstate(True, 1.0)
+
+
+def _is_enabled(entry: Any) -> bool:
+    """Return whether an entry would be sent if its schedule were due now.
+
+    An entry's own `is_due` may hold more than its schedule: a switch, a start date, or a limit of runs.
+    """
+    if not overrides(type(entry), celery.beat.ScheduleEntry, "is_due"):
+        return True
+    probe = copy_of(entry)
+    probe.schedule = _AlwaysDue(app=entry.app)
+    due, _ = probe.is_due()
+    if due and not probe.schedule.was_asked:
+        raise ConfigurationError("its is_due does not ask its schedule, so its times are not known")
+    return bool(due)

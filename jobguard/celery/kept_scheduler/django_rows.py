@@ -1,0 +1,171 @@
+"""Read the rows of django-celery-beat, or of a scheduler that is built on it, and keep their counts true.
+
+The scheduler's own `schedule` will not do. It leaves out rows that are hours away, hides errors of the
+database, and misses changes that send no signal, such as `QuerySet.update`. So each reading fetches the bare
+columns of all enabled rows, and builds entries only for the rows that differ from the last reading.
+"""
+
+import sys
+from collections.abc import Collection, Iterator, Sequence
+from datetime import UTC, datetime, tzinfo
+from importlib import import_module
+from typing import Any
+
+from jobguard.celery.beat.entries import Job
+from jobguard.celery.kept_scheduler.any_scheduler import Reading, Source, overrides
+from jobguard.jobs.rows import Row
+from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT
+
+_LIBRARY = "django_celery_beat.schedulers"
+_SCHEDULE_TABLES = ("interval", "crontab", "solar", "clocked")
+_CHANGED_BY_RUNS = ("last_run_at", "total_run_count", "date_changed")
+_BY_NAME_MAX = 500  # SQLite may allow no more than 999 parameters
+
+
+def has_django_rows(kind: type) -> bool:
+    """Return whether a scheduler finds its rows as django-celery-beat does, perhaps with another query."""
+    stock = getattr(sys.modules.get(_LIBRARY), "DatabaseScheduler", None)
+    if stock is None or not issubclass(kind, stock):
+        return False
+    return not overrides(kind, stock, "schedule", "all_as_schedule", "enabled_models")
+
+
+class DjangoRows(Source):
+    """The table of django-celery-beat as the source of the schedule."""
+
+    counts_once = True
+
+    def __init__(self, scheduler: Any) -> None:
+        super().__init__(scheduler)
+        self._stock = sys.modules[_LIBRARY].DatabaseScheduler
+        self._db, self._settings = import_module("django.db"), import_module("django.conf").settings
+        if issubclass(scheduler.Model, self._stock.Model):
+            self.name = DJANGO_CELERY_BEAT
+        self._columns: dict[str, tuple[Any, ...]] = {}
+        self._stamp: Any = None
+
+    def has_changed(self) -> bool:
+        return bool(self.scheduler.Changes.last_change() != self._stamp)
+
+    def forget(self) -> None:
+        super().forget()
+        self._columns = {}
+
+    def recover(self) -> None:
+        for connection in self._db.connections.all():
+            if connection.errors_occurred:
+                connection.close()
+                connection.errors_occurred = False
+
+    # --- reading ---
+
+    def read(self) -> Reading:
+        stamp, columns, now = self.scheduler.Changes.last_change(), self._read_columns(), datetime.now(UTC)
+        last, found = self._last, Reading()
+        stale = set()
+        for name, values in columns.items():
+            job = last.jobs.get(name)
+            if values != self._columns.get(name) or (job and job.row and _has_expired(job.row, now)):
+                stale.add(name)
+            elif job:
+                found.jobs[name] = job
+            elif name in last.unsent:
+                found.unsent[name] = last.unsent[name]
+        for model in self._models(stale):
+            with self._one_entry(model.name, found):
+                if job := self._job_of_row(model, now):
+                    found.jobs[model.name] = job
+        # A row that gave neither a job nor a reason was disabled just now. It may be enabled again unchanged.
+        self._columns = {name: columns[name] for name in (*found.jobs, *found.unsent)}
+        self._stamp, self._last = stamp, found
+        return found
+
+    def _enabled(self) -> Any:
+        if overrides(type(self.scheduler), self._stock, "enabled_models_qs"):
+            return self.scheduler.enabled_models_qs()
+        return self.scheduler.Model.objects.enabled()
+
+    def _read_columns(self) -> dict[str, tuple[Any, ...]]:
+        """Return all that defines each enabled row, by name, as the database driver gives it."""
+        query = self._enabled().order_by().values_list("name", *_column_names(self.scheduler.Model))
+        compiler = query.query.get_compiler(query.db)
+        # Django's conversion of each value would take most of the time.
+        return {row[0]: tuple(row) for part in compiler.execute_sql() for row in part}
+
+    def _models(self, names: Collection[str]) -> list[Any]:
+        if not names:
+            return []
+        rows = self._enabled() if len(names) > _BY_NAME_MAX else self._enabled().filter(name__in=names)
+        return [model for model in rows if model.name in names]
+
+    def _job_of_row(self, model: Any, now: datetime) -> Job | None:
+        row = self._row(model)  # first, because an entry invents a last run for a row that has none
+        entry = self.scheduler.Entry(model, app=self.app)
+        if not model.enabled:  # the entry has found a fault in the row, and has logged it
+            return None
+        if _has_expired(row, now) or (model.one_off and model.total_run_count):
+            entry.is_due()  # disables the row
+            return None
+        return self._job(model.name, entry, row)
+
+    def _row(self, model: Any) -> Row:
+        return Row(
+            last_run=_aware(model.last_run_at, self._zone_of_last_runs()),
+            changed=_aware(getattr(model, "date_changed", None), _djangos_zone()),
+            start=_aware(model.start_time, UTC),
+            until=_aware(model.expires, UTC),
+            once=model.one_off,
+        )
+
+    def _zone_of_last_runs(self) -> tzinfo:
+        """Return the zone in which django-celery-beat writes `last_run_at` if `USE_TZ` is off."""
+        return _djangos_zone() if getattr(self._settings, "DJANGO_CELERY_BEAT_TZ_AWARE", True) else UTC
+
+    # --- runs ---
+
+    def entry_to_send(self, job: Job) -> Any:
+        model = self.scheduler.Model.objects.filter(name=job.name).first()
+        return model and self.scheduler.Entry(model, app=self.app)
+
+    def note_runs(self, name: str, planned: Sequence[datetime]) -> None:
+        """Count the runs in their row, without touching a column that a person may be editing."""
+        models = import_module("django.db.models")
+        rows = self.scheduler.Model.objects.filter(name=name)
+        job = self._last.jobs.get(name)
+        once = job is not None and job.row is not None and job.row.once
+        if once and not self._is_unchanged_one_off(name, max(planned)):
+            return
+        for moment in sorted(planned):
+            if not self._settings.USE_TZ:
+                moment = moment.astimezone(self._zone_of_last_runs()).replace(tzinfo=None)
+            uncounted = models.Q(last_run_at=None) | models.Q(last_run_at__lt=moment)
+            rows.filter(uncounted).update(last_run_at=moment, total_run_count=models.F("total_run_count") + 1)
+        if once:
+            for model in self._models([name]):
+                self._job_of_row(model, datetime.now(UTC))  # disables it
+
+    def _is_unchanged_one_off(self, name: str, planned: datetime) -> bool:
+        """Return False if the row is disabled already, or if its task has given it a later time meanwhile."""
+        times = (getattr(model.schedule, "clocked_time", planned) for model in self._models([name]))
+        return any(each <= planned for each in times)
+
+
+def _column_names(model: Any) -> Iterator[str]:
+    for column in model._meta.concrete_fields:
+        if column.name in _SCHEDULE_TABLES and column.is_relation:
+            yield from (f"{column.name}__{each.name}" for each in column.related_model._meta.concrete_fields)
+        elif column.name not in (*_CHANGED_BY_RUNS, "name", "description"):
+            yield column.attname
+
+
+def _has_expired(row: Row, now: datetime) -> bool:
+    return row.until is not None and row.until <= now
+
+
+def _aware(moment: datetime | None, zone: tzinfo) -> datetime | None:
+    return moment if moment is None or moment.tzinfo else moment.replace(tzinfo=zone)
+
+
+def _djangos_zone() -> tzinfo:
+    zone: tzinfo = import_module("django.utils.timezone").get_default_timezone()
+    return zone

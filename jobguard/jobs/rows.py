@@ -1,0 +1,96 @@
+"""Decide when a job is due that comes from a project's own scheduler, such as a row of django-celery-beat.
+
+Such schedulers count from a row's last run, and that moves with every run. Planned times must not move. So
+the last run matters only when a row is new or was changed. After that, the stored times stay.
+"""
+
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+
+from jobguard.jobs.times import GRACE, At, Cron, Every, Times, latest, within
+
+_ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
+_SECOND, _INSTANT = timedelta(seconds=1), timedelta(microseconds=1)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Row:
+    """What a scheduler knows about a job's times besides its schedule."""
+
+    last_run: datetime | None = None
+    changed: datetime | None = None  # a job that has never run counts from here
+    start: datetime | None = None
+    until: datetime | None = None
+    once: bool = False  # it runs one more time, and then its scheduler disables it
+
+
+@dataclass(frozen=True, slots=True)
+class Settled:
+    """The planned times of a row. If they are new, the runs after `since` are owed."""
+
+    times: Times
+    since: datetime
+
+
+def settle(said: Times, row: Row, stored: Times | None, now: datetime, *, is_new: bool) -> Settled:
+    """Return the planned times of a row whose schedule says `said`.
+
+    `stored` has the times by which the row has been planned so far, if there are any. `is_new` says that
+    no job of this name was ever planned.
+    """
+    start = row.start and _rounded_up(row.start)
+    after = min(row.last_run or row.changed or now, now)
+    if start and (row.last_run is None or row.last_run < start):
+        after = max(start, _rounded_up(after)) - _INSTANT
+        phase = after + _INSTANT  # the first run of an interval is at its start
+    else:
+        phase = after.replace(microsecond=0)
+    times = within(said, start, row.until)
+    if isinstance(times, Every):
+        times = _in_rhythm(times, phase, stored)
+    if row.once:
+        return _one_run(times, after, stored, now)
+    if not is_new:  # it was edited or enabled again, and that must not start an extra run
+        after = max(after, now - GRACE)
+    return Settled(times, _before_owed_run(times, after, now))
+
+
+def _in_rhythm(times: Every, phase: datetime, stored: Times | None) -> Every:
+    if isinstance(stored, Every) and (stored.period, stored.window.start) == (
+        times.period,
+        times.window.start,
+    ):
+        return replace(times, offset=stored.offset)
+    return replace(times, offset=(phase - _ANCHOR) % times.period)
+
+
+def _one_run(times: Times, after: datetime, stored: Times | None, now: datetime) -> Settled:
+    if isinstance(times, At):
+        moment: datetime | None = max(times.moment, times.window.start or times.moment)
+    else:
+        moment = next(times.after(after), None)
+    if moment is None or times.window.has_ended(moment):
+        return Settled(times, now)
+    if moment <= now:
+        # Applications often ask for "now", or enable an old row again. The job may have a run at that time
+        # already, so this run gets the time at which a beat first saw it.
+        seen_before = isinstance(stored, At) and moment <= stored.moment <= now
+        moment = stored.moment if isinstance(stored, At) and seen_before else _rounded_up(now)
+    return Settled(At(moment), min(now, moment - _INSTANT))
+
+
+def _before_owed_run(times: Times, after: datetime, now: datetime) -> datetime:
+    """Return a time just before the latest run that was due since `after`, or `now` if none was.
+
+    Celery's own beat starts one run for all that it has missed. The others get no verdict here either.
+    """
+    owed = None
+    if isinstance(times, Cron | Every):
+        owed = latest(times, now)
+    elif isinstance(times, At):
+        owed = times.moment
+    return owed - _INSTANT if owed and after < owed <= now else now
+
+
+def _rounded_up(moment: datetime) -> datetime:
+    return (moment + _SECOND - _INSTANT).replace(microsecond=0)

@@ -1,0 +1,187 @@
+"""Two variables switch jobguard on in a project that never names it."""
+
+import os
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from itertools import pairwise
+from pathlib import Path
+
+import celery
+import pytest
+from celery import Celery
+from redbeat import RedBeatSchedulerEntry
+
+from jobguard import observe, schedules
+from jobguard.host import beat_pulse
+from jobguard.operate.audited import Actor
+from jobguard.runs.records.run import Verdict
+from tests.celery.kept_scheduler.conftest import Project
+from tests.harness.workers import CeleryProcess, until
+
+Make = Callable[..., Project]
+
+
+def test_no_project_of_these_tests_names_jobguard() -> None:
+    sources = list(Path(__file__).with_name("projects").glob("*.py"))
+    assert len(sources) == 4
+    assert [each.name for each in sources if "jobguard" in each.read_text().lower()] == []
+
+
+def candidates(project: Project) -> int:
+    return len(project.client.prefix(project.bench.keys.prefix("elections", "beat")).kvs)
+
+
+def kill_leaders_in_turn(project: Project, start: Callable[[], CeleryProcess]) -> None:
+    processes = [start()]
+    project.wait_for_runs("work")
+    for _ in range(2):
+        processes.append(start())
+        until(lambda: candidates(project) == 2, "a second beat stands by")
+        processes.pop(0).kill()
+        until(lambda: "this beat leads" in processes[0].log, "the other beat leads")
+        project.wait_for_runs("work", 2)
+
+
+def assert_each_planned_run_started_once(project: Project) -> None:
+    code, said = project.command("doctor")
+    assert code == 0, said
+    assert "pass  install" in said, said
+    schedules.pause(project.client, "work", actor=Actor(by="test", via="cli", reason="to count"))
+    until(lambda: not project.beats.opened(), "all runs have ended")
+    verdicts = [each for each in project.verdicts("work") if "paused" not in each.reason]
+    assert {each.verdict for each in verdicts} == {Verdict.RAN}
+    assert {b.nominal - a.nominal for a, b in pairwise(verdicts)} == {timedelta(seconds=1)}
+    assert len(project.bodies("work")) == len(verdicts)
+
+
+def test_a_plain_app_survives_the_death_of_each_beat(project: Make) -> None:
+    shop = project("plain")
+    shop.worker()
+    kill_leaders_in_turn(shop, shop.beat)
+    assert_each_planned_run_started_once(shop)
+    assert not list(shop.bench.directory.glob("stock-schedule*"))
+
+
+def test_django_celery_beat_survives_the_death_of_each_beat_and_its_row_stays_true(project: Make) -> None:
+    shop = project("with_django")
+    shop.django("add('work', every=1)")
+    shop.worker()
+    kill_leaders_in_turn(shop, shop.beat)
+    assert_each_planned_run_started_once(shop)
+    last = [each for each in shop.verdicts("work") if each.verdict is Verdict.RAN][-1]
+    true = [len(shop.bodies("work")), str(last.nominal)]
+    ask = "row('work').values_list('total_run_count', 'last_run_at').get()"
+    until(lambda: shop.django(ask) == true, f"the row says {true}")
+
+
+def test_a_custom_scheduler_survives_the_death_of_each_beat(project: Make) -> None:
+    shop = project("own_scheduler")
+    shop.sql("INSERT INTO jobs (name) VALUES ('work')")
+    shop.worker()
+    kill_leaders_in_turn(shop, shop.beat)
+    assert_each_planned_run_started_once(shop)
+    tickets = {each["ticket"] for each in shop.journal("ticket")}
+    assert {each["id"] for each in shop.bodies("work")} <= tickets
+
+
+def test_workers_with_an_embedded_beat_survive_the_death_of_each(project: Make) -> None:
+    shop = project("plain")
+    shop.worker()  # it runs the bodies, because a body that dies with its worker is rightly lost
+    kill_leaders_in_turn(shop, lambda: shop.worker("-B", "-Q", "other"))
+    assert_each_planned_run_started_once(shop)
+
+
+def test_a_rolling_deploy_of_workers_with_embedded_beats_loses_no_run(project: Make) -> None:
+    shop = project("with_django")
+    shop.django("add('work', every=1)")
+    workers = [shop.worker("-B")]
+    shop.wait_for_runs("work")
+    for _ in range(2):
+        workers.append(shop.worker("-B"))
+        until(lambda: candidates(shop) == 2, "a second beat stands by")
+        assert workers.pop(0).stop() == 0
+        assert candidates(shop) == 1  # it has resigned, and no lease had to expire
+        shop.wait_for_runs("work", 2)
+    code, said = shop.command("health")
+    assert (code, said.partition(",")[0]) == (0, "leader")
+    assert_each_planned_run_started_once(shop)
+
+
+def test_the_embedded_beat_ends_with_its_killed_worker(
+    project: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = project("plain")
+    monkeypatch.setattr("tempfile.tempdir", str(shop.bench.directory))
+    worker = shop.worker("-B")
+    (beat,) = until(lambda: beat_pulse.beats(shop.bench.namespace), "the beat runs")
+    try:
+        worker.kill()
+        until(lambda: not beat_pulse.beats(shop.bench.namespace), "the beat has ended")
+    finally:
+        with suppress(ProcessLookupError):
+            os.kill(beat.pid, signal.SIGKILL)
+
+
+def test_the_setting_works_like_the_variable(project: Make) -> None:
+    shop = project("plain", JOBGUARD_ENABLED="", TEST_SETTINGS={"jobguard_enabled": True})
+    shop.worker()
+    shop.beat()
+    shop.wait_for_runs("work")
+
+
+def test_spawned_pool_processes_guard_their_tasks(project: Make) -> None:
+    shop = project("plain", TEST_SPAWN="1")
+    shop.worker()
+    shop.beat()
+    shop.wait_for_runs("work")
+
+
+def test_a_project_that_has_not_opted_in_is_untouched(project: Make) -> None:
+    shop = project("plain", JOBGUARD_ENABLED="0", JOBGUARD_NO_SUCH_SETTING="1")
+    processes = [shop.worker(), shop.beat()]
+    until(lambda: shop.bodies("work"), "Celery's own beat has sent the job")
+    assert not shop.client.prefix(shop.bench.keys.prefix()).kvs
+    assert all("jobguard:" not in each.log for each in processes)
+
+
+def test_a_switch_that_is_neither_on_nor_off_stops_the_start(project: Make) -> None:
+    beat = project("plain", JOBGUARD_ENABLED="ture").beat()
+    assert beat.process.wait(60) == 1
+    assert "JOBGUARD_ENABLED = 'ture' cannot be used: 1 or 0 is needed" in beat.log
+    assert "Traceback" not in beat.log
+
+
+def test_redbeat_is_replaced_and_its_run_time_entries_are_named_until_they_are_imported(
+    project: Make, redis_url: str
+) -> None:
+    shop = project("plain", TEST_SETTINGS={"beat_scheduler": "redbeat.RedBeatScheduler"})
+    app = Celery(broker=redis_url, set_as_current=False)
+    app.conf.redbeat_redis_url = redis_url
+    every = celery.schedules.schedule(1.0, app=app)
+    RedBeatSchedulerEntry("made", "shop.work", every, args=["made"], app=app).save()
+    RedBeatSchedulerEntry("off", "shop.work", every, args=["off"], enabled=False, app=app).save()
+    shop.worker()
+    beat, _ = shop.leading_beat(), shop.beat()
+    until(lambda: candidates(shop) == 2, "the second beat stands by, and waits for no lock of redbeat")
+    shop.wait_for_runs("work")
+
+    assert until(lambda: shop.concern("not sent"), "status names it").headline == "No beat sends made"
+    assert observe.status(shop.client).state == "trouble"
+    assert "schedules import redbeat" in beat.log
+    assert "Traceback" not in beat.log
+    assert shop.command("doctor")[0] == 1
+
+    assert shop.command("schedules", "import", "redbeat", "--yes")[0] == 0
+    shop.wait_for_runs("made")
+    until(lambda: not shop.concern("not sent"), "status is content")
+
+
+def test_doctor_recognises_a_scheduler_and_a_module_that_only_variables_name(project: Make) -> None:
+    shop = project("plain", JOBGUARD_ENABLED="0", CELERY_BEAT_SCHEDULER="jobguard")
+    shop.worker(JOBGUARD_ENABLED="1")
+    shop.leading_beat()
+    code, said = shop.command("doctor")
+    assert code == 0, said
+    assert "it is in all workers that answer" in said
