@@ -82,6 +82,7 @@ CLOCKS_AND_IO = {"asyncio", "time", "random", "socket", "sqlite3", "sqlalchemy",
 FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard", OURS - {"jobguard"} | {"flask"}, set()),
     ("jobguard", {"sqlalchemy"}, {"jobguard.fencing.sqlalchemy", "jobguard.demo"}),
+    ("jobguard", {"django"}, {"jobguard.fencing.django", "jobguard.celery"}),
     ("jobguard", {"celery", "kombu", "billiard"}, {"jobguard.celery", "jobguard.demo"}),
     ("jobguard.demo", {"jobguard.demo.app"}, set()),  # users' workers load that app by its name
     ("jobguard.jobs", CLOCKS_AND_IO | {"urllib3"}, set()),

@@ -3,8 +3,8 @@
 One server-side script compares the fencing token and runs the commands. Any client with redis-py's `eval`
 will do.
 
-    fence(redis, "report", lock)                                   # before the first read
-    guarded(redis, "report", lock, ["SET", "report:{eu}", "…"])    # compares the token again, and writes
+    fence(redis, "report:{eu}", lock)                                # before the first read
+    guarded(redis, "report:{eu}", lock, ["SET", "total:{eu}", "…"])  # compares the token again, and writes
 
 The guard is a hash at `jobguard:guard:<resource>`. On a Redis Cluster a script may use only keys of one slot.
 So give the resource's name the same hash tag as its keys, such as `{eu}`. A Redis that loses acknowledged
@@ -20,6 +20,7 @@ from jobguard.fencing import Holder, explain_other_cluster, refuse_unguarded
 Word = str | bytes | int | float
 
 PREFIX = "jobguard:guard:"
+_WORDS_MAX = 7997  # in one command: the stack of Redis's Lua takes no more
 
 # Tokens are compared as decimal strings, by length first: Lua's numbers are exact only up to 2^53.
 # ARGV: token, cluster, then each command as its length and its words.
@@ -62,6 +63,12 @@ def guarded(redis: Redis, resource: str, holder: Holder, *commands: Sequence[Wor
     If a command fails, those before it stay done and those after it are not run, as in any Redis script.
     """
     refuse_unguarded(resource, holder.fencing_token)
+    for command in commands:
+        if not 0 < len(command) <= _WORDS_MAX:
+            raise ValueError(
+                f"a guarded command can have 1 to {_WORDS_MAX} words, not {len(command)}, so none was run: "
+                "split a long one into several commands of the same call"
+            )
     words = [word for command in commands for word in (len(command), *command)]
     # All keys that the script uses, because a Redis Cluster finds the right server by them.
     keys = [PREFIX + resource, *(command[1] for command in commands if len(command) > 1)]

@@ -11,25 +11,33 @@ The transaction keeps the row locked until it ends. So the `fence` of a new hold
 of the old one has ended, and the next transaction of the old one is refused.
 """
 
-from typing import Any
+import inspect
+import warnings
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String, Table, insert, select, update
-from sqlalchemy.dialects import postgresql, sqlite
+from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, scoped_session
 
 from jobguard.errors import Fenced
-from jobguard.fencing import Holder, explain_other_cluster, refuse_unguarded
+from jobguard.fencing import EXACT_COLLATION, Holder, explain_row, refuse_unguarded, stored_cluster
 
-Transaction = Connection | Session
+if TYPE_CHECKING:  # importing them needs greenlet
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
+
+Transaction = Connection | Session | scoped_session[Any]
+
+_MYSQL = ("mysql", "mariadb")
 
 
 def guard_table(metadata: MetaData, name: str = "jobguard_guards") -> Table:
     """Add the table of guards to your own metadata, so your migrations create it."""
+    exact = String(255).with_variant(String(255, collation=EXACT_COLLATION), *_MYSQL)
     return Table(
         name,
         metadata,
-        Column("resource", String(255), primary_key=True),
+        Column("resource", exact, primary_key=True),
         Column("cluster", String(20), nullable=False),  # text, because SQL has no unsigned 64-bit integers
         Column("token", BigInteger, nullable=False),
     )
@@ -53,6 +61,18 @@ def fence(transaction: Transaction, resource: str, holder: Holder, *, table: Tab
     advance(transaction, resource, holder.fencing_token, holder.cluster_id, table=table)
 
 
+async def fence_async(
+    transaction: "AsyncConnection | AsyncSession | async_scoped_session[Any]",
+    resource: str,
+    holder: Holder,
+    *,
+    table: Table = guards,
+) -> None:
+    """Do what `fence` does, in an async connection or session."""
+    own = transaction() if callable(transaction) else transaction  # a scoped session returns this task's
+    await own.run_sync(fence, resource, holder, table=table)
+
+
 def advance(
     transaction: Transaction, resource: str, token: int, cluster_id: int, *, table: Table = guards
 ) -> None:
@@ -61,11 +81,21 @@ def advance(
     Call it instead of `fence` if you know only the holder's token, such as one from a message.
     """
     refuse_unguarded(resource, token)
-    if _advance(transaction, resource, token, cluster_id, table):
-        return
-    _insert_if_absent(transaction, resource, token, cluster_id, table)
-    if not _advance(transaction, resource, token, cluster_id, table):
-        raise Fenced(_reason(transaction, resource, token, cluster_id, table))
+    connection = _connection(transaction, table)
+    row = {"resource": resource, "cluster": str(cluster_id), "token": token}
+    # In InnoDB, an UPDATE that finds no row locks the gap where the row would be. Two transactions that then
+    # insert into the same gap deadlock. So there the insert comes first.
+    if connection.dialect.name in _MYSQL or not _advance(transaction, resource, token, cluster_id, table):
+        _insert_if_absent(transaction, connection.dialect.name, row, table)
+        if not _advance(transaction, resource, token, cluster_id, table):
+            raise Fenced(_reason(connection, resource, token, cluster_id, table))
+    if _autocommits(connection):
+        warnings.warn(
+            f"{resource!r} is fenced in autocommit mode, so a former holder can still write after its "
+            "check: fence and write in one transaction",
+            RuntimeWarning,
+            stacklevel=2,
+        )
 
 
 def move(
@@ -76,11 +106,35 @@ def move(
     Call it only once no holder of the old cluster can run any more. An id is a number, or text as the store
     shows it, such as "18f7ce0140c3fcbb".
     """
-    old, new = (
-        str(int(each, 16) if isinstance(each, str) else each) for each in (old_cluster_id, new_cluster_id)
-    )
+    _connection(transaction, table)  # which refuses an async one
+    old, new = stored_cluster(old_cluster_id), stored_cluster(new_cluster_id)
     moved = update(table).where(table.c.cluster == old).values(cluster=new, token=0)
     return _row_count(transaction.execute(moved))
+
+
+def _connection(transaction: Transaction, table: Table) -> Connection:
+    """Return the connection that writes to the table. Raises TypeError for an async one or an engine."""
+    execute = getattr(transaction, "execute", None)
+    if execute is None:
+        raise TypeError(f"pass the connection or session of your transaction, not {transaction!r}")
+    if inspect.iscoroutinefunction(execute):
+        raise TypeError(
+            f"{type(transaction).__name__} is async: await fence_async(…), or pass advance or move to its "
+            "run_sync"
+        )
+    if isinstance(transaction, Session | scoped_session):
+        return transaction.connection(bind_arguments={"clause": update(table)})
+    return transaction
+
+
+def _autocommits(connection: Connection) -> bool:
+    """Ask the driver, after a write, whether that is committed already. The DB-API has no call for it."""
+    driver: Any = connection.connection.driver_connection
+    if connection.dialect.name == "sqlite":  # where programs often turn autocommit on and send BEGIN
+        return not driver.in_transaction
+    if hasattr(driver, "get_autocommit"):
+        return bool(driver.get_autocommit())
+    return getattr(connection.connection.dbapi_connection, "autocommit", False) is True
 
 
 def _advance(transaction: Transaction, resource: str, token: int, cluster_id: int, table: Table) -> bool:
@@ -94,12 +148,10 @@ def _advance(transaction: Transaction, resource: str, token: int, cluster_id: in
     return _row_count(transaction.execute(advanced)) == 1
 
 
-def _insert_if_absent(
-    transaction: Transaction, resource: str, token: int, cluster_id: int, table: Table
-) -> None:
-    row = {"resource": resource, "cluster": str(cluster_id), "token": token}
-    bind = transaction.get_bind() if isinstance(transaction, Session) else transaction
-    match bind.dialect.name:
+def _insert_if_absent(transaction: Transaction, dialect: str, row: dict[str, Any], table: Table) -> None:
+    match dialect:
+        case "mysql" | "mariadb":  # INSERT IGNORE would take a shared lock, which two holders cannot upgrade
+            transaction.execute(mysql.insert(table).values(row).on_duplicate_key_update(token=table.c.token))
         case "postgresql":
             transaction.execute(postgresql.insert(table).values(row).on_conflict_do_nothing())
         case "sqlite":
@@ -116,13 +168,11 @@ def _insert_in_savepoint(transaction: Transaction, row: dict[str, Any], table: T
         return  # another transaction has inserted it
 
 
-def _reason(transaction: Transaction, resource: str, token: int, cluster_id: int, table: Table) -> str:
-    row = transaction.execute(select(table).where(table.c.resource == resource)).one()
-    if row.cluster != str(cluster_id):
-        before = int(row.cluster)
-        call = f'jobguard.fencing.sqlalchemy.move(transaction, "{before:x}", "{cluster_id:x}")'
-        return explain_other_cluster(resource, before, cluster_id, call)
-    return f"{resource!r} has seen token {row.token}; {token} came too late"
+def _reason(connection: Connection, resource: str, token: int, cluster_id: int, table: Table) -> str:
+    # Without the lock, InnoDB would read the transaction's snapshot, which may be older than the row.
+    row: Any = connection.execute(select(table).where(table.c.resource == resource).with_for_update()).one()
+    call = "jobguard.fencing.sqlalchemy.move(transaction, {}, {})"
+    return explain_row(resource, token, cluster_id, row, table.fullname, call)
 
 
 def _row_count(result: Any) -> int:

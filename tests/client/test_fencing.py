@@ -17,6 +17,8 @@ from jobguard.errors import Fenced, LockLost
 from jobguard.fencing import redis as fenced_redis
 from jobguard.fencing.sqlalchemy import advance, create_guards, fence, guard_table, guards, move
 from tests.harness import redis_broker
+from tests.harness.ports import free_ports
+from tests.harness.stores import eventually
 
 pytestmark = pytest.mark.covers("S8")
 
@@ -191,3 +193,24 @@ def test_redis_keeps_clusters_apart_until_moved(redis: "redis_py.Redis") -> None
         fenced_redis.fence(redis, "r3", newcomer)
     fenced_redis.move(redis, "r3", newcomer)
     fenced_redis.fence(redis, "r3", newcomer)
+
+
+def test_redis_runs_no_command_if_one_is_too_long(redis: "redis_py.Redis") -> None:
+    fenced_redis.guarded(redis, "r4", Token(1), ["RPUSH", "r4:a", *range(7995)])
+    with pytest.raises(ValueError, match="1 to 7997 words, not 7998, so none was run"):
+        fenced_redis.guarded(redis, "r4", Token(1), ["DEL", "r4:a"], ["RPUSH", "r4:a", *range(7996)])
+    assert redis.llen("r4:a") == 7995
+
+
+def test_the_documented_calls_work_on_a_redis_cluster(tmp_path: Path) -> None:
+    page = (Path(__file__).parents[2] / "docs/locks.md").read_text()
+    code = page.partition("### Redis")[2].split("```")[1].removeprefix("python")
+    (bus,) = free_ports(1)
+    with (
+        redis_broker.running(tmp_path, {"cluster-enabled": "yes", "cluster-port": bus}) as started,
+        redis_py.Redis.from_url(started.url) as redis,
+    ):
+        redis.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        eventually(lambda: redis.execute_command("CLUSTER INFO")["cluster_state"] == "ok")
+        exec(code, {"redis": redis, "lock": Token(1)})
+        assert redis.get("total:{eu}") == b"42"

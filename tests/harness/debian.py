@@ -28,6 +28,8 @@ FAKETIME = ("libfaketime", "usr/lib")
 CHROMIUM = ("chromium-headless-shell", "usr/lib/chromium/chromium-headless-shell")
 SYSTEMD_ANALYZE = ("systemd", "usr/bin/systemd-analyze")
 CURL = ("curl", "usr/bin/curl")
+POSTGRESQL = ("postgresql", "usr/lib/postgresql")
+MARIADB = ("mariadb-server-core", "usr")
 _WITH = {  # unpacked into the same folder
     "rabbitmq-server": (
         *("erlang-asn1", "erlang-base", "erlang-crypto", "erlang-eldap", "erlang-ftp", "erlang-inets"),
@@ -38,7 +40,9 @@ _WITH = {  # unpacked into the same folder
     "wrk": ("libluajit-5.1-2",),
     "chromium-headless-shell": ("fonts-liberation",),
 }
-_WITH_ALL_DEPENDENCIES = {"chromium-headless-shell", "curl", "nginx", "systemd"}
+_WITH_ALL_DEPENDENCIES = {
+    *("chromium-headless-shell", "curl", "mariadb-server-core", "nginx", "postgresql", "systemd"),
+}
 _failures: dict[Path, str] = {}  # so that a thousand tests do not each ask apt again
 
 
@@ -127,7 +131,7 @@ def _run(*command: str, cwd: str) -> str:
 if __name__ == "__main__":
     for each in (
         *(ETCD_3_4, ETCD_NOW, ETCDCTL, STRACE, LIBUNWIND, PROMETHEUS, RABBITMQ),
-        *(WRK, CHROMIUM, NGINX, FAKETIME, SYSTEMD_ANALYZE, CURL),
+        *(WRK, CHROMIUM, NGINX, FAKETIME, SYSTEMD_ANALYZE, CURL, POSTGRESQL, MARIADB),
     ):
         try:
             program(*each)

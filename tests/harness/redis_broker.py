@@ -22,10 +22,10 @@ class Broker:
 
 
 @contextmanager
-def running(directory: Path) -> Iterator[Broker]:
+def running(directory: Path, config: dict[str, object] | None = None) -> Iterator[Broker]:
     """Run a server with its files below `directory`. Fails if the server is still there at the end."""
     (port,) = free_ports(1)
-    server = ValkeyServer(port=port, host="127.0.0.1", data_dir=directory)
+    server = ValkeyServer(port=port, host="127.0.0.1", data_dir=directory, config=config)
     server.start(PATIENCE_S)
     try:
         with redis.Redis(port=port) as connection:

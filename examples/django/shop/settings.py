@@ -3,7 +3,7 @@
 import os
 
 SECRET_KEY = "of no use outside of this example"
-INSTALLED_APPS = ["shop"]
+INSTALLED_APPS = ["jobguard.fencing.django", "shop"]
 DATABASES = {
     "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": os.environ.get("OUTBOX", "outbox.db")}
 }

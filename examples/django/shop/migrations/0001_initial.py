@@ -1,4 +1,4 @@
-"""The two tables."""
+"""The table of sent digests."""
 
 from django.db import migrations, models
 
@@ -11,13 +11,6 @@ class Migration(migrations.Migration):
             fields=[
                 ("occurrence", models.DateTimeField(primary_key=True, serialize=False)),
                 ("worker", models.CharField(max_length=200)),
-            ],
-        ),
-        migrations.CreateModel(
-            name="Guard",
-            fields=[
-                ("resource", models.CharField(max_length=200, primary_key=True, serialize=False)),
-                ("token", models.BigIntegerField(default=0)),
             ],
         ),
     ]

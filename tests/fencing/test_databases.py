@@ -1,0 +1,242 @@
+"""Fencing in a real PostgreSQL, a real MariaDB and SQLite, through each way in which programs reach them."""
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from pathlib import Path
+from threading import Barrier
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import Engine, MetaData, NullPool, create_engine, event, select, text
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from jobguard.errors import Fenced
+from jobguard.fencing.sqlalchemy import advance, create_guards, fence, fence_async, guard_table, guards, move
+from tests.harness import databases, releases
+from tests.harness.stores import eventually
+
+pytestmark = pytest.mark.covers("S8")
+
+ROOT = Path(__file__).parents[2]
+NUMBERS = count()
+
+
+def on(*kinds: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("url", kinds, indirect=True)
+
+
+everywhere = on("postgresql", "mariadb", "sqlite")
+
+
+@pytest.fixture(scope="module")
+def postgresql() -> Iterator[str]:
+    with databases.postgresql() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def mariadb() -> Iterator[str]:
+    with databases.mariadb() as server:
+        yield server
+
+
+@pytest.fixture
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    """The URL of an empty database."""
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/app.sqlite"
+    return databases.new_database(request.getfixturevalue(request.param), f"test{next(NUMBERS)}")
+
+
+@pytest.fixture
+def engine(url: str) -> Iterator[Engine]:
+    engine = create_engine(url)
+    create_guards(engine)
+    yield engine
+    engine.dispose()
+
+
+def holder(token: int, cluster_id: int = 1) -> Any:
+    return SimpleNamespace(fencing_token=token, cluster_id=cluster_id)
+
+
+def write(engine: Engine, resource: str, token: int, cluster_id: int = 1) -> None:
+    with engine.begin() as transaction:
+        fence(transaction, resource, holder(token, cluster_id))
+
+
+@everywhere
+def test_a_late_holder_and_another_cluster_are_refused(engine: Engine) -> None:
+    for token in (5, 5, 9):
+        write(engine, "outbox", token)
+    with pytest.raises(Fenced, match=r"'outbox' has seen token 9; 5 came too late$"):
+        write(engine, "outbox", 5)
+    with pytest.raises(Fenced, match='move\\(transaction, "1", "cd"\\)'):
+        write(engine, "outbox", 10, 0xCD)
+    with engine.begin() as transaction:
+        assert move(transaction, "1", "cd") == 1
+    write(engine, "outbox", 3, 0xCD)
+
+
+@everywhere
+@pytest.mark.parametrize("names", ["ab", "aab"])
+def test_new_resources_are_fenced_at_once(engine: Engine, names: str) -> None:
+    together = Barrier(len(names), timeout=60)
+
+    def arrive(resource: str) -> None:
+        together.wait()
+        write(engine, resource, 1)
+
+    with ThreadPoolExecutor(len(names)) as pool:
+        for number in range(20):
+            list(pool.map(arrive, [f"{number:02}{name}" for name in names]))
+
+
+@on("postgresql", "mariadb")
+def test_a_late_holder_waits_for_its_successors_transaction_and_is_refused(engine: Engine) -> None:
+    """Its snapshot is older than the guard's row."""
+    waiting = {
+        "postgresql": "SELECT count(*) FROM pg_locks WHERE NOT granted",
+        "mysql": "SELECT variable_value > 0 FROM information_schema.global_status "
+        "WHERE variable_name = 'innodb_row_lock_current_waits'",
+    }[engine.dialect.name]
+    with ThreadPoolExecutor(1) as pool, engine.connect() as late, engine.connect() as successor:
+        late.execute(select(guards))
+        fence(successor, "outbox", holder(9))
+        fenced = pool.submit(fence, late, "outbox", holder(5))
+        eventually(lambda: successor.scalar(text(waiting)))
+        successor.commit()
+        with pytest.raises(Fenced, match="has seen token 9"):
+            fenced.result(60)
+
+
+@everywhere
+def test_names_differ_by_case_and_accents(engine: Engine) -> None:
+    for token, resource in enumerate(["a", "A", "ä", "😀", "🙂"]):
+        write(engine, resource, 9 - token)
+
+
+@everywhere
+def test_a_table_of_the_released_build_keeps_its_tokens(url: str) -> None:
+    program = f"""
+from sqlalchemy import create_engine
+from jobguard.fencing.sqlalchemy import advance, create_guards
+with create_engine({url!r}).begin() as transaction:
+    create_guards(transaction)
+    advance(transaction, "outbox", 9, 1)
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=releases.build("d8a38081"), check=True, timeout=120)
+    engine = create_engine(url, poolclass=NullPool)
+    create_guards(engine)
+    write(engine, "new", 1)
+    if engine.dialect.name == "mysql":  # where its table ignores case, and the error says what to do
+        with pytest.raises(Fenced, match="It shares the guard of 'outbox'") as shared:
+            write(engine, "OUTBOX", 5)
+        with engine.begin() as transaction:
+            transaction.execute(text(str(shared.value).partition(" and run ")[2]))
+    write(engine, "OUTBOX", 5)
+    with pytest.raises(Fenced, match="has seen token 9"):
+        write(engine, "outbox", 5)
+    write(engine, "outbox", 10)
+
+
+@on("mariadb")
+def test_a_name_that_differs_by_a_trailing_space_is_named(engine: Engine) -> None:
+    write(engine, "a", 9)
+    with pytest.raises(Fenced, match=r"shares the guard of 'a'.*: rename one of them$"):
+        write(engine, "a ", 5)
+
+
+@everywhere
+def test_a_scoped_session(engine: Engine) -> None:
+    session = scoped_session(sessionmaker(engine))
+    fence(session, "outbox", holder(9))
+    session.commit()
+    with pytest.raises(Fenced):
+        fence(session, "outbox", holder(5))
+    session.remove()
+
+
+@everywhere
+def test_flask_sqlalchemy_with_its_own_table_in_a_second_database(url: str) -> None:
+    app = Flask(__name__)
+    app.config.update(SQLALCHEMY_DATABASE_URI="sqlite://", SQLALCHEMY_BINDS={"shop": url})
+    db = SQLAlchemy(app, engine_options={"poolclass": NullPool})
+    table = guard_table(db.metadatas["shop"])
+    with app.app_context():
+        db.create_all()
+        fence(db.session, "outbox", holder(9), table=table)
+        db.session.commit()
+        with pytest.raises(Fenced):
+            fence(db.session, "outbox", holder(5), table=table)
+        db.engine.dispose()
+
+
+@on("sqlite")
+def test_a_session_that_is_bound_table_by_table(engine: Engine) -> None:
+    table = guard_table(MetaData())
+    with Session(binds={table: engine}) as session:
+        fence(session, "outbox", holder(9), table=table)
+        assert session.scalar(select(table.c.token)) == 9
+
+
+@on("postgresql", "sqlite")
+@pytest.mark.parametrize("way", ["connection", "session", "scoped session"])
+async def test_async(engine: Engine, url: str, way: str) -> None:
+    own = create_async_engine(url.replace("sqlite:", "sqlite+aiosqlite:"))
+    transaction: Any = {
+        "connection": own.connect,
+        "session": async_sessionmaker(own),
+        "scoped session": lambda: async_scoped_session(async_sessionmaker(own), asyncio.current_task),
+    }[way]()
+    if way == "connection":
+        await transaction.start()
+    try:
+        await fence_async(transaction, "outbox", holder(9))
+        await transaction.commit()
+        with pytest.raises(Fenced):
+            await fence_async(transaction, "outbox", holder(5))
+        with pytest.raises(TypeError, match="is async: await fence_async"):
+            fence(transaction, "outbox", holder(5))
+        with pytest.raises(TypeError, match="run_sync"):
+            move(transaction, 1, 2)
+    finally:
+        await transaction.close()
+        await own.dispose()
+
+
+@on("sqlite")
+def test_an_engine_is_no_transaction(engine: Engine) -> None:
+    with pytest.raises(TypeError, match="pass the connection or session of your transaction"):
+        advance(engine, "outbox", 9, 1)
+
+
+@everywhere
+def test_autocommit_is_named(engine: Engine) -> None:
+    with pytest.warns(RuntimeWarning, match="'outbox' is fenced in autocommit mode"):
+        write(engine.execution_options(isolation_level="AUTOCOMMIT"), "outbox", 9)
+    with pytest.raises(Fenced):
+        write(engine, "outbox", 5)
+
+
+@on("sqlite")
+def test_sqlite_with_its_own_begin_is_no_autocommit(engine: Engine) -> None:
+    own = engine.execution_options(isolation_level="AUTOCOMMIT")
+    event.listen(own, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+    write(own, "outbox", 9)  # a warning would fail the test
+
+
+@everywhere
+def test_django_and_sqlalchemy_share_their_guards(url: str) -> None:
+    command = [sys.executable, "-m", "tests.fencing.django_project", url]
+    subprocess.run(command, cwd=ROOT, check=True, timeout=240)
+    with pytest.raises(Fenced, match="has seen token 9"):
+        write(create_engine(url, poolclass=NullPool), "outbox", 5)
