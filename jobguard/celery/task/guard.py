@@ -201,12 +201,12 @@ class ClaimedRun:
         task, request, notes = self.delivery.task, self.delivery.request, notes_of(self.delivery.request)
         match end.how:
             case How.STOPPED:
-                raise self._lost(str(end.value)) from None
+                raise self.abandon(str(end.value)) from None
             case How.TIMED_OUT | How.KILLED | How.SHUT_DOWN | How.EXITED if self.process.report_file:
                 pass  # the main process records the end of a pool process
             case _ if self.claim.stoppable.flagged:
                 # The attempt is lost even if the body returned, because its claim may have ended before.
-                raise self._lost(self.claim.stoppable.flagged)
+                raise self.abandon(self.claim.stoppable.flagged)
             case _ if notes.retry_at:
                 self._hand_over(notes.retry_at)
             case _ if notes.skipped:
@@ -232,7 +232,7 @@ class ClaimedRun:
             case How.EXITED:
                 # Celery would take a BaseException for the body's result, so callers would wait forever, and
                 # a solo worker would crash. LockLost is an ordinary error.
-                raise self._lost(f"the body raised {end.error}")
+                raise self.abandon(f"the body raised {end.error}")
 
     def _give_back(self) -> None:
         keys, delivery, claim = self.process.keys, self.delivery, self.claim
@@ -311,17 +311,14 @@ class ClaimedRun:
                 logger.error("%s: its claim was gone when it asked for a retry", self.delivery)
                 raise LockLost(f"{self.delivery} cannot be retried: its claim was lost")
 
-    def _lost(self, reason: str) -> LockLost:
-        self.abandon(reason)
-        return LockLost(f"{self.delivery} was stopped: {reason}")
-
-    def abandon(self, reason: str) -> None:
-        """Free the claim, and record the attempt as lost."""
+    def abandon(self, reason: str) -> LockLost:
+        """Free the claim, and record the attempt as lost. Returns the error that tells the callers."""
         step = abandoning(
             self.process.keys, self.delivery.occurrence, self.claim.attempt, self.claim.token, reason
         )
         self.process.send_briefly(self.unsent_name, step, time.monotonic() + 1.0)
         self._log_end(datetime.now(UTC), "stopped", reason, logging.ERROR)
+        return LockLost(f"{self.delivery} was stopped: {reason}")
 
     def _send(self, step: Transaction[T]) -> T | None:
         return self.process.send_or_leave(self.unsent_name, step, self.claim.lease)

@@ -1,7 +1,8 @@
 """Decide what happens to a message that did not run, and to the callers who wait for its result.
 
 Find the message's `Event` or `Death`, and then the first row for it that fits. `carry_out` in resend.py does
-what the row says, in a pool process and in the main process alike.
+what the row says, in a pool process and in the main process alike. Only two kinds of message never get here:
+one with an unreadable header is dropped, and Celery itself revokes one that has expired or was revoked.
 
 The leading beat sends an open run again, so a worker can usually just drop a message. But a beat knows only
 the calls in the schedule. It cannot send a retry with other arguments or a replacement (`own_call`), and it
@@ -30,7 +31,7 @@ class Event(Enum):
 
     # Its claim got no answer.
     CANNOT_CLAIM = auto()  # the store is unreachable, the lease has ended, or the process was given up
-    SOFT_LIMIT = auto()
+    SOFT_LIMIT = auto()  # Celery's time limit struck first
     HARD_LIMIT = auto()  # of gevent; in the prefork pool it kills the process
     # The run is not in this worker's store.
     OTHER_NAMESPACE = auto()
@@ -48,7 +49,7 @@ class Event(Enum):
 
 
 class Death(Enum):
-    """When the pool process died that had a message, as the main process finds out."""
+    """At which moment a pool process died with a message, as the main process finds out."""
 
     BEFORE_BODY = auto()
     FOUND_LATE = auto()  # before the body, but Celery has reported a failure: a hard limit, or no store
@@ -185,7 +186,7 @@ def _after_death(death: Death, message: Message) -> Fate:
 
 
 def _pass_on(message: Message, why: str = "{}") -> Fate:
-    """Publish the message again, so that sooner or later a worker gets it that finds its run."""
+    """Publish the message again, so that sooner or later it reaches a worker whose store has its run."""
     passes = message.header.passed_on + 1
     if passes > _PASSES_MAX:
         return Fate(Action.DROP, Callers.REVOKE, why="{}, and no worker there took it")

@@ -35,6 +35,6 @@ def noted(request: object) -> Notes | None:
 
 
 def notes_of(request: object) -> Notes:
-    notes = noted(request) or Notes()
-    setattr(request, NAME, notes)
+    if (notes := noted(request)) is None:
+        setattr(request, NAME, notes := Notes())
     return notes

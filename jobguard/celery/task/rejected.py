@@ -205,15 +205,12 @@ def _log_first_skip(job: str) -> None:
 def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] | None) -> None:
     """Leave a run to the leading beat, which publishes it again when no other run of its job is going on."""
     until = time.monotonic() + process.settings.timeout
-    # If the beat has sent another copy since, that one may still be in the queue. Without this check, copies
-    # would pile up there.
-    while opened is not None and _is_last_message(delivery, opened.record):
+    while opened is not None and (opened.record.n, opened.record.r) == (delivery.header.n, delivery.r):
+        # If the beat has sent another copy since, that one may still be in the queue. Without this check,
+        # copies would pile up there.
+        if opened.record.published > delivery.header.published + 1:
+            return
         opened = process.send_briefly(delivery.nonce, claims.wait(process.keys, opened), until)
-
-
-def _is_last_message(delivery: Delivery, record: Open) -> bool:
-    same = (record.n, record.r) == (delivery.header.n, delivery.r)
-    return same and record.published <= delivery.header.published + 1
 
 
 def _skip(process: PoolProcess, delivery: Delivery, refused: Rejected) -> NoReturn:

@@ -13,7 +13,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from enum import Enum
 from functools import partial
 
 import billiard
@@ -48,14 +47,6 @@ _EXIT_PATIENCE_S = 2.0
 _EXIT_PAUSE_S = 0.01
 _STOP_PAUSE_S = 0.02
 
-
-class Ending(Enum):
-    """Why a pool process ended before its task did."""
-
-    LOST = "lost"  # killed, crashed or cancelled: the policy on_lost decides what follows
-    STOPPED = "stopped"  # by a hard time limit or a revoke: the run has failed, and does not run again
-
-
 Found = tuple[Death, Delivery] | None  # None if the store has not answered, or if the task was not scheduled
 Tell = Callable[[Found], None]
 
@@ -76,12 +67,15 @@ class Reaper:
         self,
         pid: int | None,
         delivery: Delivery | None,
-        ending: Ending,
+        ending: Verdict,
         reason: str,
         then: Tell | None = None,
         late: Tell | None = None,
     ) -> None:
         """End a pool process, and free its task's key and the claim of its `delivery`, in the background.
+
+        `ending` is FAILED after a hard time limit or a revoke, and the run does not run again. It is LOST if
+        the process was killed, crashed or was cancelled, and the policy `on_lost` decides what follows.
 
         Then the event loop calls `then` with the result of `free_claim`. If that takes longer than the claim
         timeout, or if the worker stops, `then` gets None, and `late` gets the result when it comes. A worker
@@ -144,11 +138,11 @@ class Reaper:
             self._untold.pop()(None)
         self._call_reaped()  # the event loop, which would call them, may have ended
 
-    def _reap(self, pid: int | None, delivery: Delivery | None, ending: Ending, reason: str) -> Found:
+    def _reap(self, pid: int | None, delivery: Delivery | None, ending: Verdict, reason: str) -> Found:
         shared, report = self._shared, self._clean_up_after(pid)
         if delivery is None:
             return None
-        if ending is Ending.STOPPED and report.runs_without_store:
+        if ending is Verdict.FAILED and report.runs_without_store:
             fields = {"error": reason, "nonce": report.nonce}
             shared.send(delivery.ending_unguarded(shared.keys, Verdict.FAILED, UNGUARDED, **fields))
         death, delivery = free_claim(shared, delivery, report, ending, reason)
@@ -229,14 +223,14 @@ def is_running(pid: int) -> bool:
 
 
 def free_claim(
-    shared: Shared, delivery: Delivery, report: ActivityReport, ending: Ending, reason: str
+    shared: Shared, delivery: Delivery, report: ActivityReport, ending: Verdict, reason: str
 ) -> tuple[Death, Delivery]:
     """Free the claim of a dead pool process, if it has one. `report` is the last report of that process.
 
     Returns when the process died, and the delivery with what the run's record says about it.
     """
     keys, run, at = shared.keys, delivery.occurrence, (delivery.header.n, delivery.r)
-    if ending is Ending.LOST and report.activity is Activity.CLAIMING:
+    if ending is Verdict.LOST and report.activity is Activity.CLAIMING:
         claim = see(shared.client.get(keys.attempt(run, *at)), Attempt)
         if claim is not None and claim.record.nonce == report.nonce:
             shared.send(claim_endings.give_back(keys, run, attempt=claim.record, lease=0, delete_child=False))
@@ -245,7 +239,7 @@ def free_claim(
     done = state.done.record if state.done and not opened else None
     if opened and active and active.record.child == report.incarnation:
         held, token = active.record, int(active.create_revision)
-        if ending is Ending.LOST:
+        if ending is Verdict.LOST:
             shared.send(abandoning(keys, run, held, token, reason))
         else:
             done = verdict_of(opened.record, held, token, Verdict.FAILED, reason=reason, error=reason)

@@ -25,8 +25,9 @@ from jobguard.celery.task.message_fate import Action, Callers, Death, Fate
 from jobguard.celery.task.saved_results import is_settled
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.celery.worker.reaper import Ending, Found
+from jobguard.celery.worker.reaper import Found
 from jobguard.runs.records.header import HEADER
+from jobguard.runs.records.run import Verdict
 
 logger = get_logger(__name__)
 
@@ -96,15 +97,15 @@ class GuardedRequest(AsksBeforeRetry, Request):
                 return proceed()
             # Free the key before Celery goes on. It may return the message to the broker, and the next
             # delivery would be dropped as a second one.
-            return reap(Ending.LOST, reason, lambda _: proceed())
+            return reap(Verdict.LOST, reason, lambda _: proceed())
         # After a time limit or a revoke, Celery need not wait, because the run has failed in any case.
         if isinstance(exc, TimeLimitExceeded) and not self._repeats_after_limit():
-            reap(Ending.STOPPED, f"hard time limit: {exc}", late=self._found_late)
+            reap(Verdict.FAILED, f"hard time limit: {exc}", late=self._found_late)
             return proceed()
         # Terminated alone is no proof of a revoke. Billiard raises it for any death of a process that was
         # ever sent that signal.
         if isinstance(exc, Terminated) and was_revoked(self) and not was_cancelled(self):
-            reap(Ending.STOPPED, "terminated by a revoke")
+            reap(Verdict.FAILED, "terminated by a revoke")
             return proceed()
 
         def then(found: Found) -> None:
@@ -114,7 +115,7 @@ class GuardedRequest(AsksBeforeRetry, Request):
                 if death not in _UNSTARTED:
                     self._fail_cancelled(exc, delivery.request)
 
-        return reap(Ending.LOST, reason, then, self._found_late)
+        return reap(Verdict.LOST, reason, then, self._found_late)
 
     def _repeats_after_limit(self) -> bool:
         """Whether Celery alone would deliver the task again and again after a hard time limit.

@@ -33,7 +33,6 @@ from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.worker_directory import WorkerLease
-from jobguard.celery.worker.reaper import Ending
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.errors import OutcomeUnknown, Unavailable
@@ -417,7 +416,7 @@ def died(task: Any, ours: dict[str, Any], how: Exception) -> Any:
     """A request whose process died, with what MainProcess would call: `then` in time, or `late`."""
     told = SimpleNamespace(lost=[])
 
-    def process_ended(_pid: int, delivery: Delivery, ending: Ending, *more: Any, late: Any = None) -> None:
+    def process_ended(_pid: int, delivery: Delivery, ending: Verdict, *more: Any, late: Any = None) -> None:
         then, late = more[1:] or (None, late)
         told.ending = ending
         told.then = lambda death, **known: then((death, delivery.with_header(**known)))
@@ -470,17 +469,17 @@ def test_a_hard_limit_is_a_loss_where_the_user_wants_another_try(
 ) -> None:
     """That is `task_acks_on_timeout=False`, or before Celery 5.7 `task_acks_on_failure_or_timeout=False`."""
 
-    def ending() -> Ending:
-        found: Ending = died(task, PLANNED, TimeLimitExceeded(1)).ending
+    def ending() -> Verdict:
+        found: Verdict = died(task, PLANNED, TimeLimitExceeded(1)).ending
         return found
 
     if name == "acks_on_failure_or_timeout":
         monkeypatch.setattr(task, "acks_on_timeout", None, raising=False)
-    assert ending() is Ending.STOPPED
+    assert ending() is Verdict.FAILED
     monkeypatch.setattr(task, name, False, raising=False)
-    assert ending() is Ending.STOPPED  # only a message that is acknowledged late can come back
+    assert ending() is Verdict.FAILED  # only a message that is acknowledged late can come back
     monkeypatch.setattr(task, "acks_late", True)
-    assert ending() is Ending.LOST
+    assert ending() is Verdict.LOST
     again = died(task, PLANNED, TimeLimitExceeded(1))
     again.request.reject(requeue=True)  # by Celery, when the limit struck
     again.then(Death.BEFORE_BODY)

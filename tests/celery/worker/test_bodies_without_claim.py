@@ -17,7 +17,6 @@ from jobguard.celery.task.message_fate import Death
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.worker import bodies_without_claim
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.celery.worker.reaper import Ending
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.runs import claims
@@ -136,7 +135,7 @@ def test_such_a_body_whose_process_dies_is_not_started_again(main: MainProcess, 
     occurrence, told = bench.plan("escaped", "t"), list[object]()
     request = deliver(main, bench, occurrence)
     ours = Delivery.of(request.task, request._context)
-    main.reaper.process_ended(None, ours, Ending.LOST, "killed", told.append)
+    main.reaper.process_ended(None, ours, Verdict.LOST, "killed", told.append)
     assert bench.verdict(occurrence).verdict is Verdict.UNCLAIMED
     until(lambda: told, "Celery goes on")
     assert told == [(Death.OTHERWISE, ours)]

@@ -36,7 +36,6 @@ from jobguard.celery.task.worker_directory import (
 from jobguard.celery.worker import claim_audit, reaper, revoked_messages
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.celery.worker.reaper import Ending
 from jobguard.celery.worker.repeat_store_calls import BackgroundWork
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.shared import Shared
@@ -260,7 +259,7 @@ def test_what_celery_cannot_say_of_a_dead_process_does_not_end_the_worker(
         raise EncodeError("SystemExit is not JSON serializable")
 
     os.kill(pid, signal.SIGKILL)
-    main.reaper.process_ended(pid, None, Ending.LOST, "killed", fail)
+    main.reaper.process_ended(pid, None, Verdict.LOST, "killed", fail)
     until(lambda: calls, "the event loop is to go on with it")
     calls[0]()
     assert "SystemExit is not JSON" in caplog.text
@@ -273,7 +272,7 @@ def test_the_caller_of_a_process_that_died_hears_of_it_though_the_event_loop_has
     ((pid, _),) = main.shared.directory.reports().items()
     main.reaper.in_loop, told = lambda call: None, []
     os.kill(pid, signal.SIGKILL)
-    main.reaper.process_ended(pid, None, Ending.LOST, "killed", told.append)
+    main.reaper.process_ended(pid, None, Verdict.LOST, "killed", told.append)
     main.stop()
     assert told == [None]
 
@@ -290,7 +289,7 @@ def test_the_caller_of_a_process_that_died_hears_of_it_though_the_worker_stops_w
         raise Unavailable("as if no node answered")
 
     monkeypatch.setattr(main.reaper, "_clean_up_after", fail)
-    main.reaper.process_ended(pid, None, Ending.LOST, "killed", told.append)
+    main.reaper.process_ended(pid, None, Verdict.LOST, "killed", told.append)
     assert tried.wait(30)
     main.stop()
     assert told == [None]
@@ -304,8 +303,8 @@ def test_a_worker_does_not_reap_itself(
     killed: list[int] = []
     monkeypatch.setattr(reaper, "end_process_group", killed.append)
     occurrence, told = bench.plan("work", "run_once"), list[object]()
-    main.reaper.process_ended(os.getpid(), None, Ending.LOST, "terminated", told.append)
-    main.reaper.process_ended(os.getpid(), delivery(occurrence), Ending.LOST, "terminated", told.append)
+    main.reaper.process_ended(os.getpid(), None, Verdict.LOST, "terminated", told.append)
+    main.reaper.process_ended(os.getpid(), delivery(occurrence), Verdict.LOST, "terminated", told.append)
     until(lambda: len(told) == 2, "Celery goes on with both")
     assert (killed, deaths(told)) == ([], [None, Death.BEFORE_BODY])
 
@@ -349,7 +348,7 @@ def test_the_last_report_of_a_process_stays_until_it_is_reaped(
 
     monkeypatch.setattr(reaper, "free_claim", free)
     os.kill(pid, signal.SIGKILL)
-    main.reaper.process_ended(pid, delivery(SOME_RUN), Ending.LOST, "killed")
+    main.reaper.process_ended(pid, delivery(SOME_RUN), Verdict.LOST, "killed")
     assert failed.wait(30)
     for _ in range(3):
         main._audit()
@@ -373,7 +372,7 @@ def test_a_process_is_killed_once_however_long_the_store_is_away(
     monkeypatch.setattr(reaper, "end_process_group", killed.append)
     monkeypatch.setattr("jobguard.celery.worker.reaper.AGAIN_S", 0.05)
     told = list[object]()
-    main.reaper.process_ended(pid, delivery(SOME_RUN), Ending.LOST, "killed", told.append)
+    main.reaper.process_ended(pid, delivery(SOME_RUN), Verdict.LOST, "killed", told.append)
     until(lambda: told, "its claim is freed")
     assert killed == [pid]
 
@@ -390,7 +389,7 @@ def test_a_process_that_took_another_task_after_a_time_limit_has_lost_that_one_t
     bench.client.put(bench.keys.child(main.shared.lease.id, report.incarnation), b"{}", main.shared.lease.id)
     occurrence, told = claim(bench, main, report, report.incarnation), list[object]()
     os.kill(pid, signal.SIGKILL)
-    for ended, ending in ((bench.plan("limited", "run_once"), Ending.STOPPED), (occurrence, Ending.LOST)):
+    for ended, ending in ((bench.plan("limited", "run_once"), Verdict.FAILED), (occurrence, Verdict.LOST)):
         main.reaper.process_ended(pid, delivery(ended), ending, "killed", told.append)
     until(lambda: len(told) == 2, "both are reported")
     assert deaths(told)[1] is Death.OTHERWISE, "Celery tells the caller that the worker was lost"
@@ -405,7 +404,7 @@ def test_the_incarnation_of_a_process_that_died_between_deliveries_is_deleted(
     bench.client.put(name, b"{}", main.shared.lease.id)
     report.write(Activity.NOTHING)
     os.kill(pid, signal.SIGKILL)
-    main.reaper.process_ended(pid, None, Ending.LOST, "killed", told.append)
+    main.reaper.process_ended(pid, None, Verdict.LOST, "killed", told.append)
     until(lambda: told, "it is reaped")
     assert bench.client.get(name) is None
 
@@ -432,7 +431,7 @@ def test_what_is_left_of_an_attempt_is_told_though_celery_could_not_wait_for_it(
     monkeypatch.setattr("jobguard.celery.worker.reaper.AGAIN_S", 0.05)
     main.shared.settings = dataclasses.replace(main.shared.settings, claim_timeout=0.0)
     os.kill(pid, signal.SIGKILL)
-    main.reaper.process_ended(pid, delivery(SOME_RUN), Ending.LOST, "killed", told.append, told.append)
+    main.reaper.process_ended(pid, delivery(SOME_RUN), Verdict.LOST, "killed", told.append, told.append)
     until(lambda: deaths(told) == [None, Death.BEFORE_BODY], "nothing in time, and the rest when it is known")
 
 
@@ -447,7 +446,7 @@ def test_a_worker_that_never_had_a_lease_also_finds_out_what_is_left_of_an_attem
     main.start()
     try:
         main.reaper.process_ended(
-            None, delivery(SOME_RUN, 1), Ending.LOST, "killed", told.append, told.append
+            None, delivery(SOME_RUN, 1), Verdict.LOST, "killed", told.append, told.append
         )
         until(
             lambda: deaths(told) == [None, Death.BEFORE_BODY],
@@ -464,7 +463,7 @@ def test_a_message_goes_out_once_more_only_where_no_body_has_begun(
     dead = ActivityReport("dead", Activity.CLAIMING, "d" * 32, main.shared.lease.id)
 
     def left(occurrence: Occurrence, last: ActivityReport, r: int = 0) -> object:
-        return reaper.free_claim(main.shared, delivery(occurrence, r), last, Ending.LOST, "killed")[0]
+        return reaper.free_claim(main.shared, delivery(occurrence, r), last, Verdict.LOST, "killed")[0]
 
     planned = bench.plan("planned", "run_once")
     assert left(planned, dead) is Death.BEFORE_BODY
@@ -494,7 +493,7 @@ def test_only_the_outcome_of_this_attempt_is_delivered_again(
     )
     bench.client.put(bench.keys.done(SOME_RUN), msgspec.json.encode(done))
     dead = ActivityReport("dead", Activity.NOTHING, "", 0)
-    assert reaper.free_claim(main.shared, delivery(SOME_RUN), dead, Ending.LOST, "killed")[0] is death
+    assert reaper.free_claim(main.shared, delivery(SOME_RUN), dead, Verdict.LOST, "killed")[0] is death
 
 
 def test_a_retry_that_no_beat_can_send_goes_out_again_if_it_died_in_an_unguarded_body(
@@ -503,7 +502,7 @@ def test_a_retry_that_no_beat_can_send_goes_out_again_if_it_died_in_an_unguarded
     """A beat would send any other run again. This one kept its job waiting for a day."""
     dead = ActivityReport("dead", Activity.UNSTOPPABLE, "d" * 32, 0)
     retry = bench.plan("retried", "run_once", r=1, own_call=True)
-    death, known = reaper.free_claim(main.shared, delivery(retry, 1), dead, Ending.LOST, "killed")
+    death, known = reaper.free_claim(main.shared, delivery(retry, 1), dead, Verdict.LOST, "killed")
     assert (death, known.header.own_call) == (Death.BEFORE_BODY, True)
 
 
@@ -515,7 +514,7 @@ def test_an_unguarded_body_that_reaches_its_time_limit_has_failed_and_is_not_sen
     retry = bench.plan("stopped", "run_once", r=1, own_call=True)
     told: list[object] = []
     monkeypatch.setattr(main.reaper, "_call_in_loop", lambda _, left: told.append(left))
-    main.reaper.process_ended(None, delivery(retry, 1), Ending.STOPPED, "hard time limit", then=told.append)
+    main.reaper.process_ended(None, delivery(retry, 1), Verdict.FAILED, "hard time limit", then=told.append)
     until(lambda: told, "what is left of it")
     done = bench.verdict(retry)
     assert (*deaths(told), done.verdict, done.r, done.error) == (

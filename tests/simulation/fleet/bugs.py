@@ -203,7 +203,7 @@ _BUGS = [
         "jobguard.celery.worker.reaper",
         "free_claim",
         r"""
--    if ending is Ending.LOST and report.activity is Activity.CLAIMING:
+-    if ending is Verdict.LOST and report.activity is Activity.CLAIMING:
 +    if False:
 """,
         Temper(faults=("die_at_a_step",), pause_s=1, policy={"on_lost": "fail"}, every_s=5),
@@ -346,8 +346,8 @@ _BUGS = [
         "jobguard.celery.worker.reaper",
         "free_claim",
         r"""
--    if ending is Ending.LOST and report.activity is Activity.CLAIMING:
-+    if ending is Ending.LOST and report.activity is not Activity.NOTHING:
+-    if ending is Verdict.LOST and report.activity is Activity.CLAIMING:
++    if ending is Verdict.LOST and report.activity is not Activity.NOTHING:
 """,
         Temper(faults=("kill",), pause_s=2, policy={"on_lost": "fail"}, every_s=10),
     ),
