@@ -13,8 +13,8 @@ import secrets
 import socket
 import sys
 import time
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -25,6 +25,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 import msgspec
 
 from jobguard.blocks import Wait, check_arguments, refuse_generator
+from jobguard.celery.current import RUN, Run, within
 from jobguard.errors import (
     Compacted,
     ConfigurationError,
@@ -44,6 +45,7 @@ from jobguard.jobs.host_times import (
     ANOTHER_START,
     CLOCK_OFF_MAX,
     EARLY_MAX,
+    HostTimes,
     fits,
     host_times,
     period_text,
@@ -103,6 +105,10 @@ class _Start:
     survived: bool = False  # the loss of its try before, and the store does not know it yet
 
 
+class _OwnRun(Run):
+    """A run of a `Once`, as opposed to that of a Celery task."""
+
+
 class Turn:
     """This process runs the job. Call `finish` when the work is done or has failed."""
 
@@ -135,6 +141,24 @@ class Turn:
         """Raise LockLost if the run may be lost to another host. Does not ask the store."""
         if not self.is_valid():
             raise LockLost(f"the run of {self._me.job.job!r} is lost: its lease ended")
+
+    @contextmanager
+    def as_current(self) -> Iterator[None]:
+        """Make this run the one that `jobguard.current()` returns, except in a scheduled Celery task.
+
+        Such a task may fence with its own run before and after, and a larger token would lock it out.
+        """
+        run = _OwnRun(
+            job=self._me.job.job,
+            nominal_time=self.planned,
+            attempt=self._me.holder.n,
+            fencing_token=self.fencing_token,
+            cluster_id=self.cluster_id,
+            check_held=self.check,
+        )
+        outer = RUN.get(run)
+        with within(RUN, run if isinstance(outer, _OwnRun) else outer):
+            yield
 
     def lose(self) -> None:
         """Leave the run to another try, after its work was stopped because the lease was lost.
@@ -197,16 +221,20 @@ class Once:
                 raise ConfigurationError(f"once {name!r}: {option} must be a text, not {text!r}")
         if not isinstance(tries, int) or tries < 1:
             raise ConfigurationError(f"once {name!r}: tries must be 1 or more, not {tries!r}")
-        try:
-            self._times = host_times(cron_fields=cron, every=every, zone=self._zone)
-        except ValueError as error:
-            raise ConfigurationError(f"once {name!r}: {error}") from None
+        self._times = self._read_times(cron, every)
         self._queues, self._stands_by, self._tries = wait, stand_by, tries
         self._keys = Keys(client.namespace)
         self._start: _Start | None = None
         self._caller = ""  # the function that runs, if `command` does not name the work
         self._work = ""  # as in OnceRun
         self._turn: Turn | None = None
+        self._block = ExitStack()  # makes `_turn` the current run
+
+    def _read_times(self, cron: str, every: str) -> HostTimes:
+        try:
+            return host_times(cron_fields=cron, every=every, zone=self._zone)
+        except ValueError as error:
+            raise ConfigurationError(f"once {self.name!r}: {error}") from None
 
     def __repr__(self) -> str:
         return f"<Once {self.name!r}, {self._times.text}>"
@@ -246,7 +274,8 @@ class Once:
         mine._name_work(call.func.__module__, call.func.__qualname__, _arguments(call))
         while isinstance(turn := mine._take_and_warn(wait), Turn):
             try:
-                result = function()
+                with turn.as_current():
+                    result = function()
             except BaseException as error:
                 retried = isinstance(error, Exception) and not wait.cancelled
                 final = isinstance(error, KeyboardInterrupt)
@@ -269,16 +298,18 @@ class Once:
         result: list[R | None] = []
 
         def work() -> R:
-            task = context.run(asyncio.run_coroutine_threadsafe, function(), loop)
+            task = asyncio.run_coroutine_threadsafe(function(), loop)  # with a copy of this context
             wait.stop_with(task.cancel)
             return task.result()
 
-        await in_own_thread(lambda: result.append(self._run(function, work, wait)), wait.cancel)
+        await in_own_thread(lambda: result.append(context.run(self._run, function, work, wait)), wait.cancel)
         return result[0]
 
     def __enter__(self) -> Turn:
         self._name_block(sys._getframe(1))
-        return self._enter(Wait())
+        turn = self._enter(Wait())
+        self._block.enter_context(turn.as_current())
+        return turn
 
     def _enter(self, wait: Wait) -> Turn:
         turn = self._take_and_warn(wait)
@@ -289,6 +320,10 @@ class Once:
         return turn
 
     def __exit__(self, kind: type[BaseException] | None, failure: BaseException | None, *_: object) -> None:
+        self._block.close()
+        self._exit(failure)
+
+    def _exit(self, failure: BaseException | None) -> None:
         turn, self._turn, self._start = self._turn, None, None
         assert turn
         try:
@@ -309,9 +344,10 @@ class Once:
             await in_own_thread(lambda: self._enter(wait), wait.cancel)
         except BaseException as error:
             if self._turn is not None:  # it was cancelled when the turn had just come
-                await in_own_thread(partial(self.__exit__, type(error), error))
+                await in_own_thread(partial(self._exit, error))
             raise
         assert self._turn
+        self._block.enter_context(self._turn.as_current())
         return self._turn
 
     async def __aexit__(
@@ -319,7 +355,8 @@ class Once:
     ) -> None:
         from jobguard.host.await_thread import in_own_thread
 
-        await in_own_thread(partial(self.__exit__, kind, failure))
+        self._block.close()
+        await in_own_thread(partial(self._exit, failure))
 
     def _anew(self) -> "Once":
         other = object.__new__(type(self))
@@ -426,8 +463,7 @@ class Once:
                 now = self._do(once.read(self._keys, self.name, me.nominal))
                 answered = True
                 self._check_zone(now)
-                others = (run for run in now.read_otherwise(me) if self._is_of(start, run))
-                if not start.joined and (other := next(others, None)):
+                if not start.joined and (other := self._run_to_join(start, now, me)):
                     start.joined = other
                     me = self._candidate(start, me.lease, me.seen)
                     continue
@@ -436,7 +472,8 @@ class Once:
                 step = once.next_step(self._keys, now, me)
                 if isinstance(step, once.Run):
                     start.former = me.nonce
-                    return Turn(self, replace(me, token=step.token), session, step.token, self._oddity(start))
+                    me = replace(me, token=step.token, holder=now.holder_of(me.nominal) or holder)
+                    return Turn(self, me, session, step.token, self._oddity(start))
                 start.stood_by |= now.holder_of(me.nominal) is not None
                 start.began = start.began or now.began(me.nominal)
                 start.other_work = now.other_work(me)
@@ -455,6 +492,10 @@ class Once:
                 log.info("%s: waiting for the store: %s", self.name, error)
                 time.sleep(_PAUSE_S)
         return Ended("the wait was cancelled")
+
+    def _run_to_join(self, start: _Start, now: once.Situation, me: once.Candidate) -> datetime | None:
+        """Return the run that another process has made of this start under another planned time, if any."""
+        return next((run for run in now.read_otherwise(me) if self._is_of(start, run)), None)
 
     def _is_of(self, start: _Start, run: datetime) -> bool:
         """Whether the run with this planned time began when this start was due, and so has its work."""

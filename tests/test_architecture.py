@@ -51,7 +51,7 @@ jobguard.jobs
 jobguard.fencing
 jobguard.etcd
 jobguard.host jobguard.settings
-jobguard.celery.compat
+jobguard.celery.compat jobguard.celery.current
 jobguard.errors jobguard.misspelt_names jobguard.celery.protocols
 
 jobguard_store.grpc

@@ -1,12 +1,13 @@
 """What the body of a task can ask: its run, by `jobguard.current()`, and its key, by `jobguard.held()`.
 
-jobguard sets the run and the key before it calls the body.
+jobguard sets the run and the key before it calls the body. `client.once` and the executor for APScheduler set
+the run, too.
 
 Invariant: nothing here makes a network call or imports Celery.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -62,11 +63,12 @@ def within(variable: ContextVar[T], value: T) -> Iterator[None]:
     try:
         yield
     finally:
-        variable.reset(token)
+        with suppress(ValueError):  # a block may end in another context, as FastAPI's dependencies do
+            variable.reset(token)
 
 
 def current() -> Run:
-    """Return the scheduled run that the calling code belongs to.
+    """Return the scheduled run that the calling code belongs to: a Celery task's, or one of `client.once`.
 
     Raises NotGuarded elsewhere: in a plain or eager call, in a task that was not scheduled, and in another
     thread than the body's.

@@ -1,0 +1,92 @@
+"""Code under `client.once` reaches its run through `jobguard.current()`."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from contextvars import copy_context
+
+import pytest
+
+import jobguard
+from jobguard.client import Client
+from jobguard.errors import LockLost, NotGuarded
+from jobguard.observe.facts.runs import runs
+from jobguard.testing import fake_run
+from tests.harness.stores import Cluster
+
+pytestmark = pytest.mark.parametrize("kind", ["jobguard"], scope="session")
+
+YEARLY = {"cron": "@yearly", "zone": "UTC"}
+
+
+def outside() -> None:
+    with pytest.raises(NotGuarded):
+        jobguard.current()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_each_try_of_a_function_has_its_own_token(client: Client, is_async: bool) -> None:
+    seen: list[jobguard.Run] = []
+
+    def work() -> None:
+        seen.append(jobguard.current())
+        seen[-1].check()
+        assert len(seen) == 2, "the first try fails"
+
+    async def work_async() -> None:
+        work()
+
+    job = client.once("report", tries=2, **YEARLY)
+    asyncio.run(job(work_async)()) if is_async else job(work)()
+    first, second = seen
+    (stored,) = runs(client).items
+    assert (first.job, first.attempt, second.attempt) == ("report", 1, 2)
+    assert first.nominal_time == second.nominal_time == stored.nominal_time
+    assert first.fencing_token < second.fencing_token == stored.fencing_token
+    assert second.cluster_id == client.cluster_id()
+    outside()
+
+
+def test_blocks_nest_and_check_their_lease(client: Client) -> None:
+    with client.once("outer", **YEARLY) as turn:
+        with client.once("inner", **YEARLY):
+            assert jobguard.current().job == "inner"
+        assert jobguard.current().fencing_token == turn.fencing_token
+        turn.session.close()
+        with pytest.raises(LockLost):
+            jobguard.current().check()
+    outside()
+
+
+async def test_an_async_block(client: Client) -> None:
+    async with client.once("report", **YEARLY) as turn:
+        assert jobguard.current().fencing_token == turn.fencing_token
+    outside()
+
+
+def test_a_block_may_end_in_another_context(client: Client) -> None:
+    job = client.once("report", **YEARLY)
+    copy_context().run(job.__enter__)
+    copy_context().run(job.__exit__, None, None)
+    assert [run.verdict for run in runs(client).items] == ["ran"]
+
+
+def test_a_scheduled_task_keeps_its_own_run(client: Client) -> None:
+    async def in_a_coroutine() -> jobguard.Run:
+        return jobguard.current()
+
+    with fake_run("digest") as run:
+        assert client.once("plain", **YEARLY)(jobguard.current)() is run
+        assert asyncio.run(client.once("async", **YEARLY)(in_a_coroutine)()) is run
+
+
+def test_it_imports_no_celery(store: Cluster) -> None:
+    program = """
+import sys, jobguard
+job = jobguard.client().once("report", cron="@yearly")(lambda: jobguard.current().job)
+print(job(), "celery" in sys.modules)
+"""
+    env = {**os.environ, "JOBGUARD_ENDPOINTS": ",".join(store.endpoints), "JOBGUARD_NAMESPACE": "no-celery"}
+    said = subprocess.check_output([sys.executable, "-c", program], env=env, text=True, timeout=120)
+    assert said.split() == ["report", "False"]
