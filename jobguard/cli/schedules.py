@@ -1,8 +1,5 @@
 """`jobguard schedules`: list, make, change and remove jobs; pause, resume and start them."""
 
-import os
-import pwd
-import shutil
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from shlex import quote
@@ -22,9 +19,8 @@ from jobguard.cli.command import (
     print_table,
     utc,
 )
+from jobguard.cli.import_crontab import print_converted
 from jobguard.cli.schedule_options import definition_command, read_end, read_moment
-from jobguard.errors import ConfigurationError
-from jobguard.jobs.crontab_file import converted, names_users
 from jobguard.jobs.preview import Fire
 from jobguard.jobs.time_zones import zone_name
 from jobguard.operate.definition import Definition
@@ -157,23 +153,7 @@ def import_(
     if (scheduler == "crontab") != (file is not None):
         raise click.UsageError("a FILE goes with crontab alone, as in: crontab -l | … import crontab -")
     if file is not None:
-        crontab = file.read().decode(errors="surrogateescape")  # its commands may be in any encoding
-        if users is None:
-            known = {each.pw_name for each in pwd.getpwall()}
-            place = os.path.abspath(file.name) if os.path.exists(file.name) else ""  # `-` has none
-            users = names_users(crontab, place, known, shutil.which)
-        if users is None:
-            raise ConfigurationError(
-                "it is not clear if each line names a user before the command: add --users if so, as in "
-                "/etc/crontab, or else --no-users"
-            )
-        click.echo(converted(crontab, users=users).encode(errors="surrogateescape"), nl=False)
-        if "JOBGUARD_ENDPOINTS" not in crontab:
-            click.echo(
-                "Cron does not read your profile: set JOBGUARD_ENDPOINTS in the crontab, and a PATH that has "
-                "jobguard.",
-                err=True,
-            )
+        print_converted(file, users)
         return
     project = current_project()
     if project is None:

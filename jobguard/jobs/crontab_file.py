@@ -1,47 +1,91 @@
-"""Rewrite a crontab so that its lines run once across all hosts, by `jobguard run`."""
+"""Rewrite a crontab so that its lines run once across all hosts, by `jobguard run`.
+
+Invariant: a converted line does in cron what it did before. If that is in doubt, the line stays as it is.
+"""
 
 import re
 import shlex
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import dropwhile
 from pathlib import PurePath
 
 from jobguard.jobs.host_times import host_times
 
-_LINE = re.compile(r"(?P<times>@\w+|(?:\S+\s+){4}\S+)(?P<gap>\s+)(?P<command>\S.*)")
+COMMAND_MAX = 998
+"""How many bytes of a command Debian's cron accepts."""
+
+_NAME_MAX = 60
+_BLANKS = " \t"  # cron knows no others
+_LINE = re.compile(r"(?P<times>-?@\w+|(?:[^ \t]+[ \t]+){4}[^ \t]+)(?P<gap>[ \t]+)(?P<command>[^ \t].*)")
 _REASON = "# Not converted: "
 _NAMED = re.compile(r"jobguard run --once ([\w.-]+)")
-_SETTING = re.compile(r"\w+\s*=")
-_ZONE = re.compile(r"""CRON_TZ\s*=\s*["']?([\w/+-]*)""")  # in it cron reads the times of the lines below
-_SHELL_SETTING = re.compile(r"""SHELL\s*=\s*["']?([\w/.-]+)""")
-_STANDARD_INPUT = re.compile(r"(?<!\\)%")  # cron gives the command what follows
-_SHELL = re.compile(r"[|&;<>()$`\"'*?\[#~=\\]")
+_SETTING = re.compile(r"""(?P<name>\w+)[ \t]*=[ \t]*["']?(?P<value>[\w/.:+-]*)""")
+_CRONS_OPTIONS = re.compile(r"(?:-[nqs][ \t]+)*")  # of cronie and the BSDs, such as -n: mail only on failure
+_BEFORE_INPUT = re.compile(r"(?:\\.?|[^\\%])*")  # cron gives the command what follows a % as its input
+_QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|`[^`]*`""")
+_COMMENT = re.compile(r"[ \t]+#")
+_BACKGROUND = re.compile(r"(?<![&<>|])&(?![&>])")
+_SHELL = re.compile(r"[|&;<>()$`\"'*?\[#~=\\{!]")
+_OF_EACH_HOST = re.compile(r"\brun-parts\b.*/etc/(cron\.|periodic/)")
 _OF_THE_SYSTEM = re.compile(r"(^|/)(etc/crontab|cron\.d/[^/]+)$")
 _USER = re.compile(r"[a-zA-Z_][\w.-]*")
 _SHELL_WORDS = frozenset(
-    ("[", "{", "!", "if", "for", "while", "until", "case", "cd", "command", "exec", "test")
+    (
+        *("[", "[[", "{", "!", ".", ":", "if", "for", "while", "until", "case", "builtin", "cd", "command"),
+        *("eval", "exec", "exit", "export", "hash", "read", "set", "source", "test", "time", "trap", "type"),
+        *("ulimit", "umask", "unset", "wait"),
+    )
 )
-_CHANGED_FOLDER = re.compile(r"cd\s+\S+\s*(&&|;)\s*")
+_PREPARATION = re.compile(r"(?<!\S)(?:cd|source|\.)\s+[^\s;&]+\s*(&&|;)\s*")
 _BEFORE_PROGRAM = _SHELL_WORDS.union(
-    ("env", "nice", "ionice", "sudo", "time", "sh", "bash", "perl", "php", "python", "python3", "ruby")
+    ("env", "nice", "ionice", "sudo", "sh", "bash", "perl", "php", "python", "python3", "ruby")
 )
+_SUBCOMMAND = re.compile(r"[A-Za-z][\w:-]*")
 
 
-def converted(crontab: str, *, users: bool = False) -> str:
+@dataclass(frozen=True, slots=True)
+class Daemon:
+    """What decides when cron starts a line."""
+
+    zone: str = "UTC"  # the host's; empty if it has no name
+    knows_cron_tz: bool = True  # cronie does; Debian's cron and busybox do not
+
+
+class _NotConverted(Exception):
+    """A line has to stay as it is. The text says why."""
+
+
+def converted(crontab: str, *, users: bool = False, daemon: Daemon | None = None) -> str:
     """Return the crontab with `jobguard run --once` before each command.
 
     A line that cannot be converted stays as it is, below a comment that says why. `users` says that each line
     names a user before its command, as in /etc/crontab.
     """
-    names = set(_NAMED.findall(crontab))
-    lines, zone, shell = [], "", "sh"
-    for line in crontab.splitlines():
-        if setting := _ZONE.match(line.strip()):
-            zone = setting[1]
-        elif setting := _SHELL_SETTING.match(line.strip()):
-            shell = setting[1]
-        if not line.startswith(_REASON):  # of an earlier conversion
-            lines.append(_converted(line, names, zone, shell, users))
+    names = dict.fromkeys(_NAMED.findall(crontab), 1)
+    settings: dict[str, str] = {}
+    lines = []
+    for line in _lines(crontab):
+        if setting := _SETTING.match(line.lstrip(_BLANKS)):
+            settings[setting["name"]] = setting["value"]
+        elif line.startswith(_REASON):  # of an earlier conversion
+            continue
+        elif found := _line(line):
+            try:
+                line = _converted(found, names, settings, daemon or Daemon(), users) or line
+            except _NotConverted as why:
+                lines.append(f"{_REASON}{why}")
+        lines.append(line)
     return "".join(f"{line}\n" for line in lines)
+
+
+def setting_names(crontab: str) -> set[str]:
+    return {found["name"] for line in _lines(crontab) if (found := _SETTING.match(line.lstrip(_BLANKS)))}
+
+
+def count_not_converted(crontab: str) -> int:
+    return sum(line.startswith(_REASON) for line in _lines(crontab))
 
 
 def names_users(
@@ -51,7 +95,7 @@ def names_users(
 
     `file` is the crontab's path, if it has one, and `users` are those of this host, which may lack some.
     """
-    commands = [found["command"].split() for line in crontab.splitlines() if (found := _line(line))]
+    commands = [found["command"].split(maxsplit=2) for line in _lines(crontab) if (found := _line(line))]
     signs = {_begins_with_user(words) for words in commands}
     signs |= {True} if _OF_THE_SYSTEM.search(file) else set()
     if not signs - {None}:
@@ -80,49 +124,132 @@ def _seems_to_begin_with_user(
     return False if runs else None
 
 
+def _lines(crontab: str) -> Iterable[str]:
+    """Split as cron does. `splitlines` would make a live line of a comment's rest after a form feed."""
+    return crontab.replace("\r\n", "\n").removesuffix("\n").split("\n") if crontab else ()
+
+
 def _line(line: str) -> re.Match[str] | None:
     """Return the times and the command of a line; None for a comment or a setting."""
-    line = line.strip()
+    line = line.strip(_BLANKS)
     return None if line.startswith("#") or _SETTING.match(line) else _LINE.fullmatch(line)
 
 
-def _converted(line: str, names: set[str], zone: str, shell: str, users: bool) -> str:
-    if not (found := _line(line)):
-        return line
-    times, user, command = found["times"], "", found["command"]
+def _converted(
+    line: re.Match[str], names: dict[str, int], settings: dict[str, str], daemon: Daemon, users: bool
+) -> str | None:
+    """Return the new line, or None if it has `jobguard run` already. Raises _NotConverted."""
+    user, command = "", line["command"]
     if users:
-        name, gap, command = re.split(r"(\s+)", f"{command} ", maxsplit=1)
-        user, command = name + gap, command.rstrip()
+        name, gap, command = re.split(r"([ \t]+)", f"{command} ", maxsplit=1)
+        user, command = name + gap, command.rstrip(_BLANKS)
         if not command:
-            return f"{_REASON}it names no user, or no command\n{line}"
+            raise _NotConverted("it names no user, or no command")
     if "jobguard run " in command:
-        return line
+        return None
+    _check_length(line["times"] + command)
+    times = " ".join(line["times"].removeprefix("-").split())  # with the dash, cronie does not log the line
+    if why := _why_no_times(times):
+        raise _NotConverted(why)
+    if _OF_EACH_HOST.search(command):
+        raise _NotConverted("it runs this host's own housekeeping, which each host needs")
+    options, command = _split(_CRONS_OPTIONS, command)
+    shell = settings.get("SHELL") or "sh"
+    command, rest = _without_input(command)
+    command = _in_foreground(command, shell)
+    if not command.strip() or command.startswith(("-", "#")):
+        raise _NotConverted("it has no command")
+    said = f'jobguard run --once {shlex.quote(_name(command, names))} --cron "{times}"'
+    said += f" --zone {zone}" if (zone := _zone(settings, daemon)) else ""
+    if _SHELL.search(command) or command.split()[0] in _SHELL_WORDS:
+        command = f"{shell} -c {shlex.quote(command)}"
+    command = f"{options}{said} -- {command}{rest}"
+    _check_length(command)
+    return f"{line['times']}{line['gap']}{user}{command}"
+
+
+@lru_cache(maxsize=256)
+def _why_no_times(fields: str) -> str:
     try:
-        host_times(cron_fields=times)
+        host_times(cron_fields=fields)
     except ValueError as error:
-        return f"{_REASON}{error}\n{line}"
-    cut = _STANDARD_INPUT.search(command)
-    command, rest = (command[: cut.start()], command[cut.start() :]) if cut else (command, "")
-    name = _name(command, names)
-    command = f"{shell} -c {shlex.quote(command)}" if _SHELL.search(command) else command
-    said = f'jobguard run --once {shlex.quote(name)} --cron "{" ".join(times.split())}"'
-    said += f" --zone {zone}" if zone else ""
-    return f"{times}{found['gap']}{user}{said} -- {command}{rest}"
+        return str(error)
+    return ""
 
 
-def _name(command: str, taken: set[str]) -> str:
-    """Return a name for the job: that of its program, with a number if another line has the same."""
-    words = _CHANGED_FOLDER.sub("", command).split()
-    programs = (
-        each
-        for each in words
-        if PurePath(each).name not in _BEFORE_PROGRAM and each[0] != "-" and "=" not in each
+def _check_length(command: str) -> None:
+    if len(command.encode(errors="replace")) > COMMAND_MAX:
+        raise _NotConverted(
+            f"with jobguard run, the command would have more than the {COMMAND_MAX} bytes that Debian's cron "
+            "accepts: move it into a script"
+        )
+
+
+def _zone(settings: dict[str, str], daemon: Daemon) -> str:
+    """Return the zone in which cron starts a line, if `jobguard run` would not find it by itself."""
+    if daemon.knows_cron_tz and settings.get("CRON_TZ"):
+        return settings["CRON_TZ"]
+    if "TZ" in settings and not daemon.zone:
+        raise _NotConverted("cron ignores TZ for its times, and this host's zone has no name to give --zone")
+    return daemon.zone if "TZ" in settings else ""
+
+
+def _split(start: re.Pattern[str], text: str) -> tuple[str, str]:
+    end = found.end() if (found := start.match(text)) else 0
+    return text[:end], text[end:]
+
+
+def _bare(command: str) -> str:
+    """Return the command with all that is quoted blanked out, so that only the shell's syntax is left."""
+    return _QUOTED.sub(lambda quoted: "_" * len(quoted[0]), command)
+
+
+def _without_input(line: str) -> tuple[str, str]:
+    """Split off what the shell may not get: the input after a %, or a comment, which busybox cuts off."""
+    command, rest = _split(_BEFORE_INPUT, line)
+    if comment := _COMMENT.search(_bare(command)):
+        return line[: comment.start()], line[comment.start() :]
+    bare = _bare(command)
+    unfinished = re.search(r"""['"`]|\+$""", bare) or any(
+        bare.count(a) > bare.count(b) for a, b in ("()", "{}")
     )
-    first = next(programs, "job")
-    stem = re.sub(r"[^\w.-]", "", PurePath(first).stem) or "job"
-    name, count = stem, 1
+    if rest and (unfinished or re.search(r"[|<>`]|&&|\$\(", rest)):
+        raise _NotConverted(
+            r"its % ends the command in most crons, but not in busybox: write \% or use a script"
+        )
+    return command, rest
+
+
+def _in_foreground(command: str, shell: str) -> str:
+    """Return the command without a last &, because a run ends with its command. Raises _NotConverted."""
+    bare = _bare(command)
+    if "&>" in bare.replace("&&", "") and PurePath(shell).name in ("sh", "dash"):
+        raise _NotConverted("&> puts the command in the background if sh is dash: write >FILE 2>&1")
+    ampersands = [found.start() for found in _BACKGROUND.finditer(bare)]
+    if not ampersands or re.search(r"\bwait\b", bare[ampersands[-1] :]):
+        return command
+    if len(ampersands) == 1 and not bare[ampersands[0] + 1 :].strip():
+        return command[: ampersands[0]].rstrip(_BLANKS)
+    raise _NotConverted("it leaves work in the background, which would be stopped: end it with `wait`")
+
+
+def _is_before_program(word: str) -> bool:
+    return (PurePath(word).name or word) in _BEFORE_PROGRAM or word[0] == "-" or "=" in word
+
+
+def _name(command: str, taken: dict[str, int]) -> str:
+    """Name a job after its program and subcommand, with a number if another line has the same.
+
+    `taken` has the last number that was tried for each name.
+    """
+    words = _PREPARATION.sub("", command).split()
+    program, argument, *_ = (*dropwhile(_is_before_program, words), "", "")
+    stem = re.sub(r"[^\w.-]", "", PurePath(program).stem).lstrip("-") or "job"
+    if _SUBCOMMAND.fullmatch(argument) and not program.endswith(";"):
+        stem += f"-{argument.replace(':', '-')}"
+    name = stem = stem[:_NAME_MAX]
     while name in taken:
-        count += 1
-        name = f"{stem}-{count}"
-    taken.add(name)
+        taken[stem] += 1
+        name = f"{stem}-{taken[stem]}"
+    taken[name] = 1
     return name

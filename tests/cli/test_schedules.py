@@ -400,6 +400,34 @@ def test_a_crontab_may_have_any_encoding_and_a_column_for_users(run: Run, tmp_pa
         assert "\n0 2 * * * www-data jobguard run --once backup " in told.stdout
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_crontab_may_come_from_windows(run: Run, tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "crontab").write_bytes("0 2 * * * ./backup\r\n".encode(encoding))
+    told = run("schedules", "import", "crontab", str(tmp_path / "crontab"))
+    assert told.stdout == '0 2 * * * jobguard run --once backup --cron "0 2 * * *" -- ./backup\n'
+
+
+def test_an_endless_crontab_is_refused_at_once(run: Run) -> None:
+    told = run("schedules", "import", "crontab", "/dev/zero")
+    assert (told.exit_code, told.stdout) == (2, "")
+    assert "1 MiB at most" in told.stderr
+
+
+@pytest.mark.parametrize(
+    ("program", "zoned"), [(b"\x7fELF MAILTO CRON_TZ", True), (b"\x7fELF MAILTO", False)]
+)
+def test_the_import_says_what_this_hosts_cron_makes_of_zones(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: bytes, zoned: bool
+) -> None:
+    (tmp_path / "crond").write_bytes(program)
+    monkeypatch.setattr("jobguard.cli.import_crontab._DAEMONS", (tmp_path / "none", tmp_path / "crond"))
+    (tmp_path / "crontab").write_text("TZ=Asia/Dili\nCRON_TZ=Asia/Baku\n0 2 * * * ./backup\n@reboot ./warm\n")
+    told = run("schedules", "import", "crontab", str(tmp_path / "crontab"))
+    assert ("--zone Asia/Baku" in told.stdout) is zoned
+    for note in ("Lines not converted: 1", "starts them by the host's zone", "CRON_TZ"):
+        assert note in told.stderr
+
+
 def test_an_unknown_user_may_be_a_program(run: Run, tmp_path: Path) -> None:
     (tmp_path / "cron.d").mkdir()
     crontab, of_the_system = tmp_path / "crontab", tmp_path / "cron.d" / "shop"

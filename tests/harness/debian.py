@@ -27,6 +27,8 @@ NGINX = ("nginx", "usr/sbin/nginx")
 FAKETIME = ("libfaketime", "usr/lib")
 CHROMIUM = ("chromium-headless-shell", "usr/lib/chromium/chromium-headless-shell")
 SYSTEMD_ANALYZE = ("systemd", "usr/bin/systemd-analyze")
+BUSYBOX = ("busybox", "usr", "sid")  # that of Debian 12 has no crond
+FAKEROOT = ("fakeroot", "usr")
 CURL = ("curl", "usr/bin/curl")
 POSTGRESQL = ("postgresql", "usr/lib/postgresql")
 MARIADB = ("mariadb-server-core", "usr")
@@ -37,6 +39,8 @@ _WITH = {  # unpacked into the same folder
         *("erlang-snmp", "erlang-ssl", "erlang-syntax-tools", "erlang-tftp", "erlang-tools", "erlang-xmerl"),
         "libsctp1",
     ),
+    "busybox": ("libc6",),  # which is newer than the machine's
+    "fakeroot": ("libfakeroot",),
     "wrk": ("libluajit-5.1-2",),
     "chromium-headless-shell": ("fonts-liberation",),
 }
@@ -131,7 +135,7 @@ def _run(*command: str, cwd: str) -> str:
 if __name__ == "__main__":
     for each in (
         *(ETCD_3_4, ETCD_NOW, ETCDCTL, STRACE, LIBUNWIND, PROMETHEUS, RABBITMQ),
-        *(WRK, CHROMIUM, NGINX, FAKETIME, SYSTEMD_ANALYZE, CURL, POSTGRESQL, MARIADB),
+        *(WRK, CHROMIUM, NGINX, FAKETIME, SYSTEMD_ANALYZE, CURL, POSTGRESQL, MARIADB, BUSYBOX, FAKEROOT),
     ):
         try:
             program(*each)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from jobguard.jobs.crontab_file import converted, names_users
+from jobguard.jobs.crontab_file import COMMAND_MAX, Daemon, converted, names_users
 
 
 @pytest.mark.parametrize(
@@ -108,3 +108,90 @@ def test_the_user_of_a_line_stays_before_the_command() -> None:
         once == f"MAILTO=root\n{wanted}# Not converted: it names no user, or no command\n5 * * * * nobody\n"
     )
     assert converted(once, users=True) == once
+
+
+@pytest.mark.parametrize(
+    ("command", "wanted"),
+    [
+        ("exec /bin/echo hi", "sh -c 'exec /bin/echo hi'"),
+        ("command ls", "sh -c 'command ls'"),
+        (". ./rc", "sh -c '. ./rc'"),
+        ("source ./rc", "sh -c 'source ./rc'"),
+        ("ls {a,b}", "sh -c 'ls {a,b}'"),
+        (r"date +\%F", r"sh -c 'date +\%F'"),
+        (r"echo a\\%b", r"sh -c 'echo a\\'%b"),
+        ("a >log # it's 100% done", "sh -c 'a >log' # it's 100% done"),
+        ("echo 'a # b'", """sh -c 'echo '"'"'a # b'"'"''"""),
+        ("./poll &", "./poll"),
+        ("(sleep 4; ./poll) >/dev/null 2>&1 &", "sh -c '(sleep 4; ./poll) >/dev/null 2>&1'"),
+        ("a & b & wait", "sh -c 'a & b & wait'"),
+        ('curl "localhost/?a&b" && c >&2', """sh -c 'curl "localhost/?a&b" && c >&2'"""),
+    ],
+)
+def test_a_command_keeps_its_meaning(command: str, wanted: str) -> None:
+    assert converted(f"0 2 * * * {command}\n").endswith(f'"0 2 * * *" -- {wanted}\n')
+
+
+@pytest.mark.parametrize(
+    ("command", "why"),
+    [
+        ("a & b", "leaves work in the background"),
+        ("a & b &", "leaves work in the background"),
+        ("(a &)", "leaves work in the background"),
+        ("a &>/dev/null", "write >FILE 2>&1"),
+        ("echo backup-$(date +%F).tgz", "not in busybox"),
+        ("date +%F", "not in busybox"),
+        ("printf %s a >log", "not in busybox"),
+        ("echo " + "x" * 965, "move it into a script"),
+        ("echo " + "x" * 100 * COMMAND_MAX, "move it into a script"),
+        ("cd / && run-parts --report /etc/cron.hourly", "each host needs"),
+        ("&", "no command"),
+        ("%input", "no command"),
+    ],
+    ids=lambda text: text[:30],
+)
+def test_a_line_that_would_not_work_stays_and_says_why(command: str, why: str) -> None:
+    comment, line = converted(f"0 2 * * * {command}\n").splitlines()
+    assert comment.startswith("# Not converted: ")
+    assert why in comment
+    assert line == f"0 2 * * * {command}"
+
+
+def test_the_options_of_cronie_stay_with_cron() -> None:
+    wanted = '-0 2 * * sat-sun root -n jobguard run --once true --cron "0 2 * * sat-sun" -- /usr/bin/true\n'
+    assert converted("-0 2 * * sat-sun root -n /usr/bin/true\n", users=True) == wanted
+
+
+@pytest.mark.parametrize("gap", ["\f", "\u2028", "\x85", "\r"])
+def test_only_a_newline_ends_a_comment(gap: str) -> None:
+    comment = f"# old:{gap}0 2 * * * ./purge\n"
+    assert converted(comment) == comment
+
+
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [
+        ("cd /srv/a && ./manage.py clearsessions", "manage-clearsessions"),
+        ("cd /srv/a && python3 manage.py send_invoices --all", "manage-send_invoices"),
+        ("source ~/env/bin/activate; php artisan schedule:run", "artisan-schedule-run"),
+    ],
+)
+def test_a_subcommand_is_part_of_the_name(command: str, name: str) -> None:
+    assert f"--once {name} " in converted(f"0 * * * * {command}\n")
+
+
+def test_the_zone_is_the_one_that_cron_uses() -> None:
+    def zones(daemon: Daemon) -> list[str]:
+        crontab = "0 1 * * * ./a\nTZ=America/New_York\n0 2 * * * ./b\nCRON_TZ=Asia/Tokyo\n0 3 * * * ./c\n"
+        lines = converted(crontab, daemon=daemon).splitlines()[::2]
+        return [line.partition("--zone ")[2].partition(" ")[0] for line in lines]
+
+    assert zones(Daemon("Europe/Berlin", knows_cron_tz=True)) == ["", "Europe/Berlin", "Asia/Tokyo"]
+    assert zones(Daemon("Europe/Berlin", knows_cron_tz=False)) == ["", "Europe/Berlin", "Europe/Berlin"]
+    assert "has no name" in converted("TZ=UTC\n0 2 * * * ./b\n", daemon=Daemon(""))
+
+
+def test_many_equal_lines_get_their_names_without_a_search() -> None:
+    """Trying each number from 2 for each line would take minutes."""
+    lines = converted("* * * * * a\n" * 20_000).splitlines()
+    assert "--once a-20000 " in lines[-1]
