@@ -7,10 +7,11 @@ the last run matters only when a row is new or was changed. After that, the stor
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 
-from jobguard.jobs.times import GRACE, At, Cron, Every, Times, latest, within
+from jobguard.jobs.times import At, Cron, Every, Times, latest, within
 
 _ANCHOR = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND, _INSTANT = timedelta(seconds=1), timedelta(microseconds=1)
+_EDIT_DELAY = timedelta(seconds=5)  # between an edit and the reading that finds it
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,7 +37,7 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, *, is_new
     """Return the planned times of a row whose schedule says `said`.
 
     `stored` has the times by which the row has been planned so far, if there are any. `is_new` says that
-    no job of this name was ever planned.
+    no jobguard beat has planned the row before, under any name.
     """
     start = row.start and _rounded_up(row.start)
     after = min(row.last_run or row.changed or now, now)
@@ -51,7 +52,7 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, *, is_new
     if row.once:
         return _one_run(times, after, stored, now)
     if not is_new:  # it was edited or enabled again, and that must not start an extra run
-        after = max(after, now - GRACE)
+        after = max(after, now - _EDIT_DELAY)
     return Settled(times, _before_owed_run(times, after, now))
 
 

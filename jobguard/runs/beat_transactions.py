@@ -115,7 +115,7 @@ def reopen(
     occurrence, key = record.occurrence, keys.open(record.occurrence)
     also = list(put_attempt(keys, occurrence, attempt))
     if attempt is not None and attempt.ended is not None:
-        also.append(tell_callers(keys, seen.record, f"lost: {attempt.error}", attempt.ended))
+        also += tell_callers(keys, seen.record, f"lost: {attempt.error}", attempt.ended)
     return put_as_leader(fence, key, record, _unclaimed_as_seen(keys, seen), also)
 
 
@@ -130,7 +130,7 @@ def close(
         *put_attempt(keys, occurrence, attempt),
     ]
     if done.verdict is not Verdict.UNCLAIMED:  # a worker without jobguard may store a result of such a run
-        also.append(tell_callers(keys, seen.record, f"{done.verdict}: {done.reason}", done.finished))
+        also += tell_callers(keys, seen.record, f"{done.verdict}: {done.reason}", done.finished)
     return put_as_leader(fence, keys.done(occurrence), done, _unclaimed_as_seen(keys, seen), also)
 
 

@@ -220,7 +220,7 @@ def release(
             delete_op(active),
             *outcome,
             *put_attempt(keys, occurrence, attempt),
-            tell_callers(keys, seen.record, f"released by {audit.by}: {audit.reason}", audit.at),
+            *tell_callers(keys, seen.record, f"released by {audit.by}: {audit.reason}", audit.at),
             put_op(entry, encode(audit)),
         ),
         failure=(get_op(entry),),

@@ -216,7 +216,7 @@ def settle(
     """
     compare = (*_unclaimed(keys, occurrence, n, r, identity), *open_at(keys, occurrence, n, r))
     reason = f"{done.verdict}: {done.reason}"
-    told = (tell_callers(keys, unanswered, reason, done.finished),) if unanswered else ()
+    told = tell_callers(keys, unanswered, reason, done.finished) if unanswered else ()
     return only_if(compare, *put_verdict(keys, occurrence, done), *told)
 
 

@@ -201,10 +201,14 @@ def put_attempt(keys: Keys, occurrence: Occurrence, attempt: Attempt | None) -> 
     return (put_op(keys.attempt(occurrence, attempt.n, attempt.r), encode(attempt)),)
 
 
-def tell_callers(keys: Keys, given_up: Open, reason: str, at: datetime) -> RequestOp:
+def tell_callers(keys: Keys, given_up: Open, reason: str, at: datetime) -> tuple[RequestOp, ...]:
     """Have the leading beat tell the callers of the open attempt that no worker stores its result."""
-    key = keys.unanswered(given_up.task_id or task_id(keys.namespace, given_up.occurrence, given_up.n))
-    return put_op(key, encode(Unanswered(task=given_up.task, reason=reason, at=at)))
+    if given_up.task_id:
+        # The scheduler that chose the id keeps its own records of the task. A beat lacks their details,
+        # and would overwrite them.
+        return ()
+    key = keys.unanswered(task_id(keys.namespace, given_up.occurrence, given_up.n))
+    return (put_op(key, encode(Unanswered(task=given_up.task, reason=reason, at=at))),)
 
 
 def kvs(answer: TxnResponse, position: int) -> tuple[KeyValue, ...]:

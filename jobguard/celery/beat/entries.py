@@ -84,9 +84,8 @@ class Job:
     since: datetime | None = None  # the runs after this time are owed
 
     def settled(self, stored: StoredSchedule | None, now: datetime, *, is_new: bool) -> "Job":
-        """Return the job with its planned times. Those of a row may depend on its `stored` definition."""
-        if self.row is None:
-            return self
+        """Return the job of a row with its planned times, which may depend on its `stored` definition."""
+        assert self.row is not None
         before = planned_times(stored) if stored and not stored.finished else None
         found = settle(self.times, self.row, before, now, is_new=is_new)
         return replace(self, times=found.times, since=found.since, former_fingerprint="")

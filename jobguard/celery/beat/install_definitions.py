@@ -25,7 +25,7 @@ from jobguard.jobs.times import DAY, next_look
 from jobguard.operate.audited import store_time
 from jobguard.runs import deploy_transactions
 from jobguard.runs.keys import Keys, cluster_name
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import decode_known, encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, Identity, StoredSchedule
 from jobguard.runs.restore import first_cursor, is_from_backup, start_of_new_times
@@ -75,6 +75,7 @@ class Definitions:
     _owner: Identity | None = None
     _deploy: Seen[Deploy] | None = None
     _is_ours_in_force: bool = False
+    _has_planned_rows: bool = False  # whether a beat has installed jobs from `source` before
     _stored: dict[str, StoredRecords] = field(default_factory=dict)
     _removed: dict[str, Job] = field(default_factory=dict)
     _finished: dict[str, datetime] = field(default_factory=dict)  # until when each stays in the schedule
@@ -102,6 +103,11 @@ class Definitions:
                 "another project's, set jobguard_namespace in one of the two"
             )
         names = [*self.code, *sorted((schedules.keys() | removed.keys()) - self.code.keys())]
+        if self.source != CODE:
+            planned = (kv.value for name, kv in schedules.items() if name in parts[1])
+            self._has_planned_rows = any(
+                each.source == self.source for each in decode_known(planned, StoredSchedule)
+            )
         self._stored = {name: tuple(part.get(name) for part in parts) for name in names}
         return names
 
@@ -184,6 +190,7 @@ class Definitions:
         """Read a job's records from the store again, and choose by which definition to plan it."""
         parts = (self.keys.schedule, self.keys.cursor, self.keys.control, self.keys.removed)
         answer = self.client.txn(success=[get_op(key(name)) for key in parts])
+        self._has_planned_rows |= self._is_ours_in_force  # at the latest in `begin`
         self._stored[name] = tuple(first(answer, position) for position in range(len(parts)))
         if installation := self.choose(name, now):
             self.install([installation])
@@ -205,14 +212,15 @@ class Definitions:
         Otherwise, put the job into `jobs` if this beat can plan it.
         """
         schedule_kv, cursor_kv, control_kv, removed_kv = self._stored[name]
-        before = self.find_job(name)
         for known in (self.cursors, self.jobs, self._removed, self._finished):
             known.pop(name, None)
         self.shadowed.discard(name)
         old, cursor = see(schedule_kv, StoredSchedule), see(cursor_kv, Cursor)
         self.controls[name] = see(control_kv, Control)
         own = self.code.get(name)
-        own = own and own.settled(old.record if old else None, now, is_new=cursor is None)
+        if own and own.row:
+            was_renamed = self._has_planned_rows and own.row.last_run is not None
+            own = own.settled(old.record if old else None, now, is_new=cursor is None and not was_renamed)
         if old and old.record.made_at_run_time:
             if own:
                 self.shadowed.add(name)
@@ -227,7 +235,7 @@ class Definitions:
         elif (
             self._is_ours_in_force and old and cursor and self._has_just_ended(old.record, cursor.record, now)
         ):
-            self._finish(old, cursor, before)
+            self._finish(old, cursor)
         elif self._is_ours_in_force and old:
             self._withdraw(name, old, now)
         elif old:
@@ -241,7 +249,7 @@ class Definitions:
         times = planned_times(record) if record.source == self.source != CODE else None
         return times is not None and next_look(times, cursor.nominal) is None and now < cursor.nominal + DAY
 
-    def _finish(self, old: Seen[StoredSchedule], cursor: Seen[Cursor], before: Job | None) -> None:
+    def _finish(self, old: Seen[StoredSchedule], cursor: Seen[Cursor]) -> None:
         """Keep a job in the schedule after its last run, which may yet need a rerun, or may have failed."""
         if not old.record.finished:
             record = msgspec.structs.replace(old.record, finished=True)
@@ -252,7 +260,7 @@ class Definitions:
                 raise Stale(record.job)
             old = Seen(record, outcome.revision)
         self._finished[old.record.job] = cursor.record.nominal + DAY
-        self._adopt(stored_job(old.record) if old.record.portable else before, old, cursor)
+        self._adopt(stored_job(old.record), old, cursor)
 
     def finished_long_ago(self, now: datetime) -> list[str]:
         """Return the finished jobs that `reload` would now withdraw."""
@@ -331,7 +339,7 @@ class Definitions:
             self.client,
             deploy_transactions.withdraw(self.keys, self.fence, name, old.mod_revision, **audited),
         )
-        logger.info("jobguard: %s is no beat entry any more and is no longer planned", name)
+        logger.info("jobguard: %s is no longer in the schedule, and is no longer planned", name)
 
     def _audited(
         self, name: str, now: datetime, before: StoredSchedule | None, after: StoredSchedule | None

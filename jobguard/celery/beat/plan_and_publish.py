@@ -58,6 +58,7 @@ class Sent(Enum):
 
     YES = auto()
     NO = auto()  # not even tried, because there is no connection to the broker
+    NOT_YET = auto()  # not tried, for a reason that concerns this job alone
     MAYBE = auto()
     UNANSWERED = auto()  # perhaps sent, but the broker is silent or gone, so the next message has to wait
 
@@ -410,7 +411,9 @@ class Leader:
         sent = self.publish(record, job)
         if sent in (Sent.NO, Sent.UNANSWERED):
             self._broker_away_until = self.clock() + _WITHOUT_BROKER  # each try may take seconds
-        if sent is not Sent.NO:
+        if sent is Sent.NOT_YET:
+            self._paused[message] = self.clock() + _WITHOUT_BROKER
+        elif sent is not Sent.NO:
             self._attempted.add(message)
         if sent in (Sent.MAYBE, Sent.UNANSWERED):
             self._paused[message] = self.clock() + AFTER_FAILURE

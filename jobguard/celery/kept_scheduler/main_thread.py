@@ -30,7 +30,7 @@ logger = get_logger("jobguard.beat")
 T = TypeVar("T")
 
 _ROUND_S = 1.0
-_TICK_S = 2.0
+_TICK_S = 5.0
 _READING_SHARE = 0.015
 """Of a core. Readings that no change has asked for are spaced so that they take no more."""
 _READING_PAUSE_MAX_S = 30.0

@@ -146,7 +146,8 @@ class Planner(Scheduler):
         return sent
 
     def _send(self, record: Open, job: Job, producer: Any) -> Sent | OwnMessage:
-        if job.row is None or not self._main.source.sends_itself:
+        is_in_store_alone = job.stored is not None and not job.stored.portable  # such as a finished one-off
+        if job.source != self._source or not (self._main.source.sends_itself or is_in_store_alone):
             return super()._send(record, job, producer)
         sending = self._main.call(partial(self._send_through_scheduler, record, job))
         try:
@@ -161,10 +162,14 @@ class Planner(Scheduler):
             logger.error("jobguard: %s could not send %s: %s", self._source, job.name, error)
             return self._after_failure(error)
 
-    def _send_through_scheduler(self, record: Open, job: Job) -> OwnMessage:
+    def _send_through_scheduler(self, record: Open, job: Job) -> Sent | OwnMessage:
         """This runs in the main thread."""
         source = self._main.source
-        entry = source.entry_to_send(job)
+        try:
+            entry = source.entry_to_send(job)
+        except Exception as error:  # noqa: BLE001 - each database has errors of its own
+            logger.error("jobguard: %s is sent later, because its entry cannot be read: %s", job.name, error)
+            return Sent.NOT_YET
         if entry is None:
             return OwnMessage(unguarded=f"{self._source} no longer has this entry, so it sent no message")
         options = self._timed(record, entry.options or {})

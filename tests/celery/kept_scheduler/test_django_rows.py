@@ -40,6 +40,18 @@ def test_rows_that_are_added_edited_disabled_and_deleted_take_effect(project: Ma
     assert Verdict.MISSED not in {each.verdict for each in shop.verdicts("work")}
 
 
+def test_only_the_first_leader_catches_up_what_a_row_has_missed(project: Make) -> None:
+    shop = project("with_django")
+    shop.django("add('overdue', every=3600, last_run_at=after(-5000))")
+    shop.leading_beat()
+    shop.beats.wait_for_messages(1)
+    until(lambda: shop.django("row('overdue').get().total_run_count"), "the run is counted")
+
+    shop.django("row('overdue').update(name='renamed', last_run_at=after(-5000))")  # as after a pause
+    until(lambda: "renamed" in shop.stored(), "it is planned under its new name")
+    assert shop.stored()["renamed"].since > datetime.now(UTC) - timedelta(seconds=1000)
+
+
 def test_each_kind_of_row_gets_its_times_and_its_message(project: Make) -> None:
     shop = project("with_django")
     for row in (
@@ -97,6 +109,25 @@ def test_a_one_off_runs_once_is_disabled_and_runs_again_when_it_is_enabled(proje
     shop.leading_beat()
     until(lambda: shop.ran("once") and shop.stored()["once"].finished, "it has run again")
     assert len(shop.bodies("once")) == 2
+
+
+def test_a_subclass_sends_its_own_messages_after_an_outage_and_for_a_finished_one_off(project: Make) -> None:
+    shop = project("with_django")
+    shop.variables["CELERY_BEAT_SCHEDULER"] = f"{shop.app}:NotingScheduler"
+    shop.django("add('once', at=after(0))")
+    shop.worker()
+    first = shop.leading_beat()
+    until(lambda: shop.ran("once") and shop.stored()["once"].finished, "it has run")
+    first.stop()
+    second = shop.leading_beat()
+
+    shop.sql(f"ALTER TABLE {TABLE} RENAME TO gone")
+    schedules.trigger(shop.client, "once", actor=ACTOR)
+    until(lambda: "once is sent later" in second.log, "the beat has tried")
+    shop.sql(f"ALTER TABLE gone RENAME TO {TABLE}")
+    until(lambda: shop.ran("once") == 2, "the triggered run has run")
+    assert len(shop.journal("ticket")) == 2
+    assert "sent again" not in second.log
 
 
 def test_a_row_ends_quietly_when_it_expires(project: Make) -> None:

@@ -13,6 +13,7 @@ from jobguard.celery.kept_scheduler.choose import is_kept
 from jobguard.errors import ConfigurationError
 from jobguard.runs import recovery, state
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.transaction_parts import tell_callers
 from tests.celery.kept_scheduler.conftest import Project
 from tests.harness.workers import until
 
@@ -102,6 +103,9 @@ def test_a_run_is_not_sent_twice_because_that_would_write_a_second_ticket(projec
         now=record.nominal + timedelta(minutes=20),
     )
     assert isinstance(step, recovery.Wait)
+    assert not tell_callers(
+        shop.bench.keys, record, "lost", record.nominal
+    )  # the ticket is not ours to change
 
 
 def test_runs_without_our_header_end_as_unclaimed_and_doctor_says_why(project: Make) -> None:

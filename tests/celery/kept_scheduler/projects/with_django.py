@@ -8,7 +8,7 @@ import django
 from celery import signals
 from django.conf import settings
 
-from tests.celery.kept_scheduler.projects.common import make_app
+from tests.celery.kept_scheduler.projects.common import make_app, note
 
 settings.configure(
     INSTALLED_APPS=["django_celery_beat"],
@@ -20,6 +20,21 @@ settings.configure(
 app = make_app()
 signals.import_modules.connect(lambda **_: django.setup(), weak=False)  # as late as Celery's fixup does it
 app.conf.beat_scheduler = "django_celery_beat.schedulers:DatabaseScheduler"
+
+
+def __getattr__(name):
+    """Offer a scheduler that sends its own messages. Its base can be imported only once Django is set up."""
+    if name != "NotingScheduler":
+        raise AttributeError(name)
+    from django_celery_beat.schedulers import DatabaseScheduler
+
+    class NotingScheduler(DatabaseScheduler):
+        def apply_async(self, entry, **how):
+            note(ticket=entry.model.pk)
+            return super().apply_async(entry, **how)
+
+    return NotingScheduler
+
 
 if __name__ == "__main__":
     django.setup()
