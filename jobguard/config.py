@@ -11,9 +11,11 @@ from urllib.parse import unquote
 import msgspec
 
 from jobguard.client import Client, shared
+from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import segment
 from jobguard.etcd.wire import KeyValue
 from jobguard.mirror import Mirror
+from jobguard.nested_json import TooDeep, encode_json, read_json
 from jobguard.typed_config import trimmed_prefix
 
 OnChange = Callable[[str, Any], None]
@@ -103,7 +105,7 @@ class Config(MutableMapping[str, Any]):
 
 def write_value(value: Any) -> bytes:
     """Encode a value for the store. Raises TypeError if JSON cannot express it."""
-    return msgspec.json.encode(value)
+    return encode_json(value)
 
 
 def editable_text(value: Any) -> str:
@@ -115,6 +117,24 @@ def editable_text(value: Any) -> str:
     if text and text == value == read_value(text.encode()):
         return text
     return msgspec.json.format(write_value(value), indent=2).decode()
+
+
+def typed_value(text: str) -> Any:
+    """Read a value that an operator has typed. What is not JSON is text. Raises ConfigurationError."""
+    try:
+        return read_json(text.encode())
+    except UnicodeEncodeError:
+        raise ConfigurationError("the value must be valid UTF-8: check your terminal's encoding") from None
+    except msgspec.DecodeError:
+        return text
+
+
+def operators_value(stored: bytes) -> Any:
+    """Decode a stored value for operators. A value that is nested too deeply for that is shown as text."""
+    try:
+        return read_json(stored)
+    except (msgspec.DecodeError, UnicodeDecodeError, TooDeep):
+        return stored.decode(errors="replace")
 
 
 def read_value(stored: bytes) -> Any:

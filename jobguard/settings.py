@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 from jobguard.celery import compat
 from jobguard.errors import ConfigurationError
 from jobguard.misspelt_names import misspelt, misspelt_variable
+from jobguard.nested_json import TOO_DEEP, TooDeep, is_too_deep
 
 _PREFIX = "jobguard_"
 
@@ -111,6 +112,8 @@ def _jobs(value: Any) -> Mapping[str, Mapping[str, Any]]:
             value = json.loads(value)
         except ValueError as error:
             raise ValueError(f"JSON is needed: {error}") from None
+    if is_too_deep(value):
+        raise TooDeep
     if not isinstance(value, Mapping) or not all(isinstance(each, Mapping) for each in value.values()):
         raise ValueError('a mapping is needed: {"<beat entry>": {"<policy>": value}, "*": {…}}')
     return value
@@ -272,6 +275,8 @@ def _look_up(name: str, configured: Any) -> tuple[str, Any]:
 def _checked(source: str, value: Any, read: Callable[[Any], Any], *, secret: bool) -> Any:
     try:
         return read(value)
+    except (RecursionError, TooDeep):  # the value is left out, because it cannot be printed either
+        raise ConfigurationError(f"{source} is {TOO_DEEP}") from None
     except (ValueError, TypeError) as error:
         shown = source if secret else f"{source} = {value!r}"
         raise ConfigurationError(f"{shown} cannot be used: {error}") from None

@@ -33,6 +33,7 @@ from jobguard.etcd.txn import compare_mod, name_of, put_op, segment
 from jobguard.etcd.wire import KeyValue
 from jobguard.host.struct_types import study
 from jobguard.mirror import Mirror
+from jobguard.nested_json import encode_json
 from jobguard.runs.audited_change import audited_change
 from jobguard.runs.keys import Keys
 from jobguard.runs.masking import kept_text
@@ -104,7 +105,7 @@ class TypedConfig(Generic[T]):
         given |= fields
         if unknown := given.keys() - self._stored_names.keys():
             raise ConfigurationError(f"{self.kind.__name__} has no field {min(unknown)!r}")
-        wanted = {self._stored_names[name]: msgspec.json.encode(value) for name, value in given.items()}
+        wanted = {self._stored_names[name]: encode_json(value) for name, value in given.items()}
         while (revision := self._write(wanted)) is None:
             pass  # another program wrote first, so look at the values again
         if revision:
@@ -174,8 +175,8 @@ class TypedConfig(Generic[T]):
 
     def _validated(self, values: Mapping[str, Any]) -> T:
         try:
-            return msgspec.json.decode(msgspec.json.encode(values), type=self.kind)
-        except msgspec.ValidationError as error:
+            return msgspec.json.decode(encode_json(values), type=self.kind)
+        except (msgspec.ValidationError, RecursionError) as error:
             raise ConfigurationError(str(error)) from None
 
     # --- writing ---

@@ -52,6 +52,7 @@ jobguard.fencing
 jobguard.etcd
 jobguard.host jobguard.settings
 jobguard.celery.compat jobguard.celery.current
+jobguard.nested_json
 jobguard.errors jobguard.misspelt_names jobguard.celery.protocols
 
 jobguard_store.grpc

@@ -4,7 +4,7 @@ import click
 
 from jobguard import observe
 from jobguard.cli.command import REASON, Invocation, by_cli, command, page_options, print_table, utc
-from jobguard.config import read_value
+from jobguard.config import typed_value
 from jobguard.etcd.wire import Event
 from jobguard.observe import ConfigEntry, Difference, to_json
 from jobguard.observe.facts.audit import shown_value
@@ -53,7 +53,7 @@ def _print_entries(entries: list[ConfigEntry]) -> None:
 @REASON
 def put(call: Invocation, key: str, value: str, reason: str) -> None:
     """Set KEY to VALUE. If VALUE is not JSON, it is plain text."""
-    audit = put_config(call.client, key, read_value(value.encode()), actor=by_cli(reason))
+    audit = put_config(call.client, key, typed_value(value), actor=by_cli(reason))
     call.answer(lambda: observe.config_value(call.client, key), lambda: click.echo(f"{key} = {audit.after}"))
 
 

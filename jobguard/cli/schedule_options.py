@@ -10,6 +10,7 @@ import msgspec
 
 from jobguard.cli.command import REASON, Invocation, command
 from jobguard.jobs.host_times import seconds_in
+from jobguard.nested_json import TooDeep, read_json
 from jobguard.operate.definition import Definition
 
 JSON = "JSON"
@@ -54,7 +55,9 @@ def definition_command(group: click.Group, epilog: str) -> Callable[[Callable[..
 def _read_json(kind: type) -> Callable[[click.Context, click.Parameter, str | None], Any]:
     def read(ctx: click.Context, parameter: click.Parameter, text: str | None) -> Any:
         try:
-            return None if text is None else msgspec.json.decode(text, type=kind)
+            return None if text is None else read_json(text, kind)
+        except TooDeep as error:
+            raise click.BadParameter(str(error)) from None
         except msgspec.DecodeError as error:
             raise click.BadParameter(f"JSON is needed: {error}") from None
 

@@ -2,9 +2,10 @@
 
 from jobguard import observe
 from jobguard.client import Client
-from jobguard.config import read_value, write_value
+from jobguard.config import operators_value, write_value
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
+from jobguard.nested_json import TooDeep, is_too_deep
 from jobguard.observe.facts.config import config_key
 from jobguard.operate.audited import Actor, commit, commit_all
 from jobguard.operate.schedules import NAME_BYTES_MAX
@@ -34,6 +35,8 @@ def put_config(
     """
     if not key:
         raise ConfigurationError("a configuration value needs a name")
+    if is_too_deep(value):
+        raise TooDeep
     full = config_key(Keys(client.namespace), key)
     before = client.get(full)
     if before is None and len(key.encode()) > NAME_BYTES_MAX:
@@ -41,7 +44,7 @@ def put_config(
     if revision not in (None, before.mod_revision if before else 0):
         raise ValueChanged(observe.config_value(client, key))
     if revision and before:
-        value = restored({key: value}, {key: read_value(before.value)})[key]
+        value = restored({key: value}, {key: operators_value(before.value)})[key]
     if is_masked(value):
         raise ConfigurationError(f"{MASK} stands for a secret, but {key} has none there: write the value out")
     replaced = before.value.decode(errors="replace") if before else ""

@@ -9,6 +9,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import STORED_POLICIES, Policy, chosen
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron, within
+from jobguard.nested_json import TOO_DEEP, is_too_deep
 from jobguard.runs.masking import MASK, is_masked
 from jobguard.runs.records.schedule import RUN_TIME, StoredSchedule
 
@@ -68,13 +69,12 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
                 f"{', '.join(sorted(foreign))}: cannot be chosen at run time; "
                 f"{', '.join(STORED_POLICIES)} can"
             )
-        try:
-            if is_masked([self.args, self.kwargs, self.options]):
-                raise ConfigurationError(
-                    f"{MASK} stands for a secret, but none is stored there: write the value out"
-                )
-        except RecursionError:
-            raise ConfigurationError("the arguments are nested too deeply to be shown") from None
+        if any(map(is_too_deep, (self.args, self.kwargs, self.options, self.policy))):
+            raise ConfigurationError(f"the arguments are {TOO_DEEP}")
+        if is_masked([self.args, self.kwargs, self.options]):
+            raise ConfigurationError(
+                f"{MASK} stands for a secret, but none is stored there: write the value out"
+            )
         times, policy = self.times(), chosen(self.policy, Policy(), "policy")
         said = {"dst": self.dst} if self.dst and isinstance(times, Cron) else {}
         record = StoredSchedule(

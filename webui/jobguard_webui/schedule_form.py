@@ -12,6 +12,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.jobs.host_times import period_text, seconds_in
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.jobs.times import At, Cron, Every, cron
+from jobguard.nested_json import TooDeep, read_json
 from jobguard.operate.definition import Definition
 from jobguard_webui.formats import in_zone
 from jobguard_webui.viewer_zone import viewer_zone
@@ -201,8 +202,10 @@ def _read_json(form: Mapping[str, str], name: str, kind: type, example: str) -> 
     if not text:
         return kind()
     try:
-        return msgspec.json.decode(text, type=kind)
-    except (msgspec.DecodeError, RecursionError):
+        return read_json(text, kind)
+    except TooDeep as error:
+        raise WrongField(name, str(error)) from None
+    except msgspec.DecodeError:
         raise WrongField(name, f"{example} is needed, in JSON") from None
 
 

@@ -5,7 +5,7 @@ from datetime import datetime
 import msgspec
 
 from jobguard.client import Client
-from jobguard.config import editable_text, read_value
+from jobguard.config import editable_text, operators_value
 from jobguard.observe.consistent_reads import Page
 from jobguard.observe.facts.schedule_changes import latest, what
 from jobguard.runs.masking import masked
@@ -81,4 +81,4 @@ def _what(record: Audit) -> str:
 
 def shown_value(key: str, stored: str) -> str:
     """Return a stored configuration value with its secrets masked, or nothing if there was no value."""
-    return editable_text(masked({key: read_value(stored.encode())})[key]) if stored else ""
+    return editable_text(masked({key: operators_value(stored.encode())})[key]) if stored else ""

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from jobguard.client import Client
-from jobguard.config import read_value
+from jobguard.config import operators_value
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.observe.consistent_reads import NotFound, Page, cut, read, to_json, under
 from jobguard.observe.facts.audit import shown_value
@@ -65,7 +65,7 @@ def config_entry(keys: Keys, kv: KeyValue, refused: Iterable[KeyValue] = ()) -> 
     records = decode_known((each.value for each in refused), RefusedConfig)
     return ConfigEntry(
         key=key,
-        value=read_value(kv.value),
+        value=operators_value(kv.value),
         revision=int(kv.mod_revision),
         refused_by=[
             ConfigRefusal(**msgspec.structs.asdict(each)) for each in records if each.prefix == above

@@ -22,6 +22,7 @@ from werkzeug.exceptions import BadRequest, PreconditionRequired
 
 from jobguard.errors import JobguardError
 from jobguard.host.struct_types import study
+from jobguard.nested_json import TOO_DEEP
 from jobguard_webui.api.responses import json_response
 from jobguard_webui.api.wrong_values import explained
 
@@ -209,6 +210,8 @@ def _read_if_match(mark: IfMatch) -> int | None:
 def _read_body(kind: Any) -> Any:
     try:
         return msgspec.json.decode(request.get_data() or b"{}", type=kind)
-    except (msgspec.DecodeError, RecursionError) as error:
+    except RecursionError:
+        raise BadRequest(f"the body is {TOO_DEEP}") from None
+    except msgspec.DecodeError as error:
         field, why = explained(error)
         raise BadRequest(f"{field or 'the body'} cannot be used: {why}") from None

@@ -5,7 +5,7 @@ from flask.typing import ResponseReturnValue
 from werkzeug.exceptions import BadRequest
 
 from jobguard import observe
-from jobguard.config import read_value
+from jobguard.config import typed_value
 from jobguard.errors import ConfigurationError
 from jobguard.operate.config import ValueChanged, put_config
 from jobguard_webui.auth import actor, by_form
@@ -37,11 +37,11 @@ def put() -> ResponseReturnValue:
     # Not in the form, where browsers write each line end of a key as two characters. Programs may do that.
     key = request.args.get("key", form.get("key", ""))
     text, revision = form.get("value", "").strip(), hidden_number(form, "revision")
-    value = read_value(text.replace("\r\n", "\n").encode())
-    if isinstance(value, str) and text.startswith(("{", "[")) and _is_json(key):
-        why = "it is not valid JSON, as the value is now. If you want a text, put it in double quotes"
-        return _page(key, text, refused=f"Nothing was set, because {why}."), 422
     try:
+        value = typed_value(text.replace("\r\n", "\n"))
+        if isinstance(value, str) and text.startswith(("{", "[")) and _is_json(key):
+            why = "it is not valid JSON, as the value is now. If you want a text, put it in double quotes"
+            return _page(key, text, refused=f"Nothing was set, because {why}."), 422
         put_config(store().client, key, value, actor=by_form(), revision=revision)
     except (ValueChanged, observe.NotFound):
         return _page(key, text, changed=True), 412
