@@ -10,6 +10,7 @@ from flask.testing import FlaskClient
 
 from jobguard import Client
 from jobguard.observe import job_id, runs
+from jobguard.once import Turn
 from jobguard.operate.run_again import Wanted, bad_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.once import OnceJob
@@ -67,6 +68,17 @@ def test_a_failed_run_is_started_again_on_a_host(client: Client, run: Run, pages
     assert "Start it now" not in page
     assert "another host that stands by takes over" in page
     assert "No worker" not in run("runs", "show", "backup").stdout
+
+
+def test_a_run_that_no_host_takes_over_is_reported(client: Client, run: Run) -> None:
+    turn = client.once("backup", cron="0 2 * * *", zone="UTC").take()
+    assert isinstance(turn, Turn)
+    turn.session.close()  # as after SIGTERM
+    told = run("status")
+    assert told.exit_code != 0
+    assert "no other one stood by; start its command again on a host" in told.stdout
+    run_once(client, "backup")
+    assert run("status").exit_code == 0
 
 
 def test_a_job_that_no_host_starts_any_more_can_be_removed(

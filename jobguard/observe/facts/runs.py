@@ -276,6 +276,9 @@ def open_run(keys: Keys, state: RunState, record: Open) -> Run:
     )
 
 
+ABANDONED = "Its host died or was shut down, and no other one stood by; start its command again on a host."
+
+
 def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValue]) -> Iterator[Run]:
     there: dict[str, list[KeyValue]] = {}
     for kv in hosts:
@@ -284,13 +287,15 @@ def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValu
         job = decode(each.value, OnceJob)
         held = next((kv for kv in there.get(job.job, ()) if kv.key == holder_key(keys, job.job)), None)
         for run in job.runs:
-            yield _run_of_host(keys, job, run, held if run is job.runs[0] else None)
+            yield _run_of_host(keys, job, run, held if run is job.runs[0] else None, job.job in there)
 
 
-def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None) -> Run:
+def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, has_hosts: bool) -> Run:
     holder = decode(held.value, OnceHolder) if held else None
     if holder:
         why = f"{holder.where} runs it since {clock(holder.since)}."
+    elif run.holder and not run.gave_up and not has_hosts:
+        why = ABANDONED
     elif run.holder:
         why = "Its last try has ended; a host that waits for it takes over, or the next start ends it."
     else:

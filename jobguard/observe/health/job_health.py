@@ -11,7 +11,7 @@ from jobguard.jobs.times import times_of
 from jobguard.observe.consistent_reads import Page, run_id, under
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.job_summaries import JobSummaries
-from jobguard.observe.facts.runs import Run, ending, open_ranges, open_runs
+from jobguard.observe.facts.runs import ABANDONED, Run, ending, open_ranges, open_runs
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.job_summary import JobSummary, Pace, usual
@@ -106,6 +106,9 @@ class HealthCheck:
         behind: dict[str, list[Late]] = {}
         for each in lateness.found(opened, running, elections, now):
             behind.setdefault(each.job, []).append(each)
+        for run in self.runs:
+            if run.why == ABANDONED and not lateness.controls.records.get(run.job, _NO_CONTROL).pauses(now):
+                behind.setdefault(run.job, []).append(_abandoned(run, now))
         told = summaries.found(mark, ended, snapshot.cluster, snapshot.revision)
         busy = going.keys() | behind.keys() | lateness.controls.revisions.keys()
         before, self._idle = self._idle, {}
@@ -185,6 +188,13 @@ def _hanging(facts: JobHealth, summary: JobSummary, run: Run, lasting: timedelta
         lock_id=run.lock_id or "",
         host=run.host,
     )
+
+
+def _abandoned(run: Run, now: datetime) -> Late:
+    """A run of hosts gets its verdict only from the next start, which may be a month away."""
+    seconds = max(int((now - run.nominal_time).total_seconds()), 0)
+    why = run.why.removesuffix(".")
+    return Late(job=run.job, nominal_time=run.nominal_time, state="not started", seconds=seconds, why=why)
 
 
 def _late(facts: JobHealth, late: Late) -> JobHealth:
