@@ -271,7 +271,8 @@ class Once:
     def _run(self, call: partial[Any], function: Callable[[], R], wait: Wait) -> R | None:
         """Run `function`, which makes the user's `call`, if it is this process's turn."""
         mine = self._anew()
-        mine._name_work(call.func.__module__, call.func.__qualname__, _arguments(call))
+        name = getattr(call.func, "__qualname__", type(call.func).__qualname__)  # any callable will do
+        mine._name_work(getattr(call.func, "__module__", ""), name, _arguments(call))
         while isinstance(turn := mine._take_and_warn(wait), Turn):
             try:
                 with turn.as_current():
@@ -602,6 +603,6 @@ def _arguments(call: partial[Any]) -> list[object]:
     """
     given = [*enumerate(call.args), *sorted(call.keywords.items())]
     plain: list[object] = [(name, value) for name, value in given if isinstance(value, str | int)]
-    if call.func.__qualname__.endswith("<lambda>"):  # all of them have this name
+    if getattr(call.func, "__name__", "") == "<lambda>":  # all of them have this name
         plain.append(inspect.unwrap(call.func).__code__.co_names)
     return plain

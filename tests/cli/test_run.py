@@ -6,8 +6,10 @@ import signal
 import sys
 
 import pytest
+from click.testing import CliRunner
 
 from jobguard import Client, observe
+from jobguard.cli.run import run
 from jobguard.lock import holders
 from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
@@ -119,3 +121,18 @@ def test_a_mistake_in_the_options_is_our_failure(jobguard_run: Start, mistake: l
     _, told = process.communicate(timeout=60)
     assert "Error: " in told
     assert process.returncode == 125
+
+
+@pytest.mark.parametrize("kind", ["jobguard"], indirect=True)
+def test_a_command_that_hangs_is_stopped_and_frees_its_lock(client: Client, jobguard_run: Start) -> None:
+    """With a short TTL, SIGKILL follows soon."""
+    hangs = ("sh", "-c", "trap '' TERM; sleep 600")
+    process = jobguard_run("--lock", "reports", "--ttl", "4", "--timeout", "0.5", "--", *hangs)
+    assert process.communicate(timeout=60)[1].endswith("it took longer than --timeout\n")
+    assert (process.returncode, holders(client)) == (124, [])
+
+
+@pytest.mark.parametrize("text", ["0", "0s", "-1", "soon", ""])
+def test_a_timeout_is_a_time_above_zero(text: str) -> None:
+    told = CliRunner().invoke(run, ["--lock", "reports", "--timeout", text, "--", "true"])
+    assert (told.exit_code, "is not a time above zero" in told.stderr) == (125, True)

@@ -62,6 +62,8 @@ class World:
         self.dead: list[int] = []  # leases of dead hosts, which have not ended yet
         self.started: list[int] = []  # the tokens, in order
         self.completed: Counter[datetime] = Counter()  # as far as the processes know
+        self.verdicts: dict[datetime, Done] = {}
+        self.reopened = 0  # runs that a late start has tried again
         self.faults = True
         self.leases = 1000
 
@@ -70,10 +72,17 @@ class World:
     # --- the store ---
 
     def changed(self, events: Sequence[ChangeEvent]) -> None:
-        """Check that no run is given up while a host stands by for it."""
+        """Check that no run is given up while a host stands by, and only a failure gets another verdict."""
         for event in events:
             if b"/done/" in event.record.key and event.record.value:
                 done = decode(event.record.value, Done)
+                if before := self.verdicts.get(done.nominal):
+                    assert (before.verdict, before.retryable) == (Verdict.FAILED, True), (
+                        f"{done} after {before}"
+                    )
+                    assert before.n < min(done.n, self.processes[0].me.tries), f"{done} after {before}"
+                    self.reopened += 1
+                self.verdicts[done.nominal] = done
                 if done.verdict is Verdict.LOST and done.lost <= once.LOST_MAX:
                     there = [each for each in self.processes if each.me.nominal == done.nominal]
                     assert not any(each.stands_by and not each.over for each in there), done.reason
@@ -173,16 +182,17 @@ class World:
 
     def finish(self, process: Process, error: str) -> Iterator[None]:
         me, process.token = process.me, 0
+        stays = process.me.lease % 2 == 0  # or else it is a `with` block, which cannot try again
         while True:
             now = self.send(once.read(KEYS, "tick", me.nominal))
             yield
             if now is None:
                 continue
-            ending = once.end(KEYS, now, me, me.nominal, error=error, stays=True)
+            ending = once.end(KEYS, now, me, me.nominal, error=error, stays=stays)
             if ending is None or ending.transaction is None or self.send(ending.transaction):
                 if ending and not error:
                     self.completed[me.nominal] += 1
-                return ending is not None and ending.again
+                return stays and ending is not None and ending.again
             yield
 
     # --- events ---
@@ -212,6 +222,7 @@ class World:
 @pytest.mark.parametrize("part", range(4))
 def test_each_run_ends_once(part: int) -> None:
     seen: Counter[Verdict] = Counter()
+    reopened = 0
     for seed in range(50 * part, 50 * (part + 1)):
         world = World(seed)
         habits = {"queues": world.random.random() < 0.5, "tries": world.random.choice((1, 3))}
@@ -219,7 +230,7 @@ def test_each_run_ends_once(part: int) -> None:
             nominal = START + timedelta(seconds=10 * run)
             for host in range(HOSTS):
                 world.start(host, nominal, habits)
-                for _ in range(world.random.randrange(12)):
+                for _ in range(world.random.randrange(12 if seed % 2 else 40)):
                     world.event()
         world.faults = False
         for _ in range(5000):
@@ -232,12 +243,14 @@ def test_each_run_ends_once(part: int) -> None:
         left = [kv.key for kv in found.kvs if b"/once-hosts/" in kv.key]
         assert not left, f"seed {seed}: {left}"
         ended = {kv.key: (decode(kv.value, Done), kv) for kv in found.kvs if b"/done/" in kv.key}
+        reopened += world.reopened
         for done, kv in ended.values():
-            assert kv.version == 1, f"seed {seed}: {done.nominal} has two verdicts"
+            assert kv.version <= habits["tries"], f"seed {seed}: {done.nominal} has too many verdicts"
             times = world.completed[done.nominal]
             assert times <= (done.verdict is Verdict.RAN), f"seed {seed}: {done} was completed {times} times"
             seen[done.verdict] += 1
     assert {Verdict.RAN, Verdict.FAILED, Verdict.SKIPPED} <= seen.keys(), seen
+    assert reopened
 
 
 @pytest.mark.parametrize(
