@@ -22,7 +22,7 @@ OURS = set(SOURCES)
 
 # A part imports only parts of lines below its own. A module belongs to the longest name that fits it.
 LAYERS = """
-jobguard.demo jobguard.testing
+jobguard.demo jobguard.testing jobguard.apscheduler
 jobguard.celery.commands
 jobguard.celery.doctor
 jobguard.celery.old_schedules
@@ -83,6 +83,7 @@ CLOCKS_AND_IO = {"asyncio", "time", "random", "socket", "sqlite3", "sqlalchemy",
 FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard", OURS - {"jobguard"} | {"flask"}, set()),
     ("jobguard", {"sqlalchemy"}, {"jobguard.fencing.sqlalchemy", "jobguard.demo"}),
+    ("jobguard", {"apscheduler"}, {"jobguard.apscheduler"}),
     ("jobguard", {"django"}, {"jobguard.fencing.django", "jobguard.celery"}),
     ("jobguard", {"celery", "kombu", "billiard"}, {"jobguard.celery", "jobguard.demo"}),
     ("jobguard.demo", {"jobguard.demo.app"}, set()),  # users' workers load that app by its name

@@ -84,7 +84,7 @@ def in_words(times: Times, text: str) -> str:
         case Cron():
             said = _explained(" ".join(text.split()[:5])) or _explained(" ".join(times.fields))
             return said if times.either_day else said.replace(" and on ", " if it's on ")
-        case At():
+        case At() if text.startswith("once"):  # otherwise it is only the next of its times
             return "Once"
     return ""
 

@@ -33,7 +33,8 @@ from tests.harness.workers import Bench, until
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-WHOLE_PROGRAMS = ("ten-servers.md", "first-steps.md")  # tests of their own start these pages' programs
+# These pages' programs need processes of their own, or other libraries.
+WHOLE_PROGRAMS = ("ten-servers.md", "first-steps.md", "other-schedulers.md")
 CELERY = [sys.executable, "-m", "celery"]
 
 

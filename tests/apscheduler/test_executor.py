@@ -1,0 +1,390 @@
+"""Several schedulers, like those of several processes, with one store."""
+
+import asyncio
+import pickle
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from threading import Event, current_thread
+from typing import Any
+
+import pytest
+from apscheduler import events
+from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
+from apscheduler.schedulers.asyncio import AsyncIOScheduler
+from apscheduler.schedulers.background import BackgroundScheduler
+
+import jobguard
+from jobguard import schedules
+from jobguard.apscheduler import Interrupted, OnceExecutor
+from jobguard.apscheduler.start import forget_ended_jobs
+from jobguard.client import Client
+from jobguard.errors import Unavailable
+from jobguard.observe.facts import schedules as stored
+from jobguard.observe.facts.runs import runs
+from jobguard.observe.health import overdue
+from jobguard.runs.keys import Keys
+from tests.harness.ports import REFUSING
+from tests.harness.proxy import proxied
+from tests.harness.stores import Cluster, Kind, eventually
+
+EXECUTED, ERROR, MISSED = events.EVENT_JOB_EXECUTED, events.EVENT_JOB_ERROR, events.EVENT_JOB_MISSED
+SKIPPED = events.EVENT_JOB_MAX_INSTANCES
+YEARLY = {"trigger": "cron", "month": 1}
+SECOND = timedelta(seconds=1)
+DONE: list[jobguard.Run] = []
+
+
+def work(*_: object) -> str:
+    DONE.append(jobguard.current())
+    return "done"
+
+
+def now() -> datetime:
+    return datetime.now(UTC)
+
+
+class Processes:
+    """Makes schedulers, and collects how their runs end. Load does not make them miss a run."""
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self.schedulers: list[Any] = []
+        self.executors: list[OnceExecutor] = []
+        self.events: list[Any] = []
+
+    def new(self, kind: Any = BackgroundScheduler, client: Client | None = None, **how: Any) -> Any:
+        executor = OnceExecutor(client or self.client, how.pop("max_workers", 10))
+        scheduler = kind(timezone=UTC, job_defaults={"misfire_grace_time": 600}, **how)
+        scheduler.add_executor(executor)
+        scheduler.add_listener(self.events.append, EXECUTED | ERROR | MISSED | SKIPPED)
+        self.schedulers.append(scheduler)
+        self.executors.append(executor)
+        return scheduler
+
+    def with_job(self, function: Any = work, trigger: Any = None, count: int = 1, **how: Any) -> Any:
+        for _ in range(count):
+            scheduler = self.new()
+            job = scheduler.add_job(function, trigger, **how)
+            scheduler.start()
+        return job
+
+    def settle(self) -> list[int]:
+        """Wait until no job is due or running, and return the codes of all events."""
+
+        def is_idle() -> bool:
+            jobs = [job for each in self.schedulers if each.running for job in each.get_jobs()]
+            due = any(job.next_run_time and job.next_run_time <= now() for job in jobs)
+            return not due and not any(each._threads for each in self.executors)
+
+        eventually(is_idle)
+        return [event.code for event in self.events]
+
+    def stop(self) -> None:
+        for each in self.schedulers:
+            if each.running and isinstance(each, BackgroundScheduler):
+                each.shutdown()
+
+    def verdicts(self) -> list[str | None]:
+        return [run.verdict for run in sorted(runs(self.client).items, key=lambda run: run.nominal_time)]
+
+    def standing_by(self, job: str) -> int:
+        return len(self.client.prefix(Keys(self.client.namespace).prefix("once-hosts", job, "waiting")).kvs)
+
+
+@pytest.fixture
+def processes(stores: Callable[[Kind], Cluster], request: pytest.FixtureRequest) -> Iterator[Processes]:
+    DONE.clear()
+    with Client(stores("jobguard").endpoints, namespace=request.node.nodeid, timeout=30) as client:
+        processes = Processes(client)
+        yield processes
+        processes.stop()
+
+
+@pytest.fixture
+def gate(processes: Processes) -> Iterator[Event]:
+    gate = Event()
+    yield gate
+    gate.set()
+
+
+def held(gate: Event) -> None:
+    work()
+    assert gate.wait(60)
+
+
+@pytest.mark.parametrize(
+    "times",
+    [
+        {"trigger": "interval", "seconds": 0.3},
+        {"trigger": "interval", "seconds": 0.3, "jitter": 0.2},
+        {"trigger": "cron", "second": "*", "jitter": 0.5},
+    ],
+    ids=str,
+)
+def test_each_planned_time_runs_once_without_an_id(processes: Processes, times: dict[str, Any]) -> None:
+    processes.with_job(count=3, max_instances=99, coalesce=False, **times)
+    eventually(lambda: len(DONE) >= 4)
+    processes.stop()
+    step, planned = SECOND * times.get("seconds", 1), [run.nominal_time for run in DONE]
+    assert not any((each - datetime(1970, 1, 1, tzinfo=UTC)) % step for each in planned)
+    assert len(set(planned)) == len(planned) == processes.verdicts().count("ran")
+    assert len({run.job for run in DONE}) == 1
+    assert [event.retval for event in processes.events if event.code == EXECUTED] == ["done"] * len(planned)
+
+
+def test_the_pages_show_the_job_and_notice_when_it_is_late(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    processes.with_job(id="report", next_run_time=now(), jitter=3600, **YEARLY)
+    assert processes.settle() == [EXECUTED]
+    client, next_year = processes.client, datetime(now().year + 1, 1, 1, tzinfo=UTC)
+    (job,) = stored.schedules(client).items
+    assert (job.job, job.task, job.text, job.words) == (
+        "report",
+        f"{__name__}.work",
+        "cron[month='1'] UTC",
+        "",
+    )
+    monkeypatch.setattr(client, "store_time", lambda: next_year + 3500 * SECOND)
+    assert not overdue.late(client).items
+    monkeypatch.setattr(client, "store_time", lambda: next_year + 4000 * SECOND)
+    assert [each.job for each in overdue.late(client).items] == ["report"]
+
+
+@pytest.mark.parametrize("times", [YEARLY, {"trigger": "interval", "weeks": 520}], ids=str)
+def test_a_run_at_start_up_is_shared_and_one_by_hand_is_not(
+    processes: Processes, times: dict[str, Any]
+) -> None:
+    jobs = [processes.with_job(next_run_time=now(), **times) for _ in range(3)]
+    assert processes.settle() == [EXECUTED]
+    jobs[0].modify(next_run_time=now())
+    assert processes.settle() == [EXECUTED, EXECUTED]
+    eventually(lambda: len({job.next_run_time for job in jobs}) == 1, what="the common next run")
+
+
+def test_an_interval_stays_on_the_common_times_when_it_is_changed(processes: Processes) -> None:
+    soon = now() + 600 * SECOND
+    job = processes.with_job(trigger="interval", weeks=1, next_run_time=soon)
+    assert job.next_run_time == soon
+    assert job.pause().next_run_time is None
+    assert f"{job.resume().next_run_time:%a %T.%f}" == "Thu 00:00:00.000000"
+    assert f"{job.reschedule('interval', days=3).next_run_time:%T.%f}" == "00:00:00.000000"
+
+
+def test_jobs_in_a_shared_job_store_get_the_anchor_and_stay_apschedulers_own(
+    processes: Processes, tmp_path: Path
+) -> None:
+    url = f"sqlite:///{tmp_path}/jobs.sqlite"
+    before = BackgroundScheduler(jobstores={"default": SQLAlchemyJobStore(url)}, timezone=UTC)
+    before.start(paused=True)
+    before.add_job(work, "interval", weeks=520, id="old")
+    before.add_job(work, args=["one-off"], misfire_grace_time=600)
+    before.shutdown()
+    for _ in range(2):
+        scheduler = processes.new(jobstores={"default": SQLAlchemyJobStore(url)})
+        scheduler.start(paused=True)
+    (one_off, old) = scheduler.get_jobs()
+    assert f"{old.next_run_time:%T.%f}" == "00:00:00.000000"
+    assert b"jobguard" not in pickle.dumps(old.trigger)
+    for executor in processes.executors:  # both have read it before one removes it
+        executor.submit_job(one_off, [one_off.next_run_time])
+    one_off.remove()
+    assert processes.settle() == [EXECUTED]
+
+
+def test_one_off_jobs_run_once_and_are_forgotten_after_a_week(processes: Processes) -> None:
+    moment = now()
+    for user in ("ann", "ben"):
+        processes.with_job(trigger="date", run_date=moment, args=[user], count=2)
+    processes.with_job(id="stays", next_run_time=moment, **YEARLY)
+    assert processes.settle() == [EXECUTED] * 3
+    for days, left in ((6, 3), (8, 1)):
+        forget_ended_jobs(processes.client, moment + timedelta(days=days))
+        assert len(stored.schedules(processes.client).items) == len(processes.verdicts()) == left
+    processes.with_job(trigger="date", run_date=moment - timedelta(days=8), misfire_grace_time=None)
+    assert processes.settle()[3:] == [MISSED]
+
+
+@pytest.mark.parametrize(("coalesce", "count"), [(True, 1), (False, 3)])
+def test_runs_of_the_past_are_caught_up_once(processes: Processes, coalesce: bool, count: int) -> None:
+    start = now().replace(microsecond=0) - timedelta(hours=2.5)
+    how = {"start_date": start, "next_run_time": start, "misfire_grace_time": None, "coalesce": coalesce}
+    processes.with_job(trigger="interval", hours=1, count=2, **how)
+    assert processes.settle() == [EXECUTED] * count
+    assert [run.nominal_time for run in DONE] == [start + timedelta(hours=each) for each in range(3)][-count:]
+
+
+def test_a_misfire_is_reported_unless_another_process_has_the_run(processes: Processes) -> None:
+    how = {"trigger": "date", "run_date": now() - 30 * SECOND}
+    processes.with_job(misfire_grace_time=1, **how)
+    assert processes.settle() == [MISSED]
+    processes.with_job(**how)
+    assert processes.settle() == [MISSED, EXECUTED]
+    processes.with_job(misfire_grace_time=1, **how)
+    assert processes.settle() == [MISSED, EXECUTED]
+
+
+def fails() -> None:
+    raise ValueError("no paper")
+
+
+def generator() -> Iterator[None]:
+    yield
+
+
+async def coroutine() -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("function", "text"), [(fails, "no paper"), (generator, "generator"), (coroutine, "AsyncIOScheduler")]
+)
+def test_a_failure_is_reported_once(processes: Processes, function: Any, text: str) -> None:
+    processes.with_job(function, "date", run_date=now(), count=2)
+    assert processes.settle() == [ERROR]
+    assert text in str(processes.events[0].exception)
+    assert processes.verdicts() == ["failed"]
+
+
+@pytest.mark.parametrize(
+    ("max_instances", "verdicts"), [(1, ["ran", "skipped", "skipped"]), (2, ["ran", "ran", "skipped"])]
+)
+def test_runs_never_overlap(
+    processes: Processes, gate: Event, max_instances: int, verdicts: list[str]
+) -> None:
+    job = processes.with_job(held, args=[gate], id="report", max_instances=max_instances, **YEARLY)
+    for count in (1, 2, 3):
+        job.modify(next_run_time=now())
+        eventually(lambda: len(processes.verdicts()) == count)  # noqa: B023
+    eventually(lambda: len(DONE) == 1)
+    gate.set()
+    codes = processes.settle()
+    assert processes.verdicts() == verdicts
+    assert (codes.count(EXECUTED), codes.count(SKIPPED)) == (verdicts.count("ran"), verdicts.count("skipped"))
+
+
+def test_a_paused_job_says_that_it_did_not_run(
+    processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = processes.with_job(id="report", next_run_time=now(), **YEARLY)
+    processes.settle()
+    schedules.pause(processes.client, "report", actor=schedules.Actor("ann", "test", "the printer is broken"))
+    job.modify(next_run_time=now() + SECOND)
+    eventually(lambda: len(processes.events) == 2)
+    assert processes.settle() == [EXECUTED, MISSED]
+    assert "the printer is broken" in caplog.text
+
+
+def test_standing_by_delays_neither_other_jobs_nor_a_shutdown(processes: Processes, gate: Event) -> None:
+    how = {"trigger": "date", "run_date": now(), "args": [gate], "id": "slow"}
+    processes.with_job(held, **how)
+    eventually(lambda: DONE)
+    standby = processes.new(max_workers=1)
+    standby.add_job(held, **how)
+    standby.start()
+    eventually(lambda: processes.standing_by("slow"))
+    standby.add_job(work)
+    eventually(lambda: processes.events)
+    standby.shutdown()
+    assert processes.verdicts() == ["running", "ran"]
+    gate.set()
+    assert processes.settle() == [EXECUTED, EXECUTED]
+
+
+def test_without_the_store_nothing_runs_and_the_job_says_so(processes: Processes) -> None:
+    with Client([f"http://{REFUSING}"], timeout=0.1) as client:
+        scheduler = processes.new(client=client)
+        scheduler.start()
+        scheduler.add_job(work, misfire_grace_time=1)
+        assert processes.settle() == [ERROR]
+    assert isinstance(processes.events[0].exception, Unavailable)
+    assert not DONE
+
+
+def test_a_store_that_returns_within_the_grace_time_costs_no_run(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with proxied(processes.client.urls[0]) as proxy, Client([proxy.url], timeout=1) as client:
+        pings, ping = [], client.ping
+        monkeypatch.setattr(client, "ping", lambda: (pings.append(1), ping()))
+        proxy.freeze()
+        scheduler = processes.new(client=client)
+        scheduler.add_job(work)
+        scheduler.start()
+        eventually(lambda: len(pings) > 1)
+        proxy.thaw()
+        assert processes.settle() == [EXECUTED]
+
+
+def test_processes_that_disagree_about_a_job_say_so(
+    processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    for zone in ("UTC", "Asia/Tokyo"):
+        processes.with_job(id="report", timezone=zone, next_run_time=now(), **YEARLY)
+        processes.settle()
+    assert "runs cron[month='1'] Asia/Tokyo here, and cron[month='1'] UTC in another process" in caplog.text
+    moment = now()
+    for user in ("ann", "ben"):
+        processes.with_job(trigger="date", run_date=moment, id="mail", args=[user])
+        codes = processes.settle()
+    assert codes == [EXECUTED, EXECUTED, MISSED]
+    assert "give each its own id" in caplog.text
+
+
+def test_jobs_that_differ_only_in_objects_need_an_id(
+    processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    scheduler = processes.new()
+    for _ in range(2):
+        scheduler.add_job(work, args=[object()], next_run_time=now(), **YEARLY)
+    scheduler.start()
+    assert processes.settle() == [EXECUTED]
+    assert "all jobs that differ only in them count as one" in caplog.text
+    assert "does not run, because it looks like another: give it an id" in caplog.text
+
+
+async def test_asyncio_runs_coroutines_and_listeners_in_its_loop(processes: Processes) -> None:
+    threads, moment = [], now()
+
+    async def job() -> None:
+        threads.append(current_thread())
+        work()
+
+    for _ in range(2):
+        scheduler = processes.new(AsyncIOScheduler)
+        scheduler.add_listener(lambda _: threads.append(current_thread()), EXECUTED)
+        scheduler.add_job(job, "date", run_date=moment, id="coroutine")
+        scheduler.add_job(work, "date", run_date=moment, id="function")
+        scheduler.start()
+    await asyncio.to_thread(processes.settle)
+    assert sorted(run.job for run in DONE) == ["coroutine", "function"]
+    assert threads == [current_thread()] * 3
+    for scheduler in processes.schedulers:
+        scheduler.shutdown()
+
+
+async def test_a_coroutine_that_a_shutdown_cancels_is_taken_over_after_its_cleanup(
+    processes: Processes,
+) -> None:
+    steps, moment = [], now()
+
+    async def job() -> None:
+        attempt = jobguard.current().attempt
+        steps.append(f"{attempt} begins")
+        try:
+            await asyncio.sleep(60 if attempt == 1 else 0)
+        finally:
+            await asyncio.sleep(0.2)
+            steps.append(f"{attempt} ends")
+
+    first, second = processes.new(AsyncIOScheduler), processes.new(AsyncIOScheduler)
+    for scheduler, condition in ((first, lambda: steps), (second, lambda: processes.standing_by("job"))):
+        scheduler.add_job(job, "date", run_date=moment, id="job")
+        scheduler.start()
+        await asyncio.to_thread(eventually, condition)
+    first.shutdown()
+    await asyncio.to_thread(processes.settle)
+    second.shutdown()
+    assert steps == ["1 begins", "1 ends", "2 begins", "2 ends"]
+    assert {type(event.exception) for event in processes.events} == {Interrupted, type(None)}
+    assert processes.verdicts() == ["ran"]
