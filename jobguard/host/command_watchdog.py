@@ -150,6 +150,7 @@ class Group:
         if not self._terminated and now - self.witnessed_at < _SAME_SIGNAL_S:
             self._terminated = {self.leader, *self._members()}
         else:
+            self.cut_short |= self.status is not None and not self._terminated
             self._terminated |= self._signal_all(signal.SIGTERM)
 
     def _terminate(self) -> None:
@@ -159,7 +160,7 @@ class Group:
             _signal_each(others, signal.SIGTERM)
         else:
             others = self._signal_all(signal.SIGTERM)
-        self.cut_short = self.status is not None and bool(others)
+        self.cut_short |= self.status is not None and bool(others)
         self._signal_all(signal.SIGCONT)  # a suspended process would not see the first one
 
     def extend(self, stop_at: float, kill_at: float) -> None:

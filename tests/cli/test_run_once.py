@@ -178,6 +178,14 @@ def test_some_failures_are_final(
 
 
 @on_our_store
+def test_background_work_that_a_passed_on_sigterm_ends_is_no_success(jobguard_run: Start) -> None:
+    work = "(while kill -0 $$ 2>/dev/null; do sleep 0.05; done; echo begun; sleep 600) &"
+    process = begun(jobguard_run(*NIGHTLY, "--", "sh", "-c", work))
+    process.terminate()
+    assert end_of(process)[0] == 125
+
+
+@on_our_store
 def test_a_daemon_outlives_its_run_and_keeps_its_output(
     client: Client, jobguard_run: Start, tmp_path: Path
 ) -> None:
