@@ -63,8 +63,8 @@ class Every:
 
     @property
     def text(self) -> str:
-        moved = f", {self.offset.total_seconds():g} s later" if self.offset else ""
-        return f"every {self.period.total_seconds():g} s{moved}{self.window.text}"
+        moved = f", {self.offset.total_seconds():.12g} s later" if self.offset else ""
+        return f"every {self.period.total_seconds():.12g} s{moved}{self.window.text}"
 
     @property
     def fingerprint(self) -> str:
@@ -93,7 +93,7 @@ class FromMidnight:
 
     @property
     def text(self) -> str:
-        return f"every {self.period.total_seconds():g} s from midnight {zone_name(self.zone)}"
+        return f"every {self.period.total_seconds():.12g} s from midnight {zone_name(self.zone)}"
 
     @property
     def fingerprint(self) -> str:

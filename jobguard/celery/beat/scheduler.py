@@ -12,6 +12,7 @@ Invariants:
 import copy
 import os
 import socket
+import sys
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -411,6 +412,9 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         # handler. The signal may have interrupted a turn anywhere, so do not wait for that turn.
         if not self._closing:
             self._closing, self._closed_at = True, time.monotonic()
+        gevent = sys.modules.get("gevent")
+        if gevent is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub):
+            return  # gevent runs signal handlers where nothing may wait, so the second call does the rest
         if self._campaign is not None:
             self._campaign.close()
         if self._standby is not None:

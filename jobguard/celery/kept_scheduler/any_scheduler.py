@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from inspect import getattr_static
 from typing import Any
 
 import celery.beat
@@ -41,7 +42,15 @@ def name_of(kind: Any) -> str:
 
 def overrides(kind: type, stock: type, *methods: str) -> bool:
     """Return whether the class `kind` has its own version of any of these methods of its base `stock`."""
-    return any(getattr(kind, name, None) is not getattr(stock, name, None) for name in methods)
+    # Plain `getattr` would give a new object each time if a tracer has wrapped the method.
+    return any(getattr_static(kind, name, None) is not getattr_static(stock, name, None) for name in methods)
+
+
+def is_outage(error: Exception) -> bool:
+    """Return whether an error comes from a database that is down, and not from one entry."""
+    # The database drivers share no base class, but PEP 249 gives their errors the same names.
+    kinds = {kind.__name__ for kind in type(error).__mro__}
+    return not kinds.isdisjoint(("OperationalError", "InterfaceError", "ConnectionError", "TimeoutError"))
 
 
 def copy_of(original: Any, kind: type | None = None) -> Any:
@@ -54,8 +63,8 @@ def copy_of(original: Any, kind: type | None = None) -> Any:
 class Source:
     """A project's own scheduler as the source of the schedule. Only beat's main thread may call it."""
 
-    counts_once = False
-    """Whether `note_runs` ignores a run that it has counted before."""
+    reads_table = False
+    """Whether it reads and writes the rows itself. Then `note_runs` counts no run twice."""
 
     def __init__(self, scheduler: Any) -> None:
         self.scheduler, self.app = scheduler, scheduler.app
@@ -76,14 +85,18 @@ class Source:
     def recover(self) -> None:
         """Drop this thread's broken connections, so that the next call connects again."""
 
+    def close_old_connections(self) -> None:
+        """Drop this thread's connections if the project does not want them kept."""
+
     def read(self) -> Reading:
         self._entries = {str(key): entry for key, entry in self.scheduler.schedule.items()}
         found = Reading()
         for name, entry in self._entries.items():
             with self._one_entry(name, found):
-                if _is_enabled(entry):
+                if _is_enabled(self.scheduler, entry):
                     last_run = entry.last_run_at and maybe_make_aware(entry.last_run_at)
-                    job, before = self._job(name, entry, Row(last_run=last_run)), self._last.jobs.get(name)
+                    row = Row(last_run=last_run, once=type(entry.schedule).__name__ == "clocked")
+                    job, before = self._job(name, entry, row), self._last.jobs.get(name)
                     found.jobs[name] = before if before and _is_same(before, job) else job
         self._last = found
         return found
@@ -106,17 +119,14 @@ class Source:
         except ConfigurationError as error:
             found.unsent[name] = str(error)
         except Exception as error:
-            if self._is_outage(error):
+            if is_outage(error):
                 raise
             found.unsent[name] = f"{type(error).__name__}: {error}"
 
-    def _is_outage(self, error: Exception) -> bool:
-        # The database drivers share no base class, but PEP 249 gives their errors the same names.
-        kinds = {kind.__name__ for kind in type(error).__mro__}
-        return not kinds.isdisjoint(("OperationalError", "InterfaceError", "ConnectionError", "TimeoutError"))
-
     def _job(self, name: str, entry: Any, row: Row) -> Job:
         schedule, policy = _plain_schedule(entry.schedule, policy_of(self._policies, name))
+        if row.once and policy.overlap == "skip":  # it has no later run that would make up for a skip
+            policy = replace(policy, overlap="queue-one")
         options = dict(entry.options or {})
         if isinstance(options.get("expires"), datetime):  # as text, the store can keep it
             options["expires"] = maybe_make_aware(options["expires"]).isoformat()
@@ -156,16 +166,17 @@ class _AlwaysDue(schedules.BaseSchedule):  # type: ignore[misc]
         return schedules.schedstate(True, 1.0)
 
 
-def _is_enabled(entry: Any) -> bool:
+def _is_enabled(scheduler: Any, entry: Any) -> bool:
     """Return whether an entry would be sent if its schedule were due now.
 
-    An entry's own `is_due` may hold more than its schedule: a switch, a start date, or a limit of runs.
+    The `is_due` of an entry or a scheduler may also hold a switch, a start date, or a limit of runs.
     """
-    if not overrides(type(entry), celery.beat.ScheduleEntry, "is_due"):
+    stock = ((entry, celery.beat.ScheduleEntry), (scheduler, celery.beat.Scheduler))
+    if not any(overrides(type(each), base, "is_due") for each, base in stock):
         return True
     probe = copy_of(entry)
     probe.schedule = _AlwaysDue(app=entry.app)
-    due, _ = probe.is_due()
+    due, _ = scheduler.is_due(probe)
     if due and not probe.schedule.was_asked:
         raise ConfigurationError("its is_due does not ask its schedule, so its times are not known")
     return bool(due)

@@ -18,7 +18,7 @@ from celery.utils.imports import load_extension_class_names, symbol_by_name
 
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.any_scheduler import Source, name_of
-from jobguard.celery.kept_scheduler.django_rows import DjangoRows, has_django_rows
+from jobguard.celery.kept_scheduler.django_rows import DjangoRows, has_django_rows, with_all_rows
 from jobguard.celery.kept_scheduler.main_thread import MainThread
 from jobguard.celery.kept_scheduler.planner import Planner
 from jobguard.celery.startup_errors import in_one_sentence
@@ -74,10 +74,12 @@ class Service(celery.beat.Service):  # type: ignore[misc]
         if not is_kept(kind):
             self.scheduler_cls = kind if issubclass(kind, Scheduler) else Scheduler
             return super().get_scheduler(lazy=lazy, **how)
-        scheduler = super().get_scheduler(lazy=lazy, **how)
-        if not lazy:  # a lazy one only prints the banner
-            main = MainThread((DjangoRows if has_django_rows(kind) else Source)(scheduler))
-            main.take_charge(Planner(self.app, main))
+        if lazy:  # it only prints the banner
+            return super().get_scheduler(lazy=True, **how)
+        self.scheduler_cls = with_all_rows(kind)
+        scheduler = super().get_scheduler(**how)
+        main = MainThread((DjangoRows if has_django_rows(kind) else Source)(scheduler))
+        main.take_charge(Planner(self.app, main))
         return scheduler
 
 

@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import Any
 
 from jobguard.celery.beat.entries import Job
-from jobguard.celery.kept_scheduler.any_scheduler import Reading, Source, overrides
+from jobguard.celery.kept_scheduler.any_scheduler import Reading, Source, is_outage, overrides
 from jobguard.jobs.rows import Row
 from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT
 
@@ -22,24 +22,56 @@ _CHANGED_BY_RUNS = ("last_run_at", "total_run_count", "date_changed")
 _BY_NAME_MAX = 500  # SQLite may allow no more than 999 parameters
 
 
-def has_django_rows(kind: type) -> bool:
-    """Return whether a scheduler finds its rows as django-celery-beat does, perhaps with another query."""
-    stock = getattr(sys.modules.get(_LIBRARY), "DatabaseScheduler", None)
-    if stock is None or not issubclass(kind, stock):
+def with_all_rows(kind: Any) -> Any:
+    """Return a subclass of django-celery-beat's scheduler that hides no row, and that no bad row can stop.
+
+    Any other scheduler is returned as it is.
+    """
+    if not _is_built_on_it(kind):
+        return kind
+
+    def entry(self: Any, *args: Any, **kwargs: Any) -> None:
+        try:
+            kind.Entry.__init__(self, *args, **kwargs)
+        except Exception as error:
+            if is_outage(error):
+                raise
+            raise ValueError(error) from error  # the scheduler skips a row only for this error
+
+    members: dict[str, Any] = {"Entry": _subclass(kind.Entry, __init__=entry)}
+    if not overrides(kind, sys.modules[_LIBRARY].DatabaseScheduler, "enabled_models_qs"):
+        members["enabled_models_qs"] = lambda self: self.Model.objects.enabled()
+    return _subclass(kind, **members)
+
+
+def _subclass(base: type, **members: Any) -> type:
+    return type(
+        base.__name__, (base,), {"__module__": base.__module__, "__qualname__": base.__qualname__, **members}
+    )
+
+
+def _is_built_on_it(kind: type) -> bool:
+    return _LIBRARY in sys.modules and issubclass(kind, sys.modules[_LIBRARY].DatabaseScheduler)
+
+
+def has_django_rows(kind: Any) -> bool:
+    """Return whether a scheduler finds its due rows as django-celery-beat does, by whatever query."""
+    if not _is_built_on_it(kind):
         return False
-    return not overrides(kind, stock, "schedule", "all_as_schedule", "enabled_models")
+    stock = sys.modules[_LIBRARY].DatabaseScheduler
+    own_way = overrides(kind, stock, "schedule", "all_as_schedule", "enabled_models", "is_due")
+    return not own_way and not overrides(kind.Entry, stock.Entry, "is_due")
 
 
 class DjangoRows(Source):
-    """The table of django-celery-beat as the source of the schedule."""
+    """The table of django-celery-beat as the source of the schedule. The scheduler is one `with_all_rows`."""
 
-    counts_once = True
+    reads_table = True
 
     def __init__(self, scheduler: Any) -> None:
         super().__init__(scheduler)
-        self._stock = sys.modules[_LIBRARY].DatabaseScheduler
         self._db, self._settings = import_module("django.db"), import_module("django.conf").settings
-        if issubclass(scheduler.Model, self._stock.Model):
+        if issubclass(scheduler.Model, sys.modules[_LIBRARY].DatabaseScheduler.Model):
             self.name = DJANGO_CELERY_BEAT
         self._columns: dict[str, tuple[Any, ...]] = {}
         self._stamp: Any = None
@@ -56,6 +88,9 @@ class DjangoRows(Source):
             if connection.errors_occurred:
                 connection.close()
                 connection.errors_occurred = False
+
+    def close_old_connections(self) -> None:
+        self._db.close_old_connections()
 
     # --- reading ---
 
@@ -80,14 +115,13 @@ class DjangoRows(Source):
         self._stamp, self._last = stamp, found
         return found
 
-    def _enabled(self) -> Any:
-        if overrides(type(self.scheduler), self._stock, "enabled_models_qs"):
-            return self.scheduler.enabled_models_qs()
-        return self.scheduler.Model.objects.enabled()
-
     def _read_columns(self) -> dict[str, tuple[Any, ...]]:
         """Return all that defines each enabled row, by name, as the database driver gives it."""
-        query = self._enabled().order_by().values_list("name", *_column_names(self.scheduler.Model))
+        query = (
+            self.scheduler.enabled_models_qs()
+            .order_by()
+            .values_list("name", *_column_names(self.scheduler.Model))
+        )
         compiler = query.query.get_compiler(query.db)
         # Django's conversion of each value would take most of the time.
         return {row[0]: tuple(row) for part in compiler.execute_sql() for row in part}
@@ -95,7 +129,9 @@ class DjangoRows(Source):
     def _models(self, names: Collection[str]) -> list[Any]:
         if not names:
             return []
-        rows = self._enabled() if len(names) > _BY_NAME_MAX else self._enabled().filter(name__in=names)
+        rows = self.scheduler.enabled_models_qs()
+        if len(names) <= _BY_NAME_MAX:
+            rows = rows.filter(name__in=names)
         return [model for model in rows if model.name in names]
 
     def _job_of_row(self, model: Any, now: datetime) -> Job | None:
@@ -103,7 +139,10 @@ class DjangoRows(Source):
         entry = self.scheduler.Entry(model, app=self.app)
         if not model.enabled:  # the entry has found a fault in the row, and has logged it
             return None
-        if _has_expired(row, now) or (model.one_off and model.total_run_count):
+        if _has_expired(row, now):  # before 2.8, `is_due` does not disable such a row
+            self.scheduler.Model.objects.filter(pk=model.pk, expires=model.expires).update(enabled=False)
+            return None
+        if model.one_off and model.total_run_count:
             entry.is_due()  # disables the row
             return None
         return self._job(model.name, entry, row)

@@ -11,7 +11,7 @@ Invariant: the scheduler's own `tick` finds an empty heap, so it sends nothing.
 
 import contextvars
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
@@ -59,9 +59,9 @@ class MainThread:
         self._new_snapshot = Condition()
         self._term, self._leads = 0, False
         self._unnoted: dict[str, list[datetime]] = {}
-        self._noted_term = 0  # the last one in which the runs of earlier leaders were handed in
         self._note_at = self._round_at = self._tick_at = self._read_at = 0.0
-        self._synced_at = self._read_well_at = time.monotonic()
+        self._read_well_at = time.monotonic()
+        self._sync_at = time.monotonic() + scheduler.sync_every
         self._errors: dict[str, str] = {}  # by activity, while it fails
         self._planner: Thread | None = None
         self._closed = False
@@ -97,7 +97,7 @@ class MainThread:
         self.source.app.set_current()
         while not self._closed:
             time.sleep(planner.tick())
-            self.source.recover()  # a schedule's `is_due` may use the database in this thread
+            self.source.close_old_connections()  # a task's `apply_async` may have opened one here
 
     # --- for the planner ---
 
@@ -117,16 +117,10 @@ class MainThread:
         """Return why the schedule cannot be read at present; empty if it can."""
         if time.monotonic() - self._read_well_at < _OUTAGE_S:
             return ""
-        return self._errors.get("read") or "it does not answer"
+        return next(iter(list(self._errors.values())), "it does not answer")
 
     def note_run(self, name: str, planned: datetime) -> None:
         self._calls.put(lambda: self._unnoted.setdefault(name, []).append(planned))
-
-    def note_earlier_runs(self, term: int, runs: Iterable[tuple[str, datetime]]) -> None:
-        """Hand in the runs that earlier leaders did not count. This term's own runs wait until then."""
-        for name, planned in runs:
-            self.note_run(name, planned)
-        self._calls.put(lambda: setattr(self, "_noted_term", term))
 
     def call(self, function: Callable[[], T]) -> Future[T]:
         """Have the main thread call `function`, unless the future is cancelled before."""
@@ -146,24 +140,16 @@ class MainThread:
     # --- in the main thread ---
 
     def _turn(self) -> None:
-        due = min(self._round_at, self._note_at) if self._may_note() else self._round_at
+        due = min(self._round_at, self._note_at) if self._unnoted else self._round_at
         with suppress(Empty):
             self._calls.get(timeout=max(due - time.monotonic(), 0.0))()
             for _ in range(self._calls.qsize()):
                 self._calls.get_nowait()()
-        if (
-            self._may_note()
-            and time.monotonic() >= self._note_at
-            and not self._try("update", self._note_runs)
-        ):
+        if self._unnoted and time.monotonic() >= self._note_at and not self._try("update", self._note_runs):
             self._note_at = time.monotonic() + _ROUND_S
         if time.monotonic() >= self._round_at:
             self._round()
             self._round_at = time.monotonic() + _ROUND_S
-
-    def _may_note(self) -> bool:
-        # A row counts only runs that are later than its last one, so the earlier ones must come first.
-        return bool(self._unnoted) and (self._noted_term == self._term or not self.source.counts_once)
 
     def _round(self) -> None:
         now = time.monotonic()
@@ -172,10 +158,10 @@ class MainThread:
         ):  # it may load entries, or touch a probe's file
             self._tick_at = now + _TICK_S
             self._try("run", self._own_tick)
-        if now - self._synced_at >= self._scheduler.sync_every:  # some schedulers load their entries there
-            self._synced_at = now
-            self._try("sync", self._scheduler.sync)
-        if self._leads:
+        if now >= self._sync_at and self._try("sync", self._scheduler.sync):  # it may load entries, too
+            self._sync_at = now + self._scheduler.sync_every
+        # After a `tick` or a `sync` that failed half-way, `schedule` may lack entries.
+        if self._leads and (self.source.reads_table or not self._errors.keys() & {"run", "sync"}):
             self._try("read", self._read_if_due)
 
     def _read_from_scratch(self) -> None:
@@ -205,9 +191,8 @@ class MainThread:
             self._unnoted[name] = self._unnoted.pop(name)  # to the end, so that a bad row holds up no other
             self.source.note_runs(name, self._unnoted[name])
             del self._unnoted[name]
-        if not self.source.counts_once:
-            self._scheduler.sync()
-            self._read_at = self._round_at = 0.0  # an entry may have used up its runs
+        if not self.source.reads_table:
+            self._sync_at = self._read_at = self._round_at = 0.0  # an entry may have used up its runs
 
     def _try(self, activity: str, function: Callable[[], object]) -> bool:
         """Call code of the scheduler, and return whether it succeeded. A lasting error is logged once."""

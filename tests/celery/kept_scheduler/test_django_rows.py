@@ -43,8 +43,8 @@ def test_rows_that_are_added_edited_disabled_and_deleted_take_effect(project: Ma
 def test_only_the_first_leader_catches_up_what_a_row_has_missed(project: Make) -> None:
     shop = project("with_django")
     shop.django("add('overdue', every=3600, last_run_at=after(-5000))")
+    shop.worker()
     shop.leading_beat()
-    shop.beats.wait_for_messages(1)
     until(lambda: shop.django("row('overdue').get().total_run_count"), "the run is counted")
 
     shop.django("row('overdue').update(name='renamed', last_run_at=after(-5000))")  # as after a pause
@@ -89,10 +89,11 @@ def test_without_tz_aware_a_crontab_counts_in_the_zone_of_the_app(project: Make)
         TEST_SETTINGS={"timezone": "Asia/Shanghai", "enable_utc": False},
     )
     shop.django("add('nightly', cron=dict(minute='0', hour='2', timezone='UTC')), add('work', every=1)")
+    shop.worker()
     shop.leading_beat()
     assert shop.stored()["nightly"].text == "0 2 * * * Asia/Shanghai dst=once"
     last = until(lambda: shop.django("row('work').get().last_run_at"), "the row has a last run")
-    assert datetime.fromisoformat(f"{last}Z") in {each.nominal for each in shop.beats.opened()}
+    assert datetime.fromisoformat(f"{last}Z") in {each.nominal for each in shop.verdicts("work")}
 
 
 def test_a_one_off_runs_once_is_disabled_and_runs_again_when_it_is_enabled(project: Make) -> None:
@@ -130,6 +131,35 @@ def test_a_subclass_sends_its_own_messages_after_an_outage_and_for_a_finished_on
     assert "sent again" not in second.log
 
 
+def test_a_one_off_waits_for_its_earlier_run_and_is_not_skipped(project: Make) -> None:
+    shop = project("with_django", JOBGUARD_JOBS={})
+    shop.django("add('once', at=after(3600)), add('hourly', every=3600)")
+    shop.leading_beat()
+    overlaps = {name: each.policy["overlap"] for name, each in shop.stored().items()}
+    assert overlaps == {"once": "queue-one", "hourly": "skip"}
+
+
+def test_a_task_finds_the_run_before_in_its_own_row(project: Make) -> None:
+    shop = project("with_django")
+    shop.django("add('report', every=1, task='shop.report')")
+    shop.worker()
+    shop.leading_beat()
+    shop.wait_for_runs("report", 4)
+    assert [each for before, each in enumerate(shop.bodies("report")) if each["count"] > before] == []
+
+
+def test_a_subclass_with_its_own_is_due_holds_rows_back_and_hides_none(project: Make) -> None:
+    shop = project("with_django")
+    shop.variables["CELERY_BEAT_SCHEDULER"] = f"{shop.app}:ChoosyScheduler"
+    shop.django("add('held back', every=1), add('once', at=after(0))")
+    shop.django("add('far away', cron=dict(minute='0', hour=str(after(43200).hour)))")
+    shop.worker()
+    shop.leading_beat()
+    until(lambda: shop.ran("once") and shop.stored()["once"].finished, "the one-off has run")
+    assert set(shop.stored()) == {"once", "far away"}
+    assert len(shop.bodies("once")) == 1
+
+
 def test_a_row_ends_quietly_when_it_expires(project: Make) -> None:
     shop = project("with_django")
     shop.django("add('stays', every=3600)")
@@ -142,7 +172,7 @@ def test_a_row_ends_quietly_when_it_expires(project: Make) -> None:
 
 def test_a_bad_row_is_named_and_affects_no_other(project: Make) -> None:
     shop = project("with_django")
-    shop.django("add('bad', cron=dict(hour='24')), add('odd', every=1, headers='['), add('work', every=1)")
+    shop.django("add('bad', cron=dict(hour='0,')), add('odd', every=1, headers='[]'), add('work', every=1)")
     shop.django("add('no json', every=1, kwargs='{1}')")
     shop.worker()
     shop.leading_beat()

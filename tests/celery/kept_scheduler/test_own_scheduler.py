@@ -9,6 +9,7 @@ from redbeat import RedBeatScheduler
 
 from jobguard import observe
 from jobguard.celery.beat import Scheduler
+from jobguard.celery.kept_scheduler.any_scheduler import overrides
 from jobguard.celery.kept_scheduler.choose import is_kept
 from jobguard.errors import ConfigurationError
 from jobguard.runs import recovery, state
@@ -78,7 +79,8 @@ def test_its_table_its_tick_and_its_receivers_keep_working(project: Make) -> Non
 
     shop.sql("UPDATE jobs SET enabled = 0")
     until(lambda: not shop.stored() and not shop.beats.opened(), "the job is withdrawn")
-    assert shop.sql("SELECT runs FROM jobs") == [(len(shop.journal("ticket")),), (0,)]
+    counts = [(len(shop.journal("ticket")),), (0,)]
+    until(lambda: shop.sql("SELECT runs FROM jobs") == counts, "each message is counted")
     for beat in beats:
         until((shop.bench.directory / f"alive-{beat.process.pid}").exists, "each beat calls its own tick")
     assert shop.journal("scheduler") == [{"scheduler": "TableScheduler"}] * 2
@@ -122,6 +124,34 @@ def test_runs_without_our_header_end_as_unclaimed_and_doctor_says_why(project: M
     said = " ".join(shop.command("doctor")[1].split())
     assert "sent shop.wrapper instead of shop.work, so the message has no jobguard header" in said
     assert "TableScheduler sent no message" in said
+
+
+def test_a_slow_sending_is_not_repeated(project: Make) -> None:
+    shop = project("own_scheduler")
+    shop.sql("INSERT INTO jobs (name, how) VALUES ('work', 'slow')")
+    beat = shop.leading_beat()
+    until(lambda: "has not sent work yet" in beat.log, "the planner has stopped waiting")
+    until(lambda: Verdict.UNCLAIMED in {each.verdict for each in shop.verdicts("work")}, "the run has ended")
+    assert len(shop.journal("ticket")) == 1
+
+
+def test_a_sync_that_fails_half_way_withdraws_no_job(project: Make) -> None:
+    shop = project("own_scheduler", CELERY_BEAT_SCHEDULER=f"{MODULE}:LoadingScheduler")
+    shop.sql("INSERT INTO jobs (name) VALUES ('work')")
+    shop.leading_beat()
+    until(shop.stored, "the job is planned")
+    shop.sql("ALTER TABLE jobs RENAME TO gone")
+    assert "no such table" in until(lambda: shop.concern("unreadable"), "status says so").error
+    assert set(shop.stored()) == {"work"}
+
+
+def test_a_method_that_a_tracer_has_wrapped_is_no_override() -> None:
+    class Traced:
+        def __get__(self, instance, owner):
+            return lambda: None
+
+    stock = type("Stock", (), {"apply_entry": Traced()})
+    assert not overrides(type("Mine", (stock,), {}), stock, "apply_entry")
 
 
 def test_an_entry_that_is_sent_once_for_each_tenant_serves_every_tenant(project: Make) -> None:

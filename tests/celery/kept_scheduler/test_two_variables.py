@@ -138,6 +138,14 @@ def test_spawned_pool_processes_guard_their_tasks(project: Make) -> None:
     shop.wait_for_runs("work")
 
 
+def test_a_beat_that_gevent_has_patched_resigns_at_sigterm(project: Make) -> None:
+    # With another PYTHONPATH it gets a fresh interpreter, which gevent can patch.
+    shop = project("plain", TEST_GEVENT="1", PYTHONPATH=str(Path(__file__).parents[3]))
+    beat = shop.leading_beat()
+    assert beat.stop() == 0, beat.log
+    assert candidates(shop) == 0
+
+
 def test_a_project_that_has_not_opted_in_is_untouched(project: Make) -> None:
     shop = project("plain", JOBGUARD_ENABLED="0", JOBGUARD_NO_SUCH_SETTING="1")
     processes = [shop.worker(), shop.beat()]

@@ -2,7 +2,9 @@
 
 import os
 import sqlite3
+import time
 import uuid
+from datetime import timedelta
 from pathlib import Path
 
 from celery import beat, signals
@@ -13,6 +15,8 @@ from tests.celery.kept_scheduler.projects.common import make_app, note
 class Entry(beat.ScheduleEntry):
     def __init__(self, app, name, how, enabled):
         super().__init__(name, "shop.work", schedule=1.0, args=[name], app=app)
+        if how == "slow":  # due once, for all that a test sees
+            self.schedule.run_every, self.last_run_at = timedelta(hours=1), app.now() - timedelta(minutes=61)
         self.how, self.enabled = how, enabled
 
     def is_due(self):
@@ -39,11 +43,24 @@ class TableScheduler(beat.Scheduler):
 
     def apply_async(self, entry, producer=None, **_):
         """Send with a ticket as the task id, and without the entry's options."""
+        if entry.how == "slow":
+            note(ticket="", job=entry.name)
+            time.sleep(6)
+            return
         for tenant in {"nothing": [], "tenants": ["a", "b", "c"]}.get(entry.how, [""]):
             ticket = str(uuid.uuid4())
             note(ticket=ticket, job=entry.name)
             task = "shop.wrapper" if entry.how == "wrapped" else entry.task
             self.app.send_task(task, [entry.name + tenant], task_id=ticket, producer=producer)
+
+
+class LoadingScheduler(TableScheduler):
+    sync_every = 1
+    schedule = {}
+
+    def sync(self):
+        self.schedule = {}
+        self.schedule = TableScheduler.schedule.fget(self)
 
 
 class LoopingScheduler(TableScheduler):

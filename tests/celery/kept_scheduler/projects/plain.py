@@ -1,6 +1,13 @@
 """A project with its schedule in the code."""
 
+import os
+
 from tests.celery.kept_scheduler.projects.common import make_app
+
+if os.environ.get("TEST_GEVENT"):
+    from gevent import monkey
+
+    monkey.patch_all()
 
 app = make_app()
 app.conf.imports = [__name__]

@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+import time
 
 import django
 from celery import signals
@@ -22,9 +23,17 @@ signals.import_modules.connect(lambda **_: django.setup(), weak=False)  # as lat
 app.conf.beat_scheduler = "django_celery_beat.schedulers:DatabaseScheduler"
 
 
+@app.task(name="shop.report")
+def report(job):
+    from django_celery_beat.models import PeriodicTask
+
+    time.sleep(0.3)
+    note(ran=job, count=PeriodicTask.objects.get(name=job).total_run_count)
+
+
 def __getattr__(name):
-    """Offer a scheduler that sends its own messages. Its base can be imported only once Django is set up."""
-    if name != "NotingScheduler":
+    """Offer subclasses of the scheduler. Their base can be imported only once Django is set up."""
+    if not name.endswith("Scheduler"):
         raise AttributeError(name)
     from django_celery_beat.schedulers import DatabaseScheduler
 
@@ -33,7 +42,11 @@ def __getattr__(name):
             note(ticket=entry.model.pk)
             return super().apply_async(entry, **how)
 
-    return NotingScheduler
+    class ChoosyScheduler(DatabaseScheduler):
+        def is_due(self, entry):
+            return (False, 5) if entry.name == "held back" else super().is_due(entry)
+
+    return {"NotingScheduler": NotingScheduler, "ChoosyScheduler": ChoosyScheduler}[name]
 
 
 if __name__ == "__main__":
@@ -51,7 +64,7 @@ if __name__ == "__main__":
             fields["crontab"] = models.CrontabSchedule.objects.create(**cron)
         if at:
             fields |= {"clocked": models.ClockedSchedule.objects.create(clocked_time=at), "one_off": True}
-        models.PeriodicTask.objects.create(name=name, task="shop.work", args=f'["{name}"]', **fields)
+        models.PeriodicTask.objects.create(name=name, args=f'["{name}"]', **{"task": "shop.work"} | fields)
 
     names = vars(models) | {
         "add": add,

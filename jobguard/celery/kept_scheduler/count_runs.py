@@ -1,0 +1,94 @@
+"""Decide when a scheduler counts a run that was sent. It keeps a last run and a count for each job.
+
+Tasks often read their own row's `last_run_at`, to learn since when they have to work. django-celery-beat
+saves it minutes after the message, so they find the run before. Here a run is counted when it has ended.
+
+A row counts only runs that are later than its last one. That makes it safe for each new leader to hand in
+what its predecessor may not have counted. It also means that the runs of a job must be handed in in order.
+"""
+
+import time
+from collections import deque
+from collections.abc import Container, Iterator
+from datetime import UTC, datetime
+
+from jobguard.celery.beat.entries import Job
+from jobguard.celery.beat.plan_and_publish import Leader
+from jobguard.celery.kept_scheduler.main_thread import MainThread
+from jobguard.etcd.txn import prefix_end
+from jobguard.etcd.wire import RangeRequest
+from jobguard.observe.consistent_reads import read, under
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.run import Done, Open, Verdict
+
+_SCHEDULED = ("schedule", "catch-up")
+_HOLD_S = 180.0  # for a long run; django-celery-beat itself waits so long at most
+
+
+class RunCounter:
+    """Hands runs to the main thread for counting, during one term of leadership."""
+
+    def __init__(self, main: MainThread) -> None:
+        self._main = main
+        self._sent: deque[Occurrence] = deque()
+        self._held: dict[Occurrence, float] = {}  # until when at the latest
+        self._knows_earlier_runs = False
+
+    def sent(self, record: Open) -> None:
+        """Note that a run's message has left. Any thread may call this."""
+        if (record.n, record.r, record.published) != (1, 0, 0) or record.trigger not in _SCHEDULED:
+            return
+        if self._main.source.reads_table:
+            self._sent.append(record.occurrence)
+        else:  # no successor could make up for it, so it does not wait
+            self._main.note_run(record.job, record.nominal)
+
+    def find_earlier_runs(self, leader: Leader) -> None:
+        """Look for the runs that earlier leaders have sent, and their rows do not have."""
+        if self._main.source.reads_table:
+            self._sent.extend([each for job in leader.jobs.values() for each in _uncounted(leader, job)])
+        self._knows_earlier_runs = True
+
+    def round(self, leader: Leader, open_runs: Container[Occurrence]) -> None:
+        """Hand in the runs that have ended. `open_runs` was read after the last message was sent."""
+        now, waiting = time.monotonic(), set()
+        while self._sent:
+            self._held.setdefault(self._sent.popleft(), now + _HOLD_S)
+        for run in sorted(self._held) if self._knows_earlier_runs else ():
+            job = leader.jobs.get(run.job)
+            is_one_off = job is not None and job.row is not None and job.row.once
+            if run.job in waiting or (run in open_runs and now < self._held[run] and not is_one_off):
+                waiting.add(run.job)
+            else:
+                self._main.note_run(run.job, run.nominal)
+                del self._held[run]
+
+
+def _uncounted(leader: Leader, job: Job) -> Iterator[Occurrence]:
+    if job.row is None or job.since is None:
+        return
+    keys, counted = leader.keys, max(job.row.last_run or job.row.changed or job.since, job.since)
+    if leader.definitions.cursors[job.name].record.nominal <= counted:
+        return
+    ended = RangeRequest(
+        key=keys.key("done", job.name, _second_of(counted)),
+        range_end=prefix_end(keys.prefix("done", job.name)),
+    )
+    asked = [ended, under(keys.prefix("open", job.name)), under(keys.prefix("running", job.name))]
+    dones, opens, claims = read(leader.client, asked).ranges
+    claimed = {keys.occurrence(kv.key) for kv in claims}
+    sent: list[Open | Done] = [*filter(_was_sent, decode_known((kv.value for kv in dones), Done))]
+    for each in decode_known((kv.value for kv in opens), Open):
+        if each.published or each.occurrence in claimed:
+            sent.append(each)
+    yield from (each.occurrence for each in sent if each.trigger in _SCHEDULED and each.nominal > counted)
+
+
+def _second_of(moment: datetime) -> str:
+    """Return what the keys of all runs in this second begin with."""
+    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%S}"
+
+
+def _was_sent(done: Done) -> bool:
+    return bool(done.blocked_by) or done.verdict not in (Verdict.MISSED, Verdict.SKIPPED)
