@@ -39,7 +39,11 @@ def private_names(source: str) -> set[str]:
                 own.add(name)
             case ast.Attribute(attr=name):
                 used.add(name)
-            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.Name(id=name, ctx=ast.Store()):
+            case (
+                ast.FunctionDef(name=name)
+                | ast.AsyncFunctionDef(name=name)
+                | ast.Name(id=name, ctx=ast.Store())
+            ):
                 own.add(name)
             case ast.Call(func=ast.Name(id="getattr" | "setattr" | "hasattr" | "attrgetter"), args=given):
                 used.update(each.value for each in given if isinstance(each, ast.Constant))

@@ -154,7 +154,8 @@ class Lateness:
                     why = f"no worker has started {attempt_text(record)}"
                     yield _late(record.occurrence, "not started", now - record.due, why)
                 continue
-            since = max(filter(None, (record.nominal, record.not_before, record.published_at, record.eta)))
+            first_sent = record.published_at if record.published == 1 else None  # a resend is no fresh start
+            since = max(filter(None, (record.nominal, record.not_before, first_sent, record.eta)))
             if now - since <= self._patience:
                 continue
             if record.overlap == "wait" and (record.job in busy or not record.planner):

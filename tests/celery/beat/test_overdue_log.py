@@ -69,6 +69,16 @@ def test_a_run_that_is_not_planned_published_or_started_is_behind(stage: Stage, 
     assert run.why == "No guarded worker has claimed attempt 1; w9@old may have run it."
 
 
+def test_a_run_stays_behind_when_its_message_is_sent_again(stage: Stage, operator: Client) -> None:
+    leader = stage.term(job("work", every_s=60, start_deadline=7200))
+    stage.now += timedelta(minutes=1)
+    leader.plan_due()
+    stage.now, stage.fleet.state = datetime.now(UTC), Workers.GUARDED
+    stage.upkeep(leader)
+    assert stage.open()[0].published == 2
+    assert "not started" in {each.state for each in Lateness(operator).look().items}
+
+
 def test_a_run_on_time_is_not_behind(stage: Stage, operator: Client) -> None:
     leader = stage.term(job("work", every_s=60))
     stage.now = datetime.now(UTC)
