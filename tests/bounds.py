@@ -1,6 +1,7 @@
 """Test with the lowest and with the newest version of each dependency that pyproject.toml allows.
 
-Each set of versions gets a virtual environment of its own, below that of development.
+The releases of Celery between these two are tested, too. Each set of versions gets a virtual environment
+of its own, below that of development.
 """
 
 import re
@@ -14,18 +15,19 @@ from pathlib import Path
 import click
 
 ROOT = Path(__file__).parents[1]
-SETS = ("lowest", "newest")
+BETWEEN = {f"celery-{release}": f"celery=={release}.*" for release in ("5.4", "5.5", "5.6")}
+SETS = ("lowest", *BETWEEN, "newest")
+WITH_THE_LOWEST_CELERY = ("kombu==5.3.4", "billiard==4.2.0", "redis==5.0.1")  # as at its release
+CELERY_TESTS = ("tests/celery",)
 TESTS = (
     "tests/released/test_surface.py",
     "tests/client",
     "tests/api",
     "tests/cli",
     "tests/webui",
-    "tests/celery/worker/test_deliveries.py",
-    "tests/celery/beat/test_processes.py",
-    "tests/celery/scenarios/test_scenarios.py::test_real",
+    *CELERY_TESTS,
 )
-"""What leans on dependencies: the client, the store's API, commands, pages, and a run from beat to worker."""
+"""What leans on dependencies: the client, the store's API, commands, pages, and beats and workers."""
 
 
 def lowest() -> Iterator[str]:
@@ -35,6 +37,7 @@ def lowest() -> Iterator[str]:
     for each in (*project["dependencies"], *extras["store"], *extras["ui"], *extras["grpc"]):
         name, bound = re.fullmatch(r"([\w-]+)>=([\w.]+).*", each).groups()  # type: ignore[union-attr]
         yield f"{name}=={bound}"
+    yield from WITH_THE_LOWEST_CELERY
 
 
 def environment(called: str) -> Path:
@@ -45,7 +48,7 @@ def environment(called: str) -> Path:
         venv.create(folder, with_pip=True)
         (folder / "debian").symlink_to(Path(sys.prefix) / "debian")  # the programs that tests compare with
     constraints = folder / "constraints.txt"
-    constraints.write_text("\n".join(lowest()) if called == "lowest" else "")
+    constraints.write_text("\n".join(lowest()) if called == "lowest" else BETWEEN.get(called, ""))
     pip = [str(python), "-m", "pip", "--quiet", "--disable-pip-version-check", "install", "--upgrade"]
     options = ["--upgrade-strategy", "eager", "--constraint", str(constraints), "--editable", ".[dev]"]
     subprocess.run([*pip, *options], cwd=ROOT, check=True)
@@ -53,7 +56,7 @@ def environment(called: str) -> Path:
 
 
 @click.command()
-@click.option("--only", type=click.Choice(SETS), help="Of the two.")
+@click.option("--only", type=click.Choice(SETS), help="One set of versions.")
 @click.argument("tests", nargs=-1)
 def main(only: str | None, tests: tuple[str, ...]) -> None:
     """Run TESTS, by default all that lean on dependencies."""
@@ -62,7 +65,8 @@ def main(only: str | None, tests: tuple[str, ...]) -> None:
         click.echo(f"Installing the {each} versions")
         pytest = [str(environment(each)), "-m", "pytest", "-p", "no:cacheprovider"]
         options = ["--numprocesses", "4", "--dist", "loadfile", "--no-loadscope-reorder"]
-        if subprocess.run([*pytest, *options, *(tests or TESTS)], cwd=ROOT, check=False).returncode:
+        chosen = tests or (CELERY_TESTS if each in BETWEEN else TESTS)
+        if subprocess.run([*pytest, *options, *chosen], cwd=ROOT, check=False).returncode:
             failed.append(each)
     if failed:
         raise click.ClickException(f"tests fail with the {' and with the '.join(failed)} versions")

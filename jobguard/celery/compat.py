@@ -5,6 +5,8 @@ Invariant: importing this module does not import Celery, because settings.py nee
 
 import sys
 from collections.abc import Callable
+from functools import cache
+from inspect import signature
 from operator import attrgetter
 from typing import Any
 
@@ -49,6 +51,15 @@ def current_app() -> Any:
     """Return the current app, or None. `celery.current_app` would create a nameless app if there is none."""
     state = sys.modules.get("celery._state")
     return state and (getattr(state._tls, "current_app", None) or state.default_app)
+
+
+@cache
+def confirm_option() -> str:
+    """Return the option of `apply_async` that limits the wait for RabbitMQ's confirmation of a message."""
+    from kombu.messaging import Producer
+
+    # An older kombu ignores `confirm_timeout`. There, `timeout` limits both the sending and that wait.
+    return "confirm_timeout" if "confirm_timeout" in signature(Producer.publish).parameters else "timeout"
 
 
 def has_timer(request: Request) -> bool:

@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -105,7 +106,9 @@ def due_after(schedule: Any, last: datetime) -> Iterator[datetime]:
     """Yield when a job is due after a run at `last`, by Celery's own arithmetic."""
     while True:
         if isinstance(schedule, crontab):
-            start, wait, _now = schedule.remaining_delta(last.astimezone(schedule.tz))
+            # Celery 5.3 skips the rest of the last run's hour unless that run was today.
+            schedule.nowfun = partial(last.astimezone, schedule.tz)
+            start, wait, _now = schedule.remaining_delta(schedule.now())
             last = start + wait
         else:
             last += schedule.run_every

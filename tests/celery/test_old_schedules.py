@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import celery
 import pytest
 from celery import Celery
 from celery.schedules import schedule
@@ -236,10 +237,14 @@ def test_a_project_moves_over_without_a_missed_and_without_a_double_run(
     bench.worker("-Q", "celery,mail", app=APP, **environment)
     with beat(f"celery -A proj beat -S {OLD_BEATS[scheduler]}", TEST_OLD="yes"):
         until(lambda: ran(by_us=False).keys() >= often - {"starts later"}, "the old beat sends")
-        until(lambda: client.prefix(keys.prefix("other-beats")).kvs, "the worker has noticed the old beat")
+        is_marked = celery.VERSION >= (5, 7)  # before that, a beat's messages look like any other
+        if is_marked:
+            until(
+                lambda: client.prefix(keys.prefix("other-beats")).kvs, "the worker has noticed the old beat"
+            )
         told = run(preview)
         assert "Nothing was written" in told
-        assert "the old beat may still run" in told
+        assert ("the old beat may still run" in told) is (is_marked or scheduler == "redbeat")
     before = json.loads(run(f"{sys.executable} -m {APP} {scheduler}"))
     assert "the old beat" not in run(bring_over)
     with beat(start):

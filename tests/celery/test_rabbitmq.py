@@ -9,6 +9,7 @@ from kombu import Exchange, Queue
 from jobguard.runs.records.run import Open, Verdict
 from tests.harness import rabbitmq
 from tests.harness.beats import PATIENT, Message, beats
+from tests.harness.celery_version import needs_celery
 from tests.harness.workers import PATIENCE_S, Bench, until
 
 pytestmark = [
@@ -94,6 +95,7 @@ QUEUE = Queue(
 
 
 @pytest.mark.covers("P2")
+@needs_celery(5, 5, "quorum queues")
 def test_copies_retries_and_crashes_with_a_quorum_queue(bench: Bench) -> None:
     environment = {"app": "tests.celery.call_limits_app", "TEST_QUORUM_QUEUE": NAME}
     worker = bench.worker(**environment)

@@ -1,6 +1,6 @@
 """Find the time zone in which Celery counts a crontab's hours, under a name that every host can look up.
 
-Celery 5.5 and 5.6 use the zone of the crontab's `nowfun`, and 5.7 uses the app's. This module does not look
+Celery up to 5.6 uses the zone of the crontab's `nowfun`, and 5.7 uses the app's. This module does not look
 at the version. It lets the crontab compute a time, and takes the zone of that.
 """
 

@@ -492,7 +492,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         changed = self._timed(record, options)
         changed["headers"] = {**(options.get("headers") or {}), HEADER: self._header(record)}
         changed["task_id"] = task_id(self._settings.namespace, record.occurrence, record.n)
-        changed.setdefault("confirm_timeout", _CONFIRM_S)
+        changed.setdefault(compat.confirm_option(), changed.pop("confirm_timeout", _CONFIRM_S))
         return changed
 
     def _header(self, record: Open) -> dict[str, Any]:

@@ -87,7 +87,7 @@ def end_when_replaced(service: Any) -> None:
 
 
 def _mark(headers: dict[str, Any], **_: object) -> None:
-    headers.setdefault(BEAT_HEADER, True)  # Celery 5.5 and 5.6 do not send it themselves
+    headers.setdefault(BEAT_HEADER, True)  # Celery sends it itself only from 5.7 on
 
 
 class StockBeat:

@@ -196,12 +196,11 @@ def _unset(app: Celery) -> Iterator[Finding]:
 
 
 def _versions() -> Iterator[Finding]:
-    have = tuple(int(part) for part in celery.__version__.split(".")[:2])
-    if (5, 5) <= have < (6, 0):
+    if (5, 3, 6) <= celery.VERSION[:3] < (6,):
         yield passed("celery", f"Celery {celery.__version__}, Python {sys.version.split()[0]}")
     else:
         yield failed(
-            "celery", f"Celery {celery.__version__} is not supported", "use Celery 5.5 or newer, below 6"
+            "celery", f"Celery {celery.__version__} is not supported", "use Celery 5.3.6 or newer, below 6"
         )
 
 

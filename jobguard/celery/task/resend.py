@@ -10,6 +10,7 @@ import msgspec
 from celery.exceptions import Ignore, Reject
 from celery.utils.log import get_logger
 
+from jobguard.celery.compat import confirm_option
 from jobguard.celery.message_header import header_kept, set_header
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Fate
@@ -76,7 +77,7 @@ def send(delivery: Delivery, header: Header, after_s: float = 0.0, patience_s: f
                 with task.app.connection_for_write() as connection:
                     connection.ensure_connection(timeout=patience_s)
             with header_kept(request.id, lambda: again.options["headers"][HEADER]):
-                again.apply_async(countdown=after_s, confirm_timeout=_CONFIRM_S)
+                again.apply_async(countdown=after_s, **{confirm_option(): _CONFIRM_S})
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         logger.warning("%s: cannot be sent again by its worker: %s", delivery, error)
         return False

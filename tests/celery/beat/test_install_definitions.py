@@ -93,7 +93,8 @@ def test_a_schedule_that_could_not_be_planned_is_refused(
 @pytest.mark.parametrize("fields", ["30 2 * * *", "*/15 9-17 1,15 1-3 1-5", "0 0 * * sun"])
 def test_five_fields_mean_what_they_mean_to_celery(fields: str) -> None:
     read = cron(fields)
-    theirs = crontab.from_string(fields)
+    minute, hour, day, month, weekday = fields.split()
+    theirs = crontab(minute, hour, weekday, day, month)
     assert (read.minutes, read.hours, read.weekdays) == (theirs.minute, theirs.hour, theirs.day_of_week)
     assert (read.days, read.months) == (theirs.day_of_month, theirs.month_of_year)
 

@@ -20,6 +20,7 @@ from redis.exceptions import ResponseError
 
 from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.scheduler import Scheduler, Term
+from jobguard.celery.compat import confirm_option
 from jobguard.errors import Unavailable
 from jobguard.runs.keys import task_id
 from jobguard.runs.records.header import read_header
@@ -257,7 +258,7 @@ def test_a_message_carries_our_header_and_id_beside_what_the_entry_says(
     assert "expires" not in message, "retries would inherit it; the deadline is kept by the store"
     assert message["task_id"] == task_id("default", record().occurrence, 1)
     assert message["headers"]["mine"] == 1
-    assert message["confirm_timeout"] > 0
+    assert message[confirm_option()] > 0
     header = read_header(message["headers"]["jobguard"])
     assert header
     assert header.occurrence == record().occurrence

@@ -32,6 +32,7 @@ from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.webhook_events import JobEvent
 from tests.harness.beats import beats
+from tests.harness.celery_version import needs_celery
 from tests.harness.ports import refusing_port
 from tests.harness.stores import running
 from tests.harness.workers import Bench, until
@@ -282,6 +283,7 @@ def test_publishing_without_confirmation_is_reported(app: Celery) -> None:
     assert found["confirm"] == "pass"
 
 
+@needs_celery(5, 5, "quorum queues")
 def test_a_quorum_queue_that_keeps_no_retry_until_it_is_due(app: Celery) -> None:
     from jobguard.celery.doctor.broker import messages
 

@@ -18,6 +18,7 @@ from jobguard.host import beat_pulse
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
 from tests.celery.kept_scheduler.conftest import Project
+from tests.harness.celery_version import SPAWNED
 from tests.harness.workers import CeleryProcess, until
 
 Make = Callable[..., Project]
@@ -132,7 +133,7 @@ def test_the_setting_works_like_the_variable(project: Make) -> None:
 
 
 def test_spawned_pool_processes_guard_their_tasks(project: Make) -> None:
-    shop = project("plain", TEST_SPAWN="1")
+    shop = project("plain", TEST_SPAWN="1", **SPAWNED)
     shop.worker()
     shop.beat()
     shop.wait_for_runs("work")

@@ -9,6 +9,7 @@ from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostErr
 import jobguard
 from jobguard.runs.records.run import Verdict
 from tests.celery.task.test_call_limits_workers import PATIENCE_S, Fleet
+from tests.harness.celery_version import needs_celery
 from tests.harness.stores import Node
 from tests.harness.workers import Bench, until
 
@@ -64,6 +65,7 @@ def test_a_body_that_would_end_its_process_fails_alone(fleet: Fleet) -> None:
 
 
 @in_pools("gevent")
+@needs_celery(5, 5, "revoking a running greenlet")
 def test_a_revoke_or_a_limit_ends_a_greenlet_and_frees_its_place(fleet: Fleet) -> None:
     running = fleet.send("patient", 1, str(fleet.gate()))
     fleet.started("patient", 1)

@@ -12,6 +12,7 @@ from celery.exceptions import ChordError, TaskRevokedError, WorkerLostError
 
 from jobguard.runs.records.run import Verdict
 from tests.celery.worker.test_deaths import stopped
+from tests.harness.celery_version import needs_celery
 from tests.harness.workers import PATIENCE_S, Bench, until
 
 # Celery leaves the connection it heard results on to the collector.
@@ -211,6 +212,7 @@ def test_a_thousand_retries_at_once(bench: Bench, app: Celery) -> None:
         assert [line["r"] for line in bench.journal(occurrence)] == list(range(times + 1))
 
 
+@needs_celery(5, 5, "soft shutdown")
 def test_a_soft_shutdown_lets_a_body_end(bench: Bench) -> None:
     """After SIGQUIT a body has some time to end. The worker then leaves nothing in the store."""
     worker = bench.worker(TEST_SOFT_SHUTDOWN="2", TEST_TTL="600")

@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 from threading import Event, Thread
 
+import celery
 import pytest
 from celery import Celery
 from sqlalchemy import create_engine, text
@@ -325,6 +326,7 @@ def test_a_worker_that_is_told_to_stop_leaves_nothing(bench: Bench, signum: sign
     worker.process.wait(PATIENCE_S)
     if signum is signal.SIGQUIT:
         freed(bench, occurrence)
-        assert bench.state(sent) == "FAILURE", "its caller is told"
+        if celery.VERSION >= (5, 5):  # an older one cancels no request, so the leading beat tells the caller
+            assert bench.state(sent) == "FAILURE", "its caller is told"
     until(lambda: not bench.advertised(), "its lease goes with it")
     assert bench.shared_files("*") == []

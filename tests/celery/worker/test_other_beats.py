@@ -21,6 +21,7 @@ from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 from jobguard.settings import Settings
 from tests.celery.stage import shared_of
+from tests.harness.celery_version import needs_celery
 from tests.harness.workers import Bench, until
 
 NOON = datetime(2026, 12, 23, 12, tzinfo=UTC)
@@ -101,6 +102,7 @@ def test_the_leading_beat_the_doctor_and_the_overview_name_it(
         assert "sent twice" in {each.state for each in observe.overview(client).attention}
 
 
+@needs_celery(5, 7, "a header on a beat's messages")
 def test_a_stock_beat_that_sends_to_a_guarded_worker_is_noted(bench: Bench) -> None:
     """A real broker and worker see what Celery's own beat puts into its messages."""
     bench.worker()

@@ -9,6 +9,7 @@ import pytest
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
 from tests.celery.worker.test_deaths import ENDLESS
+from tests.harness.celery_version import SPAWNED, needs_celery
 from tests.harness.redis_broker import is_running
 from tests.harness.workers import Bench, WorkerProcess, until
 
@@ -60,7 +61,7 @@ def test_what_celery_makes_of_a_task_is_one_run(bench: Bench, pool: str) -> None
 
 @pytest.mark.covers("C8")
 def test_spawned_processes_guard_as_forked_ones_do(bench: Bench) -> None:
-    worker = bench.worker("-c", "2", TEST_SPAWN="1", **ENDLESS)
+    worker = bench.worker("-c", "2", TEST_SPAWN="1", **SPAWNED, **ENDLESS)
     killed = bench.plan("killed", "run_once")
     sent = bench.send(killed, "run_once", 1, str(bench.gate("never")))
     os.kill(bench.started(killed)["pid"], signal.SIGKILL)
@@ -169,16 +170,20 @@ def test_in_prefork_a_body_may_even_hold_the_interpreter(bench: Bench) -> None:
     assert (done.finished - done.started).total_seconds() > TTL
 
 
+@needs_celery(5, 5, "revoking a running greenlet")
 @pytest.mark.parametrize("pool", ["gevent"])
-def test_a_greenlet_that_was_revoked_or_took_too_long_has_a_verdict(
-    bench: Bench, worker: WorkerProcess
-) -> None:
-    revoked, limited = bench.plan("revoked", "run_once"), bench.plan("limited", "limited")
+def test_a_greenlet_that_was_revoked_has_a_verdict(bench: Bench, worker: WorkerProcess) -> None:
+    revoked = bench.plan("revoked", "run_once")
     sent = bench.send(revoked, "run_once", 1, str(bench.gate("never")))
     bench.started(revoked)
     bench.revoke(sent)
     done = bench.verdict(revoked)
     assert (done.verdict, done.reason) == (Verdict.FAILED, "terminated by a revoke")
-    done = bench.run(limited, "limited", str(bench.gate("never")))
+    assert is_running(worker.process.pid)
+
+
+@pytest.mark.parametrize("pool", ["gevent"])
+def test_a_greenlet_that_took_too_long_has_a_verdict(bench: Bench, worker: WorkerProcess) -> None:
+    done = bench.run(bench.plan("limited", "limited"), "limited", str(bench.gate("never")))
     assert (done.verdict, done.reason) == (Verdict.FAILED, "hard time limit: 1 second")
     assert is_running(worker.process.pid)
