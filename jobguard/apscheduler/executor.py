@@ -104,9 +104,13 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
     def submit_job(self, job: Any, run_times: list[datetime]) -> None:
         """Leave `max_instances` to the store, which sees all processes and records what it skips."""
         with self._lock:
-            if self._stopping.is_set():
-                raise RuntimeError("the executor has been shut down")
-            self._do_submit_job(job, run_times)
+            if not self._stopping.is_set():
+                self._do_submit_job(job, run_times)
+                return
+        # The scheduler's thread keeps running while the process waits for its last jobs.
+        self._logger.warning('Job "%s" did not run here, because this process is ending', job)
+        for fired in run_times:
+            self._tell(events.JobExecutionEvent(events.EVENT_JOB_MISSED, job.id, job._jobstore_alias, fired))
 
     def _do_submit_job(self, job: Any, run_times: list[datetime]) -> None:
         known, timetable = self._jobs.get(job), Timetable(job.trigger, run_times[0])
@@ -175,7 +179,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
                 return start.take()
             except (Unavailable, OutcomeUnknown):
                 stopping, now = self._stopping.wait(_PAUSE_S), datetime.now(UTC)
-                if stopping or now - fired > grace or (start.following and now >= start.following):
+                is_late = now - fired > grace and not start.stood_by
+                if stopping or is_late or (start.following and now >= start.following):
                     raise
 
     def _work(self, due: _Due, turn: Turn) -> Any:

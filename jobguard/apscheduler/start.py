@@ -62,6 +62,11 @@ class Start(Once):
         super().__init__(client, name, zone="UTC", wait=queues, ttl=ttl)
         self._name_work(work.module, work.function, work.arguments)
 
+    @property
+    def stood_by(self) -> bool:
+        """Whether this process has seen another one at work on the run."""
+        return self._start is not None and self._start.stood_by
+
     def due(self) -> datetime:
         return self.planned
 
@@ -75,8 +80,7 @@ class Start(Once):
                 *(self.name, self._timetable.text, self._other_times),
             )
         if isinstance(found, Ended) and self._wait.cancelled and not found.done:
-            stood_by = self._start is not None and self._start.stood_by
-            return Ended("the scheduler was shut down", undone=not stood_by)
+            return Ended("the scheduler was shut down", undone=not self.stood_by)
         return found
 
     def has_begun_elsewhere(self) -> bool:

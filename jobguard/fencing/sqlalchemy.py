@@ -131,7 +131,7 @@ def _autocommits(connection: Connection) -> bool:
     """Ask the driver, after a write, whether that is committed already. The DB-API has no call for it."""
     driver: Any = connection.connection.driver_connection
     if connection.dialect.name == "sqlite":  # where programs often turn autocommit on and send BEGIN
-        return not driver.in_transaction
+        return not getattr(driver, "in_transaction", True)
     if hasattr(driver, "get_autocommit"):
         return bool(driver.get_autocommit())
     return getattr(connection.connection.dbapi_connection, "autocommit", False) is True

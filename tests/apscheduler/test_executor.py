@@ -5,7 +5,7 @@ import pickle
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from threading import Event, current_thread
+from threading import Event, Thread, current_thread
 from typing import Any
 
 import pytest
@@ -24,6 +24,7 @@ from jobguard.observe.facts import schedules as stored
 from jobguard.observe.facts.runs import runs
 from jobguard.observe.health import overdue
 from jobguard.runs.keys import Keys
+from jobguard_webui import create_app
 from tests.harness.ports import REFUSING
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, Kind, eventually
@@ -31,6 +32,7 @@ from tests.harness.stores import Cluster, Kind, eventually
 EXECUTED, ERROR, MISSED = events.EVENT_JOB_EXECUTED, events.EVENT_JOB_ERROR, events.EVENT_JOB_MISSED
 SKIPPED = events.EVENT_JOB_MAX_INSTANCES
 YEARLY = {"trigger": "cron", "month": 1}
+OURS = {"Sec-Fetch-Site": "same-origin"}
 SECOND = timedelta(seconds=1)
 DONE: list[jobguard.Run] = []
 
@@ -146,6 +148,11 @@ def test_the_pages_show_the_job_and_notice_when_it_is_late(
         "cron[month='1'] UTC",
         "",
     )
+    browser = create_app(client, token="a token for tests").test_client()
+    browser.post("/sign-in", data={"token": "a token for tests", "name": "ada"}, headers=OURS)
+    for page in ("/schedules", f"/schedules/{job.id}"):
+        assert "cron[month=&#39;1&#39;] UTC" in browser.get(page, follow_redirects=True).text
+    assert "report" in browser.get("/runs", follow_redirects=True).text
     monkeypatch.setattr(client, "store_time", lambda: next_year + 3500 * SECOND)
     assert not overdue.late(client).items
     monkeypatch.setattr(client, "store_time", lambda: next_year + 4000 * SECOND)
@@ -289,6 +296,22 @@ def test_standing_by_delays_neither_other_jobs_nor_a_shutdown(processes: Process
     assert processes.verdicts() == ["running", "ran"]
     gate.set()
     assert processes.settle() == [EXECUTED, EXECUTED]
+
+
+def test_a_process_that_ends_waits_for_its_job_and_starts_no_other(processes: Processes, gate: Event) -> None:
+    processes.with_job(held, args=[gate])
+    eventually(lambda: DONE)
+    (scheduler,), (executor,) = processes.schedulers, processes.executors
+    ending = Thread(target=executor._wait_at_exit)
+    ending.start()
+    assert executor._stopping.wait(60)
+    scheduler.add_job(work)
+    eventually(lambda: processes.events)
+    assert ending.is_alive()
+    gate.set()
+    ending.join(60)
+    assert processes.settle() == [MISSED, EXECUTED]
+    assert processes.verdicts() == ["ran"]
 
 
 def test_without_the_store_nothing_runs_and_the_job_says_so(processes: Processes) -> None:

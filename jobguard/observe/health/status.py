@@ -78,7 +78,7 @@ def _fix(concern: Concern, store: Cluster) -> str:
             if concern.job
             else "jobguard schedules remove"
         )
-        return f"see that cron runs on its hosts; if they do not start it any more: {remove}"
+        return f"see that cron or its scheduler runs on its hosts; if they do not start it any more: {remove}"
     if concern.state in _BY_STATE:
         return _BY_STATE[concern.state]
     if not concern.jobs:
