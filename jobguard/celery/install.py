@@ -19,9 +19,6 @@ from typing import Any
 
 from celery import Celery, signals
 
-from jobguard.celery.startup_errors import in_one_sentence
-from jobguard.settings import is_enabled
-
 STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.worker.boot:KeepLease"))
 
 _SPAWNED = "jobguard.celery.spawned"
@@ -52,9 +49,16 @@ def obey_setting() -> None:
     signals.import_modules.connect(_on_import_modules, weak=False, dispatch_uid=__name__)
 
 
-@in_one_sentence()
+def _is_enabled(app: Celery) -> bool:
+    from jobguard.celery.startup_errors import in_one_sentence
+    from jobguard.settings import is_enabled
+
+    with in_one_sentence():
+        return is_enabled(app)
+
+
 def _on_import_modules(sender: Celery, **_: object) -> None:
-    if is_enabled(sender):
+    if _is_enabled(sender):
         from jobguard.celery.kept_scheduler.choose import serve_beats
 
         install(sender)
@@ -63,14 +67,14 @@ def _on_import_modules(sender: Celery, **_: object) -> None:
 
 
 def _on_worker_init(sender: Any, **_: object) -> None:
-    if is_enabled(sender.app):
+    if _is_enabled(sender.app):
         _unmute()
         # A pool process that is spawned and not forked loads no entry point, but it imports what this names.
         sender.app.conf.include = (*sender.app.conf.include, _SPAWNED)
 
 
 def _on_beat_init(sender: Any, **_: object) -> None:
-    if is_enabled(sender.app):
+    if _is_enabled(sender.app):
         from jobguard.celery.kept_scheduler.choose import Service
 
         _unmute()

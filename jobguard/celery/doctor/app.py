@@ -207,7 +207,7 @@ def _versions() -> Iterator[Finding]:
 def _install(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
     """Find out how jobguard is switched on. The task modules are imported, because one of them may do it."""
     if is_enabled(app):
-        yield passed("install", f"jobguard_enabled is on for app {app.main or app!r}")
+        yield passed("install", "jobguard_enabled is on")
     elif app.steps["worker"] >= STEPS:
         yield passed("install", f"jobguard.install was called on app {app.main or app!r}")
     elif workers.answered and workers.answered.keys() <= workers.guarding.keys():
