@@ -13,6 +13,7 @@ class Context(Protocol):
     args: Sequence[Any] | None
     kwargs: Mapping[str, Any] | None
     delivery_info: Mapping[str, Any] | None
+    headers: Mapping[str, Any] | None  # those that are not Celery's own
     called_directly: bool
     is_eager: bool
     callbacks: object

@@ -65,7 +65,7 @@ class _Watch:
         if threading.get_ident() != self.thread:
             return
         if sender == self.task and not self.task_id and "id" in headers:
-            self.task_id, headers[HEADER] = headers["id"], self.header
+            self.task_id, headers[HEADER] = headers["id"], self.header | {"task_id": headers["id"]}
         else:
             headers.pop(BEAT_HEADER, None)  # or workers would report a beat without jobguard
 

@@ -74,7 +74,7 @@ def run_batch(guard: Guard, task: Task, requests: Any, body: Callable[[Any], Any
 
 
 def _is_ours(request: Any) -> bool:
-    return HEADER in (getattr(request, "request_dict", None) or ()) and not noted(request)
+    return (getattr(request, "request_dict", None) or {}).get(HEADER) is not None and not noted(request)
 
 
 def _claim_run(

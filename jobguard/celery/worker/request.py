@@ -17,6 +17,7 @@ from celery.utils.log import get_logger
 from celery.worker.state import task_ready
 
 from jobguard.celery.compat import AsksBeforeRetry, context_of, pool_result, was_cancelled, was_revoked
+from jobguard.celery.message_header import clear_if_inherited
 from jobguard.celery.protocols import Context
 from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit_option import OPTION
@@ -57,6 +58,7 @@ class GuardedRequest(AsksBeforeRetry, Request):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         if HEADER in self.request_dict:
+            clear_if_inherited(self.id, self.request_dict)
             remote_control.requests_received.add(self)
 
     def hangs_before_claim(self) -> bool:

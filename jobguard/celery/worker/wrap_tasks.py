@@ -22,7 +22,7 @@ from celery.canvas import Signature
 from celery.exceptions import Ignore, Retry
 from celery.utils.imports import symbol_by_name
 
-from jobguard.celery.message_header import header_kept, set_header
+from jobguard.celery.message_header import header_kept, hide_from_subtasks, set_header
 from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task import call_limit, celery_aio_pool, celery_batches
 from jobguard.celery.task.call_limit_option import read_option
@@ -112,6 +112,7 @@ def _wrapped_call(cls: type) -> Method:
             if header is None or notes.passed:
                 return in_turn()
             notes.passed = True
+            hide_from_subtasks(request)
             return guard.run(self, request, header, in_turn)
         except Exception as error:
             error.__traceback__ = _traceback_of_body(error)

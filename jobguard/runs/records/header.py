@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from jobguard.host.struct_types import structs_in, study
-from jobguard.runs.keys import Occurrence, moment
+from jobguard.runs.keys import Occurrence, moment, task_id
 from jobguard.runs.records.encoding import Record
 
 HEADER = "jobguard"
@@ -27,10 +27,19 @@ class Header(Record, frozen=True, kw_only=True):
     passed_on: int = 0  # how many workers of another store or namespace have sent it on
     published: int = 0  # as in Open, before this message was sent
     without_store: bool = False  # sent while the store was away, so perhaps no beat will send it again
+    task_id: str = ""  # of the run's message; older code does not set it, and drops it when it resends
 
     @property
     def occurrence(self) -> Occurrence:
         return Occurrence(self.job, moment(self.nominal))
+
+    def belongs_to(self, message_id: str, parent_id: str | None) -> bool:
+        """Whether a message with this header is the run's, and not a subtask that has inherited it."""
+        if self.task_id:
+            return message_id == self.task_id
+        # A task's own `apply_async` may have chosen another id than the beat. But a beat's message has no
+        # parent, and a retry, a replacement or a resent message is its own parent.
+        return parent_id in (None, message_id) or message_id == task_id(self.ns, self.occurrence, self.n)
 
     def text(self, r: int, task_id: str) -> str:
         """Return the text that names this delivery in a worker's log."""

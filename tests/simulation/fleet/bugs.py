@@ -121,7 +121,7 @@ _BUGS = [
         "jobguard.celery.message_header",
         "header_kept",
         r"""
--            headers[HEADER] = header
+-            headers[HEADER], sender = {**header, "task_id": headers["id"]}, None
 +            pass
 """,
         Temper(faults=("kill",), pause_s=40),

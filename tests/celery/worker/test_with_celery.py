@@ -1,0 +1,141 @@
+"""A guarded worker gets along with the rest of Celery, whose requests and tracer run in this process."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from celery import Celery, Task, chain
+from celery.app.trace import build_tracer
+from celery.signals import after_task_publish
+
+from jobguard.celery.message_header import header_kept
+from jobguard.celery.task.guard import Guard
+from jobguard.celery.worker.main_process import MainProcess
+from jobguard.celery.worker.wrap_tasks import wrap_tasks
+from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Verdict
+from tests.harness.workers import Bench
+
+Message = tuple[dict[str, Any], Any]  # its headers and its body
+
+
+@dataclass
+class Worker:
+    bench: Bench
+    main: MainProcess
+    app: Celery
+    published: list[Message] = field(default_factory=list)
+    events: list[dict[str, Any]] = field(default_factory=list)
+
+    def planned(self, task: Any, job: str = "job") -> tuple[Occurrence, Message]:
+        """Plan a run, and return it with the message that a beat sends."""
+        run = self.bench.plan(job, task.name)
+        ours, its_id = header(self.bench.namespace, run, 1), task_id(self.bench.namespace, run, 1)
+        with header_kept(its_id, lambda: ours):
+            task.apply_async(task_id=its_id, headers={HEADER: ours, "tenant": "north"})
+        return run, self.published.pop()
+
+    def deliver(self, message: Message) -> None:
+        wrap_tasks(self.app, Guard(self.app), self.main)
+        headers, body = message
+        task = self.app.tasks[headers["task"]]
+        received = SimpleNamespace(headers=headers, payload=body, body=body, delivery_info={}, properties={})
+        eventer = SimpleNamespace(enabled=True, send=self._note_event)
+        request = task.Request(received, app=self.app, task=task, eventer=eventer, body=body, decoded=True)
+        request.on_accepted(1, 0.0)
+        tracer = build_tracer(task.name, task, app=self.app)
+        context = {**request.request_dict, **body[2]}
+        result, failed, *_ = tracer(request.id, list(body[0]), dict(body[1]), context)
+        request.on_success((bool(failed), result, 0.0))
+
+    def deliver_published(self) -> None:
+        for _ in range(10):
+            if self.published:
+                self.deliver(self.published.pop(0))
+        assert not self.published
+
+    def _note_event(self, kind: str, **fields: Any) -> None:
+        self.events.append({"type": kind, **fields})
+
+
+@pytest.fixture
+def worker(bench: Bench, main: MainProcess) -> Iterator[Worker]:
+    app = Celery("sociable", broker="memory://", backend="cache+memory://", set_as_current=False)
+    app.conf.update(jobguard_endpoints=[bench.store.url], jobguard_namespace=bench.namespace)
+    worker = Worker(bench, main, app)
+
+    def keep(headers: dict[str, Any], body: Any, **_: Any) -> None:
+        worker.published.append((dict(headers), body))
+
+    after_task_publish.connect(keep)
+    yield worker
+    after_task_publish.disconnect(keep)
+
+
+# --- subtasks ---
+
+
+@pytest.mark.parametrize("parent_is", ["new", "older", "older, and its beat too"])
+def test_subtasks_that_inherit_the_headers_are_ordinary_calls(worker: Worker, parent_is: str) -> None:
+    served = []
+
+    @worker.app.task(bind=True, shared=False)
+    def invoices(self: Any, customer: int | None = None) -> None:
+        if customer is not None:
+            served.append((customer, self.request.headers["tenant"]))
+            return
+        headers = dict(self.request.headers)
+        if parent_is != "new":  # such a worker leaves the header there
+            headers[HEADER] = dict(getattr(self.request, HEADER))
+        if parent_is == "older, and its beat too":
+            del headers[HEADER]["task_id"]
+        for each in range(2):
+            self.apply_async((each,), headers=headers)
+
+    run, message = worker.planned(invoices)
+    worker.deliver(message)
+    worker.deliver_published()
+    worker.deliver(message)
+    assert not worker.published, "a copy of the run's own message is still dropped"
+    assert served == [(0, "north"), (1, "north")]
+    assert worker.bench.verdict(run).verdict is Verdict.RAN
+
+
+def test_a_workflow_that_replaces_the_task_runs_although_it_gets_the_id_and_the_headers(
+    worker: Worker,
+) -> None:
+    steps = []
+
+    @worker.app.task(bind=True, shared=False)
+    def step(self: Any, number: int = 0) -> None:
+        steps.append(number)
+        if not number:
+            self.replace(chain(self.si(each).set(headers=self.request.headers) for each in (1, 2)))
+
+    worker.deliver(worker.planned(step)[1])
+    worker.deliver_published()
+    assert steps == [0, 1, 2]
+
+
+def test_a_task_that_chooses_its_own_ids_stays_guarded_in_its_retry(worker: Worker) -> None:
+    tries = []
+
+    class OwnIds(Task):  # type: ignore[misc]
+        def apply_async(self, *args: Any, **options: Any) -> Any:
+            return super().apply_async(*args, **options | {"task_id": f"own-{len(tries)}"})
+
+    @worker.app.task(bind=True, base=OwnIds, shared=False)
+    def twice(self: Any) -> None:
+        tries.append(self.request.id)
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+
+    run, message = worker.planned(twice)
+    worker.deliver(message)
+    worker.published *= 2
+    worker.deliver_published()
+    assert tries == ["own-0", "own-1"]
+    assert worker.bench.verdict(run).verdict is Verdict.RAN
