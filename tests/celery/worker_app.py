@@ -219,6 +219,19 @@ def cling(gate: str) -> None:
         sleeper.wait()
 
 
+@app.task(name="start_programs")
+def start_programs(gate: str | None = None) -> list[int]:
+    """Start a program and a fork of this process, and leave both running."""
+    program = os.posix_spawnp("sleep", ["sleep", "300"], os.environ)
+    if (fork := os.fork()) == 0:
+        time.sleep(300)
+        os._exit(0)
+    note("started")
+    if gate is not None:
+        wait_for(gate)
+    return [program, fork]
+
+
 @app.task(name="cling_to_all")
 def cling_to_all(gate: str) -> None:
     """Swallow every BaseException."""

@@ -18,6 +18,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from typing import TypeVar
 
+from celery import signals
 from celery.utils.log import get_logger
 
 from jobguard.celery.task import stopping
@@ -27,6 +28,7 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError, LeaseNotFound, LockLost, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd import wire
 from jobguard.etcd.txn import put_op
+from jobguard.host import group_kill
 from jobguard.host.boot_clock import boottime
 from jobguard.jobs.policy import policy_of
 from jobguard.runs.keys import Keys
@@ -94,8 +96,24 @@ class PoolProcess:
         if directory.main_pid != self.pid:
             stopping.lead_group()
             self.report_file = directory.new_report_file()
+            self._end_group_with_process()
         signum = signal.Signals[settings.abort_signal]
         self.watchdog = Watchdog(self._lease_file, signum, directory.is_asked_to_stop)
+
+    def _end_group_with_process(self) -> None:
+        # Signals to the worker's group no longer reach what our bodies start. If the main process is killed,
+        # Celery has the kernel kill this process too, so neither is left to end our group.
+        try:
+            group_kill.arm()
+        except OSError as error:  # a sandbox that imitates only a part of Linux
+            logger.warning("jobguard: programs that a task starts will outlive a killed worker: %s", error)
+        signals.worker_process_shutdown.connect(self._before_exit)
+
+    def _before_exit(self, **_: object) -> None:
+        """Spare programs that finished tasks have left running, unless this process ends during a run."""
+        report = self.report_file.read() if self.report_file else None
+        if report is not None and not report.nonce:
+            group_kill.disarm()
 
     @property
     def incarnation(self) -> str:

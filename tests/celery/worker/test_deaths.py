@@ -1,5 +1,6 @@
 """Processes, workers and stores that die, hang or come late: claims are freed, and late outcomes rejected."""
 
+import json
 import os
 import re
 import signal
@@ -87,6 +88,42 @@ def test_what_a_body_started_dies_with_it(bench: Bench) -> None:
     with Stopwatch() as watch:
         until(lambda: not is_running(grandchild), "its own process dies, too")
         assert watch.seconds < 0.5  # it was killed before, and needs a turn of the processor to be gone
+
+
+@pytest.mark.parametrize(
+    ("kill", "signum"),
+    [(os.killpg, signal.SIGKILL), (os.kill, signal.SIGKILL), (os.kill, signal.SIGQUIT)],
+    ids=["group", "main process", "cold shutdown"],
+)
+def test_what_a_body_started_dies_with_its_worker(
+    bench: Bench, kill: Callable[[int, int], None], signum: int
+) -> None:
+    worker = bench.worker()
+    occurrence = bench.plan("dump", "start_programs")
+    bench.send(occurrence, "start_programs", 1, str(bench.gate("never")))
+    with _ended_afterwards(_children_of(bench.started(occurrence)["pid"])) as started:
+        kill(worker.process.pid, signum)
+        worker.process.wait(PATIENCE_S)
+        until(lambda: not any(map(is_running, started)), "the body's processes die, too", 10)
+
+
+def test_what_a_finished_body_left_running_outlives_an_orderly_exit(bench: Bench) -> None:
+    worker = bench.worker("--max-tasks-per-child", "1")
+    done = bench.run(bench.plan("launch", "start_programs"), "start_programs")
+    with _ended_afterwards(json.loads(done.result or "")) as started:
+        until(lambda: not is_running(done.pid), "the pool process is replaced")
+        worker.stop()
+        assert all(map(is_running, started))
+
+
+@contextmanager
+def _ended_afterwards(started: list[int]) -> Iterator[list[int]]:
+    assert len(started) == 2
+    try:
+        yield started
+    finally:
+        for pid in filter(is_running, started):
+            os.kill(pid, signal.SIGKILL)
 
 
 def _children_of(pid: int) -> list[int]:

@@ -11,6 +11,7 @@ from kombu.utils.objects import cached_property
 
 from jobguard.celery.task import worker_directory
 from jobguard.etcd import wire
+from jobguard.host import group_kill
 from jobguard.observe.facts import schedules
 from jobguard.runs.keys import Keys
 
@@ -32,6 +33,8 @@ def install() -> None:
     worker_directory.ReportFile = cache(worker_directory.ReportFile)
     # Operators list the jobs to choose one, and look neither at its next time nor at its words.
     schedules._due_next, schedules._words = (lambda *_: None), (lambda *_: "")
+    # It would act on a real process group, and simulated bodies start no programs.
+    group_kill.arm = lambda: None
     # Otherwise, each line looks for its place in the code, its thread and its process. We log none of them.
     logging._srcfile = None  # type: ignore[attr-defined]
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
