@@ -13,6 +13,7 @@ from jobguard.celery.task.worker_directory import WorkerLease
 @dataclass(slots=True)
 class Notes:
     passed: bool = False  # the guard has seen this delivery of a scheduled run
+    held_back: tuple[Callable[[], object], ...] = ()  # see before_body.py
     claimed: tuple[StoppableBody, WorkerLease] | None = None  # the run's body, and the lease of its claim
     in_turn: bool = False  # it has asked for the key of the task's `jobguard` option
     skipped: str = ""  # why it did not get that key

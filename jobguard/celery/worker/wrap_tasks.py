@@ -19,12 +19,12 @@ from typing import Any
 
 import celery
 from celery.canvas import Signature
-from celery.exceptions import Ignore, Retry
+from celery.exceptions import Ignore, Reject, Retry
 from celery.utils.imports import symbol_by_name
 
 from jobguard.celery.message_header import header_kept, hide_from_subtasks, set_header
 from jobguard.celery.protocols import Context, Task
-from jobguard.celery.task import call_limit, celery_aio_pool, celery_batches
+from jobguard.celery.task import before_body, call_limit, celery_aio_pool, celery_batches
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.notes import Notes, noted, notes_of
@@ -53,6 +53,8 @@ def wrap_tasks(app: celery.Celery, guard: Guard, main: MainProcess | None = None
     for name, task in app.tasks.items():
         try:
             _wrap_class(type(task), guard, main)
+            if celery_aio_pool.LIBRARY not in sys.modules:  # its hooks and its body see different requests
+                before_body.hold_back(task)
             task._jobguard_option = read_option(task)  # on the task, because a class may have several
         except (TypeError, AttributeError, ImportError, ConfigurationError) as error:
             raise CannotGuard(f"task {name} cannot be guarded: {error}") from error
@@ -102,6 +104,10 @@ def _wrapped_call(cls: type) -> Method:
         notes = notes_of(request)
 
         def in_turn() -> Any:
+            nonlocal args, kwargs
+            if notes.held_back:
+                before_body.catch_up(notes)
+                args, kwargs = tuple(request.args or ()), dict(request.kwargs or {})  # a hook may change them
             if option is None or notes.in_turn:
                 return previous(self, *args, **kwargs)
             notes.in_turn = True
@@ -113,12 +119,25 @@ def _wrapped_call(cls: type) -> Method:
                 return in_turn()
             notes.passed = True
             hide_from_subtasks(request)
-            return guard.run(self, request, header, in_turn)
+            return _with_paired_hooks(notes, partial(guard.run, self, request, header, in_turn))
         except Exception as error:
             error.__traceback__ = _traceback_of_body(error)
             raise
 
     return __call__
+
+
+def _with_paired_hooks(notes: Notes, run: Callable[[], Any]) -> Any:
+    """Call `run`. If it has an outcome without the body, catch up, because `after_return` follows."""
+    try:
+        result = run()
+    except (Ignore, Reject):
+        raise
+    except Exception:
+        before_body.catch_up(notes)
+        raise
+    before_body.catch_up(notes)
+    return result
 
 
 def _guard_batch(self: Task, previous: Method, /, requests: Any, *args: Any, **kwargs: Any) -> Any:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from celery import Celery, Task, chain
 from celery.app.trace import build_tracer
+from celery.exceptions import Ignore
 from celery.signals import after_task_publish
 
 from jobguard.celery.message_header import header_kept
@@ -30,9 +31,9 @@ class Worker:
     published: list[Message] = field(default_factory=list)
     events: list[dict[str, Any]] = field(default_factory=list)
 
-    def planned(self, task: Any, job: str = "job") -> tuple[Occurrence, Message]:
+    def planned(self, task: Any, job: str = "") -> tuple[Occurrence, Message]:
         """Plan a run, and return it with the message that a beat sends."""
-        run = self.bench.plan(job, task.name)
+        run = self.bench.plan(job or task.name, task.name)
         ours, its_id = header(self.bench.namespace, run, 1), task_id(self.bench.namespace, run, 1)
         with header_kept(its_id, lambda: ours):
             task.apply_async(task_id=its_id, headers={HEADER: ours, "tenant": "north"})
@@ -139,3 +140,71 @@ def test_a_task_that_chooses_its_own_ids_stays_guarded_in_its_retry(worker: Work
     worker.deliver_published()
     assert tries == ["own-0", "own-1"]
     assert worker.bench.verdict(run).verdict is Verdict.RAN
+
+
+# --- before the body ---
+
+
+class Bracketed(Task):  # type: ignore[misc]
+    track_started = True
+    calls: list[str]
+
+    def before_start(self, task_id: str, args: Any, kwargs: dict[str, Any]) -> None:
+        self.calls.append(f"before_start {self.AsyncResult(task_id).state}")
+        kwargs["added"] = "by the hook"
+
+    def after_return(self, *_: Any) -> None:
+        self.calls.append("after_return")
+
+
+def bracketed(worker: Worker) -> Any:
+    @worker.app.task(bind=True, base=Bracketed, calls=[], shared=False)
+    def report(self: Any, added: str = "nothing") -> None:
+        self.calls.append(f"body, {added}")
+        raise ValueError("no rows")
+
+    return report
+
+
+ONCE = ["before_start STARTED", "body, by the hook", "after_return"]
+
+
+def test_a_dropped_copy_is_not_stored_as_started_and_calls_no_hook(worker: Worker) -> None:
+    report = bracketed(worker)
+    _, message = worker.planned(report)
+    worker.deliver(message)
+    worker.deliver(message)
+    assert report.calls == ONCE
+    assert report.backend.get_task_meta(message[0]["id"], cache=False)["status"] == "FAILURE"
+
+
+def test_an_ordinary_call_starts_as_ever(worker: Worker) -> None:
+    report = bracketed(worker)
+    report.delay()
+    worker.deliver_published()
+    assert report.calls == ONCE
+
+
+def test_a_delivery_that_gives_the_recorded_outcome_calls_both_hooks(worker: Worker) -> None:
+    report = bracketed(worker)
+    run, (headers, body) = worker.planned(report, "died before its result was stored")
+    worker.deliver((headers, body))
+    report.backend.forget(headers["id"])
+    worker.deliver(({**headers, HEADER: headers[HEADER] | {"replaces": 0}}, body))
+    assert report.calls == [*ONCE, "before_start STARTED", "after_return"]
+    assert worker.bench.verdict(run).verdict is Verdict.FAILED
+
+
+@pytest.mark.parametrize(("error", "verdict"), [(Ignore, Verdict.SKIPPED), (ValueError, Verdict.FAILED)])
+def test_a_hook_that_keeps_the_body_from_starting_ends_the_run(
+    worker: Worker, error: type[Exception], verdict: Verdict
+) -> None:
+    def refuse(*_: Any) -> None:
+        raise error
+
+    @worker.app.task(before_start=refuse, shared=False)
+    def never() -> None: ...
+
+    run, message = worker.planned(never)
+    worker.deliver(message)
+    assert worker.bench.verdict(run).verdict is verdict
