@@ -48,3 +48,4 @@ class Request(Protocol):
     time_start: float | None
     acknowledged: bool
     store_errors: bool
+    send_event: Callable[..., None]

@@ -19,6 +19,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task import saved_results
 from jobguard.celery.task.call_limit_option import TurnOption
+from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.worker_directory import Activity, WorkerLease
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Skipped, Unavailable
@@ -235,7 +236,7 @@ class Call:
             ):
                 text = f"second delivery, already running or in line on {each.holder}"
                 logger.info("%s not run: %s", self, text)
-                raise Ignore(text)
+                raise Dropped(text)
         return bool(same)
 
     def _own_ids(self) -> set[str]:
@@ -284,7 +285,7 @@ class Call:
         if done.task_id == self.request.id:
             if saved_results.is_settled(self.task, self.request):
                 logger.info("%s not run: it completed already", self)
-                raise Ignore("it completed already")
+                raise Dropped("it completed already")
             if done.result is not None:
                 logger.info("%s not run: it completed already; giving the recorded result", self)
                 return done

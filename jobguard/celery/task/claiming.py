@@ -8,12 +8,13 @@ import time
 from dataclasses import dataclass
 from typing import NoReturn
 
-from celery.exceptions import Ignore, SoftTimeLimitExceeded
+from celery.exceptions import SoftTimeLimitExceeded
 
 from jobguard.celery.task import resend
 from jobguard.celery.task.body_end import How, how_of
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.message_fate import Callers, Event
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import reject, reject_other_namespace
@@ -74,7 +75,7 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedR
             pause = min(2 * pause, _PAUSE_MAX_S)
     except SoftTimeLimitExceeded as limit:
         if resend.carry_out(claiming, claiming.fate(Event.SOFT_LIMIT)).callers is Callers.WAIT:
-            raise Ignore("left unclaimed at its soft time limit") from limit  # the next one gives the result
+            raise Dropped("left unclaimed at its soft time limit") from limit  # the next one gives the result
         raise
     except BaseException as error:
         # The main process sees to the hard limit of a pool process.

@@ -7,11 +7,11 @@ from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
-from celery.exceptions import Ignore
 from celery.utils.log import get_logger
 
 from jobguard.celery import current
 from jobguard.celery.protocols import Context, Task
+from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.message_fate import Death, Event, Fate, Message, decide
 from jobguard.celery.task.pool_process import HOST
 from jobguard.runs import claims
@@ -37,7 +37,7 @@ class Delivery:
         header = read_header(value)
         if header is None:
             logger.error("%s[%s] not run: unreadable jobguard header %r", task.name, request.id, value)
-            raise Ignore("its jobguard header cannot be read: is a newer version publishing?")
+            raise Dropped("its jobguard header cannot be read: is a newer version publishing?")
         return cls(task, request, header, header.occurrence)
 
     @classmethod

@@ -7,12 +7,13 @@ from contextlib import nullcontext
 from typing import Any, NoReturn
 
 import msgspec
-from celery.exceptions import Ignore, Reject
+from celery.exceptions import Reject
 from celery.utils.log import get_logger
 
 from jobguard.celery.compat import confirm_option
 from jobguard.celery.message_header import header_kept, set_header
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.dropped import Dropped, Revoked
 from jobguard.celery.task.message_fate import Action, Callers, Fate
 from jobguard.celery.task.saved_results import store_revoked
 from jobguard.celery.task.stopping import without_soft_limit
@@ -56,7 +57,7 @@ def drop(delivery: Delivery, fate: Fate, why: str, *, level: int = logging.INFO,
     logger.log(level, "%s not run: %s", delivery, why)
     if carry_out(delivery, fate, why, **how).action is Action.REQUEUE:
         raise Reject(why, requeue=True)
-    raise Ignore(why)
+    raise Revoked(why) if fate.callers is Callers.REVOKE else Dropped(why)
 
 
 def send(delivery: Delivery, header: Header, after_s: float = 0.0, patience_s: float = 0.0) -> bool:

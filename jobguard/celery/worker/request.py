@@ -22,6 +22,7 @@ from jobguard.celery.protocols import Context
 from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.message_fate import Action, Callers, Death, Fate
 from jobguard.celery.task.saved_results import is_settled
 from jobguard.celery.worker import remote_control
@@ -90,6 +91,8 @@ class GuardedRequest(AsksBeforeRetry, Request):
         """If the pool process died, free its claim, and only then let Celery handle the failure."""
         exc = _unwrapped(exc_info.exception)
         proceed = partial(super().on_failure, exc_info, send_failed_event, return_ok)  # type: ignore[misc]
+        if isinstance(exc, Dropped):
+            self.send_event(**exc.event)
         if return_ok or not isinstance(exc, _PROCESS_IS_GONE):
             return proceed()  # the body raised it, perhaps about another process
         delivery, reason = Delivery.of(self.task, context_of(self)), f"{type(exc).__name__}: {exc}"

@@ -208,3 +208,41 @@ def test_a_hook_that_keeps_the_body_from_starting_ends_the_run(
     run, message = worker.planned(never)
     worker.deliver(message)
     assert worker.bench.verdict(run).verdict is verdict
+
+
+# --- events ---
+
+
+def monitored(worker: Worker, task_id: str) -> str:
+    """Return the state that a monitor such as Flower shows for a task."""
+    state = worker.app.events.State()
+    for clock, event in enumerate(worker.events, 1):
+        state.event({**event, "hostname": "w", "clock": clock, "timestamp": clock, "local_received": clock})
+    return str(state.tasks[task_id].state)
+
+
+def test_a_monitor_sees_a_skipped_run_end_and_a_copy_changes_no_state(worker: Worker) -> None:
+    seen = []
+
+    @worker.app.task(shared=False)
+    def poll() -> None:
+        worker.deliver(first)
+        seen.append((worker.events[-1]["type"], monitored(worker, first[0]["id"])))
+        worker.deliver(second)
+
+    (_, first), (skipped, second) = worker.planned(poll), worker.planned(poll)
+    worker.deliver(first)
+    worker.deliver(first)
+    assert seen == [("task-rejected", "STARTED")]
+    assert (worker.events[-1]["type"], monitored(worker, first[0]["id"])) == ("task-rejected", "SUCCESS")
+    assert worker.bench.verdict(skipped).verdict is Verdict.SKIPPED
+    assert monitored(worker, second[0]["id"]) == "REVOKED"
+
+
+def test_a_body_that_raises_ignore_gets_no_event_from_us(worker: Worker) -> None:
+    @worker.app.task(shared=False)
+    def quiet() -> None:
+        raise Ignore
+
+    worker.deliver(worker.planned(quiet)[1])
+    assert [event["type"] for event in worker.events] == ["task-started"]
