@@ -38,10 +38,14 @@ _SHELL_WORDS = frozenset(
         *("ulimit", "umask", "unset", "wait"),
     )
 )
-_PREPARATION = re.compile(r"(?<!\S)(?:cd|source|\.)\s+[^\s;&]+\s*(&&|;)\s*")
+_OPENING = re.compile(r"""^\(|\s-l?c\s+['"]""")  # of a subshell, or of the script of `sh -c`
+_PREPARATION = re.compile(r"(?:^|(?<=[;&]))\s*(?:cd|source|\.|export|eval)\s[^;&]+(?:&&|;)")
+_WRAPPER_WITH_NAME = re.compile(r"(?<!\S)(?:\S*/)?(?:flock(?:\s+(?:-\S+|\d+))*|sudo\s+-u)\s+\S+")
 _BEFORE_PROGRAM = _SHELL_WORDS.union(
-    ("env", "nice", "ionice", "sudo", "sh", "bash", "perl", "php", "python", "python3", "ruby")
+    ("env", "nice", "ionice", "nohup", "sudo", "timeout", "sh", "bash"),
+    ("bundle", "node", "perl", "php", "python", "python3", "ruby"),
 )
+_OPTION_OR_VALUE = re.compile(r"-.*|.*=.*|\d+[smhd]?")
 _SUBCOMMAND = re.compile(r"[A-Za-z][\w:-]*")
 
 
@@ -234,7 +238,7 @@ def _in_foreground(command: str, shell: str) -> str:
 
 
 def _is_before_program(word: str) -> bool:
-    return (PurePath(word).name or word) in _BEFORE_PROGRAM or word[0] == "-" or "=" in word
+    return (PurePath(word).name or word) in _BEFORE_PROGRAM or bool(_OPTION_OR_VALUE.fullmatch(word))
 
 
 def _name(command: str, taken: dict[str, int]) -> str:
@@ -242,7 +246,8 @@ def _name(command: str, taken: dict[str, int]) -> str:
 
     `taken` has the last number that was tried for each name.
     """
-    words = _PREPARATION.sub("", command).split()
+    command = _PREPARATION.sub(" ", _OPENING.sub(" ; ", command))
+    words = [word for word in _WRAPPER_WITH_NAME.sub("", command).rstrip(")'\"").split() if word != ";"]
     program, argument, *_ = (*dropwhile(_is_before_program, words), "", "")
     stem = re.sub(r"[^\w.-]", "", PurePath(program).stem).lstrip("-") or "job"
     if _SUBCOMMAND.fullmatch(argument) and not program.endswith(";"):

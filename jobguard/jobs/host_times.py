@@ -56,7 +56,7 @@ def host_times(*, cron_fields: str = "", every: str = "", zone: str = "UTC") -> 
     if period < _MINUTE and not (period and _MINUTE % period):
         return Every(period)
     if DAY % period or period.microseconds:
-        raise ValueError(f"every {every} does not begin anew each minute, hour, day or week: use cron")
+        raise ValueError(f"every {every} does not divide a day: choose a period that does, or use cron")
     if period == DAY:
         return cron("@daily", zone)
     if not period % _HOUR:

@@ -208,7 +208,7 @@ def test_a_host_in_another_zone_is_refused(client: Client, monkeypatch: pytest.M
 
 
 def test_times_that_hosts_cannot_agree_on_are_refused(client: Client) -> None:
-    with pytest.raises(ConfigurationError, match="does not begin anew"):
+    with pytest.raises(ConfigurationError, match="does not divide a day"):
         client.once("backup", every="7m", zone="UTC")
     with pytest.raises(ConfigurationError, match="either cron or every"):
         client.once("backup", zone="UTC")

@@ -174,6 +174,13 @@ def test_only_a_newline_ends_a_comment(gap: str) -> None:
         ("cd /srv/a && ./manage.py clearsessions", "manage-clearsessions"),
         ("cd /srv/a && python3 manage.py send_invoices --all", "manage-send_invoices"),
         ("source ~/env/bin/activate; php artisan schedule:run", "artisan-schedule-run"),
+        ("(cd /srv/a && ./manage.py clearsessions)", "manage-clearsessions"),
+        ("/bin/bash -l -c 'cd /srv/a && bundle exec rake db:trim'", "rake-db-trim"),
+        ("""bash -lc 'export PATH="$HOME/bin:$PATH" && eval "$(rbenv init -)" && ./sync all'""", "sync-all"),
+        ("/usr/bin/flock -w 10 /tmp/a.lock ./sync all", "sync-all"),
+        ("nice -n 10 timeout 30m node sync.js all", "sync-all"),
+        ("sudo -u www-data php occ preview:generate", "occ-preview-generate"),
+        ("./manage.py export all; ./upload", "manage-export"),
     ],
 )
 def test_a_subcommand_is_part_of_the_name(command: str, name: str) -> None:
