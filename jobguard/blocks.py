@@ -9,7 +9,7 @@ import math
 import numbers
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from jobguard.errors import ConfigurationError
@@ -127,9 +127,15 @@ class Block(ABC):
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             with self:
-                return function(*args, **kwargs)
+                result = function(*args, **kwargs)
+            # If another decorator hides an `async def`, its body has not run yet.
+            return cast(R, self._await_in_block(result)) if inspect.iscoroutine(result) else result
 
         return call
+
+    async def _await_in_block(self, body: Awaitable[R]) -> R:
+        async with self:
+            return await body
 
     def on_suspect(self, callback: Callback) -> Callback:
         """Call `callback` in a new thread each time half a TTL has passed without a renewal.

@@ -191,6 +191,8 @@ class Turn:
 class Once:
     """A job that several hosts start, and that runs once for each planned time: see `Client.once`."""
 
+    _started_by: once.StartedBy = "function"  # unless it has a `command`
+
     def __init__(
         self,
         client: EtcdClient,
@@ -264,7 +266,7 @@ class Once:
         @functools.wraps(function)
         def run(*args: P.args, **kwargs: P.kwargs) -> Any:
             call = partial(function, *args, **kwargs)
-            return self._run(call, call, Wait())
+            return self._run(call, lambda: _refuse_deferred(function, call()), Wait())
 
         return run
 
@@ -441,6 +443,7 @@ class Once:
                 by=host,
                 task=masked(self.command or self._caller),
                 source=HOSTS,
+                started_by="command" if self.command else self._started_by,
                 since=planned,
                 policy={"overlap": "queue-one" if self._queues else "skip"},
             ),
@@ -530,8 +533,8 @@ class Once:
                 return ended(f"nothing ran here, and {run} is not done: {left.why}", undone=undone)
         if start.joined:
             return ended(
-                f"nothing ran here, because a host with another zone or an older jobguard has taken this "
-                f"start for {run}: {left.why}"
+                f"nothing ran here, because this start counts as {run}, which a host with another zone or an "
+                f"older jobguard started: {left.why}"
             )
         if start.other_work:
             return ended(
@@ -594,6 +597,19 @@ class Once:
 
     def _do(self, step: Transaction[T]) -> T:
         return step.send(self.client)
+
+
+def _refuse_deferred(function: Callable[..., Any], result: R) -> R:
+    """Return a call's result. Raises TypeError if another decorator hides an `async def` or a `yield`."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(
+            f"calling {result.__qualname__} only created a coroutine, so its body has not run: put "
+            "client.once directly above the `async def`"
+        )
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        refuse_generator(inspect.unwrap(function))
+    return result
 
 
 def _arguments(call: partial[Any]) -> list[object]:

@@ -42,6 +42,8 @@ class _Times:
 class Start(Once):
     """Takes the run that is planned for `planned`, or stands by while another process has it."""
 
+    _started_by = "apscheduler"
+
     def __init__(
         self,
         client: Client,

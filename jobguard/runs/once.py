@@ -14,7 +14,7 @@ was read. So after a lost answer the process reads again, and finds its own nonc
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -46,6 +46,8 @@ STOPPED_MAX = 10
 
 _CLOCKS_APART = timedelta(minutes=2)
 """How far two hosts' clocks may be apart: each may be a minute off the store's."""
+
+StartedBy = Literal["command", "function", "apscheduler"]
 
 
 class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -80,6 +82,7 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
 
     latest: datetime  # `latest_run` plus the lead of its times
     runs: tuple[OnceRun, ...] = ()  # in the order in which they came
+    started_by: str = ""  # a StartedBy; empty if release 0.1.0 wrote the record
 
     @property
     def latest_run(self) -> datetime:

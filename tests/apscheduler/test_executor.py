@@ -23,6 +23,7 @@ from jobguard.errors import Unavailable
 from jobguard.observe.facts import schedules as stored
 from jobguard.observe.facts.runs import runs
 from jobguard.observe.health import overdue
+from jobguard.observe.health.status import status
 from jobguard.runs.keys import Keys
 from jobguard_webui import create_app
 from tests.harness.ports import REFUSING
@@ -411,3 +412,14 @@ async def test_a_coroutine_that_a_shutdown_cancels_is_taken_over_after_its_clean
     assert steps == ["1 begins", "1 ends", "2 begins", "2 ends"]
     assert {type(event.exception) for event in processes.events} == {Interrupted, type(None)}
     assert processes.verdicts() == ["ran"]
+
+
+def test_status_says_how_to_start_a_failed_job_again(processes: Processes) -> None:
+    outcomes = iter([0, 1])
+    job = processes.with_job(lambda: 1 / next(outcomes), id="digest", next_run_time=now(), **YEARLY)
+    assert processes.settle() == [ERROR]
+    (failed,) = status(processes.client).attention
+    assert "job.modify(next_run_time=now)" in failed.fix
+    job.modify(next_run_time=now())
+    assert processes.settle() == [ERROR, EXECUTED]
+    assert status(processes.client).state == "well"

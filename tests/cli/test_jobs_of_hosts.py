@@ -58,7 +58,7 @@ def test_a_failed_run_is_started_again_on_a_host(client: Client, run: Run, pages
     run_once(client, "backup", fails=True)
     told = run("status").stdout
     assert told.startswith("backup failed.\n")
-    assert "then repeat its line on one of its hosts, with --again" in told
+    assert "then call it again on a host, with `again` set" in told
     assert bad_runs(client, Wanted()).runs == []
     assert "its hosts start it" in run("runs", "again", "backup").stderr
     (failed,) = runs(client).items
@@ -70,13 +70,30 @@ def test_a_failed_run_is_started_again_on_a_host(client: Client, run: Run, pages
     assert "No worker" not in run("runs", "show", "backup").stdout
 
 
+def test_commands_and_functions_that_fail_for_one_reason_get_their_own_advice(
+    client: Client, run: Run
+) -> None:
+    for name, command in {"dump": "./dump", "rollup": "./rollup", "digest": "", "report": ""}.items():
+        job = client.once(name, cron="0 2 * * *", zone="UTC")
+        job.command = command
+        turn = job.take()
+        assert isinstance(turn, Turn)
+        turn.finish(error="disk full")
+    functions, commands = run("status").stdout.split("\n\n")[1:]
+    assert "jobs: digest, report" in functions
+    assert "--again" not in functions
+    assert "jobs: dump, rollup" in commands
+    assert "repeat its line on a host, with --again" in commands
+
+
 def test_a_run_that_no_host_takes_over_is_reported(client: Client, run: Run) -> None:
     turn = client.once("backup", cron="0 2 * * *", zone="UTC").take()
     assert isinstance(turn, Turn)
     turn.session.close()  # as after SIGTERM
     told = run("status")
     assert told.exit_code != 0
-    assert "no other one stood by; start its command again on a host" in told.stdout
+    assert "no other host stood by" in told.stdout
+    assert "fix: call it again on a host" in told.stdout, "its scheduler is not the cause"
     run_once(client, "backup")
     assert run("status").exit_code == 0
 

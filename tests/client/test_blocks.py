@@ -78,6 +78,16 @@ def test_a_generator_cannot_be_decorated(client: Client) -> None:
         client.lock("x")(lines)
 
 
+async def test_it_is_held_in_an_async_def_that_another_decorator_hides(
+    client: Client, make: Callable[[Client], Block]
+) -> None:
+    async def body() -> int:
+        return held(client)
+
+    assert await make(client)(lambda: body())() == 1
+    assert held(client) == 0
+
+
 async def test_a_task_holds_it_in_an_async_block(
     client: Client, other: Client, make: Callable[[Client], Block]
 ) -> None:

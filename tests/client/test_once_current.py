@@ -1,9 +1,13 @@
 """Code under `client.once` reaches its run through `jobguard.current()`."""
 
 import asyncio
+import difflib
+import functools
+import inspect
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from contextvars import copy_context
 
 import pytest
@@ -90,3 +94,35 @@ print(job(), "celery" in sys.modules)
     env = {**os.environ, "JOBGUARD_ENDPOINTS": ",".join(store.endpoints), "JOBGUARD_NAMESPACE": "no-celery"}
     said = subprocess.check_output([sys.executable, "-c", program], env=env, text=True, timeout=120)
     assert said.split() == ["report", "False"]
+
+
+@pytest.mark.parametrize("work", [asyncio.sleep, difflib.unified_diff])
+def test_a_call_that_only_creates_a_coroutine_or_generator_has_not_run(
+    client: Client, work: Callable[..., object]
+) -> None:
+    @client.once("report", **YEARLY)
+    @functools.wraps(work)
+    def logged() -> object:  # like any decorator that knows nothing of `async def` or `yield`
+        return work(0, 0)
+
+    with pytest.raises(TypeError, match=r"only created a coroutine|is a generator"):
+        logged()
+    assert [run.verdict for run in runs(client).items] == ["failed"]
+
+
+def test_a_function_may_do_its_work_and_return_a_generator(client: Client) -> None:
+    assert list(client.once("report", **YEARLY)(lambda: (line for line in "ab"))() or ()) == ["a", "b"]
+
+
+def test_a_failed_function_is_called_again_as_the_manual_says(client: Client) -> None:
+    @client.once("report", **YEARLY)
+    def report(divisor: int) -> float:
+        return 1 / divisor
+
+    with pytest.raises(ZeroDivisionError):
+        report(0)
+    assert report(1) is None
+    job = client.once("report", **YEARLY)
+    job.again = True
+    assert job(inspect.unwrap(report))(1) == 1
+    assert [run.verdict for run in runs(client).items] == ["ran"]

@@ -276,7 +276,7 @@ def open_run(keys: Keys, state: RunState, record: Open) -> Run:
     )
 
 
-ABANDONED = "Its host died or was shut down, and no other one stood by; start its command again on a host."
+ABANDONED = "Its host died or was shut down, and no other host stood by."
 
 
 def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValue]) -> Iterator[Run]:

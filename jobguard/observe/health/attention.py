@@ -13,6 +13,7 @@ import msgspec
 from jobguard.observe.facts.cluster import Cluster
 from jobguard.observe.facts.locks import Leader
 from jobguard.observe.facts.other_beats import OtherBeat
+from jobguard.observe.facts.runs import ABANDONED
 from jobguard.observe.facts.schedulers import Schedulers
 from jobguard.observe.health.job_health import JobHealth, need_beat
 from jobguard.observe.health.overdue import LATE
@@ -43,7 +44,8 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
 
     `job` is empty if the cause concerns several jobs, or none. `jobs` names all that it concerns. `error` is
     what the tasks of these jobs or the verdicts of their runs say. `lock_id` releases the run that is in the
-    way. If `by_hosts`, hosts start these jobs themselves, so no beat can start them again.
+    way. If `by_hosts`, hosts start these jobs themselves, so no beat can start them again. `started_by`
+    is as in JobHealth.
     """
 
     urgent: bool
@@ -58,6 +60,7 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     lock_id: str = ""
     error: str = ""
     by_hosts: bool = False
+    started_by: str = ""
 
 
 def attention(
@@ -195,9 +198,9 @@ def _shortened(name: str) -> str:
 
 
 def _jobs(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
-    causes: dict[tuple[bool, str, str], list[JobHealth]] = {}
+    causes: dict[tuple[bool, str, str, str], list[JobHealth]] = {}
     for each in jobs:
-        causes.setdefault((each.by_hosts, *_cause(each)), []).append(each)
+        causes.setdefault((each.by_hosts, each.started_by, *_cause(each)), []).append(each)
     for together in causes.values():
         first = together[0]
         if len(together) == 1:
@@ -214,6 +217,7 @@ def _jobs(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
             jobs=[each.job for each in together],
             error=first.error,
             by_hosts=first.by_hosts,
+            started_by=first.started_by,
         )
 
 
@@ -227,7 +231,7 @@ def _cause(job: JobHealth) -> tuple[str, str]:
     """Return what is equal for jobs whose trouble has one cause."""
     if job.state == "hanging":
         return job.state, job.job
-    if job.state in (*LATE, "slower"):
+    if job.state in (*LATE, "slower") and job.why != ABANDONED:
         return job.state, ""
     return job.state, _VARYING.sub("#", (job.error or job.why).partition("\n")[0])
 
@@ -258,6 +262,7 @@ def _one(job: JobHealth) -> Concern:
         lock_id=job.lock_id,
         error=job.error,
         by_hosts=job.by_hosts,
+        started_by=job.started_by,
     )
 
 

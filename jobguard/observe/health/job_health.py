@@ -40,7 +40,8 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     take far longer than last month. `why` explains it in a sentence, and `since` is when it began. `run_id`
     names the run that is the cause, which was due at `nominal_time`. `lock_id` releases it if it goes on.
     `host` has it, or had it. `error` is what its task or its verdict says. If `by_hosts`, hosts start the job
-    themselves, so no beat can start or repeat it.
+    themselves, so no beat can start or repeat it. `started_by` is then "command", "function" or
+    "apscheduler", if it is known.
     """
 
     job: str
@@ -54,6 +55,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     host: str = ""
     error: str = ""
     by_hosts: bool = False
+    started_by: str = ""
     paused: bool = False
     running: int = 0
     running_since: datetime | None = None  # of the run that has gone on for the longest time
@@ -130,9 +132,11 @@ class HealthCheck:
     ) -> JobHealth:
         first = min(going, key=lambda run: run.started_at or now, default=None)
         paused = self._lateness.controls.records.get(job, _NO_CONTROL).pauses(now)
+        at_hosts = self._lateness.once.records.get(job)
         facts = JobHealth(
             job=job,
             by_hosts=job not in self._lateness.schedules.revisions,
+            started_by=at_hosts.started_by if at_hosts else "",
             state="paused" if paused else "well" if summary.last or summary.skipped else "new",
             paused=paused,
             running=len(going),

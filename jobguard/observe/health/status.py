@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 
 from jobguard.client import Client
 from jobguard.observe.facts.cluster import Cluster
-from jobguard.observe.facts.runs import occurrence_of
+from jobguard.observe.facts.runs import ABANDONED, occurrence_of
 from jobguard.observe.health.attention import Concern
 from jobguard.observe.views.overview import Overview, overview
 from jobguard.runs.records.run import Verdict
@@ -27,6 +27,11 @@ _BY_STATE = {
     "unreadable": "see that the scheduler's database is up; the beat's log has the whole error",
     "not sent": "jobguard doctor names the entries",
     "empty": "see that the beats run with the right app and scheduler",
+}
+_AGAIN_ON_A_HOST = {
+    "command": "repeat its line on a host, with --again",
+    "function": "call it again on a host, with `again` set (docs/locks.md shows how)",
+    "apscheduler": "start one more run with job.modify(next_run_time=now), or add a one-off job again",
 }
 
 
@@ -72,6 +77,9 @@ def status_of(page: Overview) -> Status:
 
 
 def _fix(concern: Concern, store: Cluster) -> str:
+    again = _AGAIN_ON_A_HOST.get(concern.started_by, "start it again on a host, a command with --again")
+    if concern.text == ABANDONED:
+        return again if concern.job else f"for each job, {again}"
     if concern.by_hosts and concern.state == "not started":
         remove = (
             f"jobguard schedules remove {shlex.quote(concern.job)}"
@@ -87,12 +95,12 @@ def _fix(concern: Concern, store: Cluster) -> str:
         return ""
     if not concern.job:
         if concern.by_hosts:
-            return "jobguard runs list shows them; repeat their lines on one of the hosts, with --again"
+            return f"jobguard runs list shows them; for each job, {again}"
         return f"jobguard runs again --verdict {concern.state} shows them, and starts them again"
     job = shlex.quote(concern.job)
     look = f"jobguard runs show {job} {occurrence_of(concern.run_id).stamp}"
     if concern.state == "hanging":
         return f"{look}; if it really hangs, take the run from its worker with jobguard locks release"
     if concern.by_hosts:
-        return f"{look}; then repeat its line on one of its hosts, with --again"
+        return f"{look}; then {again}"
     return f"{look}; then jobguard runs again {job} starts it again"
