@@ -215,6 +215,8 @@ class ClaimedRun:
                 self._finish(Verdict.RAN, result=saved_results.encode_result(task, request, end.value))
             case How.IGNORED if notes.replaced:
                 self._hand_over(datetime.now(UTC))
+            case How.IGNORED if notes.failure:
+                self._finish(Verdict.FAILED, error=notes.failure)
             case How.IGNORED:
                 self._finish(Verdict.RAN, reason="the task ended by Ignore or was replaced by a workflow")
             case How.RAISED:

@@ -19,6 +19,7 @@ class Notes:
     skipped: str = ""  # why it did not get that key
     retry_at: datetime | None = None  # Celery has published a retry, so the run does not end with this body
     retry_header: object = None  # our header for that retry
+    failure: str = ""  # the error, if FAILURE is the last state that the body stored with `update_state`
     replaced: bool = False  # another task continues the run
     own_call: bool = False  # the retry or replacement is another call than the schedule has
     hand_over: Callable[[str], None] | None = None  # to call when Celery has stored the task's state

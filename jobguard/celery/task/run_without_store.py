@@ -47,6 +47,8 @@ class UnguardedRun:
                 resend.carry_out(self._delivery, self._delivery.fate(Event.HANDED_BACK))
             case how if notes.retry_at or (how is How.IGNORED and notes.replaced):
                 pass  # the run continues in the next message
+            case How.IGNORED if notes.failure:
+                self._leave(Verdict.FAILED, notes.failure)
             case How.RETURNED | How.IGNORED:
                 self._leave(Verdict.RAN, "")
             case How.RAISED | How.REJECTED | How.TIMED_OUT:

@@ -20,7 +20,9 @@ from typing import Any
 import celery
 from celery.canvas import Signature
 from celery.exceptions import Ignore, Reject, Retry
+from celery.states import FAILURE
 from celery.utils.imports import symbol_by_name
+from celery.utils.saferepr import saferepr
 
 from jobguard.celery.message_header import header_kept, hide_from_subtasks, set_header
 from jobguard.celery.protocols import Context, Task
@@ -31,6 +33,7 @@ from jobguard.celery.task.notes import Notes, noted, notes_of
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.runs.masking import error_text, kept_text
 from jobguard.runs.records.header import HEADER
 
 _MARK = "__jobguard__"
@@ -72,7 +75,7 @@ def _wrap_class(cls: Any, guard: Guard, main: MainProcess | None) -> None:
     cls._jobguard_guard = guard  # at each call, because tests start several workers in one process
     if _is_marked(cls):
         return
-    for wrapper in (on_replace, retry, signature_from_request):
+    for wrapper in (on_replace, retry, signature_from_request, update_state):
         setattr(cls, wrapper.__name__, partialmethod(wrapper, _previous_method(cls, wrapper.__name__)))
     call = _wrapped_call(cls)
     setattr(call, _MARK, True)
@@ -230,6 +233,21 @@ def signature_from_request(
         set_header(signature, ours)
         notes_of(asked).retry_header = ours
     return signature
+
+
+def update_state(self: Task, previous: Method, /, *args: Any, **kwargs: Any) -> Any:
+    """Note if a body stores FAILURE as its own state. It then raises Ignore, so that Celery keeps that."""
+    request = _as_delivered(self, self.request)
+    given = dict(zip(("task_id", "state", "meta"), args, strict=False)) | kwargs
+    if (notes := _guarded(request)) and given.get("task_id") in (None, request.id):
+        notes.failure = _failure_text(given.get("meta")) if given.get("state") == FAILURE else ""
+    return previous(self, *args, **kwargs)
+
+
+def _failure_text(meta: object) -> str:
+    if isinstance(meta, BaseException):
+        return error_text(meta)
+    return kept_text(f"the task stored the state FAILURE: {saferepr(meta)}")
 
 
 def _as_delivered(task: Task, request: Context) -> Context:

@@ -246,3 +246,34 @@ def test_a_body_that_raises_ignore_gets_no_event_from_us(worker: Worker) -> None
 
     worker.deliver(worker.planned(quiet)[1])
     assert [event["type"] for event in worker.events] == ["task-started"]
+
+
+# --- a body that stores its own state ---
+
+
+@pytest.mark.parametrize(
+    ("stored", "verdict", "error"),
+    [
+        ([("FAILURE", {"exc_type": "KeyError", "exc_message": ["rows"]})], Verdict.FAILED, "rows"),
+        ([("FAILURE", ValueError("no rows"))], Verdict.FAILED, "ValueError: no rows"),
+        ([("FAILURE", None)], Verdict.FAILED, "FAILURE"),
+        ([("FAILURE", ValueError()), ("SUCCESS", 1)], Verdict.RAN, ""),
+        ([("FAILURE", ValueError(), "of another task")], Verdict.RAN, ""),
+    ],
+)
+def test_a_body_that_stores_a_failure_and_raises_ignore_has_failed(
+    worker: Worker, stored: list[tuple[Any, ...]], verdict: Verdict, error: str
+) -> None:
+    worker.app.conf.result_backend = "disabled"  # the others refuse to read some of these
+
+    @worker.app.task(bind=True, shared=False)
+    def own_state(self: Any) -> None:
+        for state, meta, *other in stored:
+            self.update_state(*other, state=state, meta=meta)
+        raise Ignore
+
+    run, message = worker.planned(own_state)
+    worker.deliver(message)
+    done = worker.bench.verdict(run)
+    assert (done.verdict, bool(done.error)) == (verdict, bool(error))
+    assert error in done.error
