@@ -67,6 +67,8 @@ class Sent(Enum):
 class OwnMessage:
     """What a project's own scheduler did with a run: it sent it under `task_id`, or it is `unguarded`.
 
+    A broadcast is `unguarded`, too, whichever scheduler sent it.
+
     No beat sends such a run again. That would repeat whatever else the scheduler does for a message.
     """
 

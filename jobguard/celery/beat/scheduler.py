@@ -3,6 +3,9 @@
 Any number of beats may run, and one of them leads. Other libraries hook into Celery's `apply_entry` and
 `apply_async`, so each message still leaves through these. Our header and the task id are added last.
 
+A subclass may send an entry several times, such as once for each tenant. The first message is the run. The
+others are ordinary calls, so they are left out when the run is sent again.
+
 Invariants:
 - the constructor does not touch the store, because beat makes a second scheduler for its banner;
 - no exception leaves `tick`, because it would end the process;
@@ -27,6 +30,7 @@ from kombu.exceptions import OperationalError
 
 from jobguard.celery import compat
 from jobguard.celery.beat.answer_callers import Callers
+from jobguard.celery.beat.broadcast import unguarded_if_broadcast
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.beat.changes import Changes
 from jobguard.celery.beat.check_namespace import NamespaceOwner
@@ -52,7 +56,7 @@ from jobguard.etcd.txn import get_op
 from jobguard.host.beat_pulse import Pulse
 from jobguard.host.boot_clock import boottime
 from jobguard.operate.audited import store_time
-from jobguard.runs.keys import Keys, task_id
+from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CLEAN_UP, CODE
@@ -75,6 +79,7 @@ _CONFIRM_S = 3.0
 wait for ever."""
 _EXIT_S = 3.0
 """A beat that was closed has ended within this time, unless its SystemExit was swallowed."""
+_REMEMBERED_MAX = 10_000
 
 
 @dataclass
@@ -104,7 +109,10 @@ class _Dispatch:
     """The run whose message is being published, and what became of the message."""
 
     record: Open
+    is_repeat: bool  # a message of this run has left before
     sent: Sent = Sent.MAYBE
+    calls: int = 0  # of `apply_async`
+    broadcast: str = ""  # if the message was one, the reason for the run's verdict
 
 
 class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[misc]
@@ -132,6 +140,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._offline: OfflineSender | None = None
         self._sent_offline: dict[str, set[datetime]] = {}
         self._dispatch: _Dispatch | None = None
+        # Runs that had unguarded messages, with `_Dispatch.broadcast`. The store may not know of them.
+        self._sent_unguarded: dict[Occurrence, str] = {}
         self._closing = False
         self._closed_at = 0.0
         self._trouble = ""
@@ -443,19 +453,28 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         return self._send(record, job, producer)
 
     def _send(self, record: Open, job: Job, producer: Any) -> Sent | OwnMessage:
+        before = self._sent_unguarded.get(record.occurrence)
+        if before:
+            return OwnMessage(unguarded=before)
         entry = self._entry(job)
         dispatched = copy.copy(entry)
         dispatched.options = _copied(entry.options)
-        self._dispatch = _Dispatch(record)
+        is_repeat = before is not None or (record.published, record.n, record.r) != (0, 1, 0)
+        dispatch = self._dispatch = _Dispatch(record, is_repeat)
         try:
             self.apply_entry(dispatched, producer=producer)
-            sent = self._dispatch.sent
         finally:
             self._dispatch = None
-        if sent is Sent.YES and self.schedule.get(job.name) is entry:
+        if dispatch.sent is not Sent.YES:
+            return dispatch.sent
+        if self.schedule.get(job.name) is entry:
             # Celery replaces an entry that was sent. That is no change of the schedule.
             self._entries[job.name] = self.old_schedulers[job.name] = self.reserve(entry)
-        return sent
+        if dispatch.broadcast or dispatch.calls > 1:
+            self._sent_unguarded[record.occurrence] = dispatch.broadcast
+            if len(self._sent_unguarded) > _REMEMBERED_MAX:
+                del self._sent_unguarded[next(iter(self._sent_unguarded))]
+        return OwnMessage(unguarded=dispatch.broadcast) if dispatch.broadcast else Sent.YES
 
     def _entry(self, job: Job) -> Any:
         if job.stored is None:
@@ -469,7 +488,17 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         with denied_join_result():
             if dispatch is None:
                 return super().apply_async(entry, producer=producer, advance=advance, **kwargs)
-            return self._apply_planned(dispatch, entry, producer, **kwargs)
+            dispatch.calls += 1
+            apply = self._apply_planned if dispatch.calls == 1 else self._apply_further
+            return apply(dispatch, entry, producer, **kwargs)
+
+    def _apply_further(self, dispatch: "_Dispatch", entry: Any, producer: Any, **kwargs: Any) -> Any:
+        # If the run's own message has failed, the run is sent again, and this message leaves then.
+        if dispatch.is_repeat or dispatch.sent is not Sent.YES:
+            return None
+        entry = copy.copy(entry)
+        entry.options = self._options(dispatch.record, entry.options, is_run=False)
+        return super().apply_async(entry, producer=producer, advance=False, **kwargs)
 
     def _apply_planned(self, dispatch: "_Dispatch", entry: Any, producer: Any, **kwargs: Any) -> Any:
         entry = copy.copy(entry)
@@ -477,21 +506,28 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         entry.options = self._options(dispatch.record, entry.options)
         try:
             ours = entry.options
-            with header_kept(ours["task_id"], lambda: ours["headers"][HEADER]):
+            with (
+                header_kept(ours["task_id"], lambda: ours["headers"][HEADER]),
+                unguarded_if_broadcast(self.app, ours["headers"][HEADER]) as reasons,
+            ):
                 result = super().apply_async(entry, producer=producer, advance=False, **kwargs)
         except Exception as error:
             dispatch.sent = self._after_failure(error)
             raise
-        dispatch.sent = Sent.YES
+        dispatch.sent, dispatch.broadcast = Sent.YES, reasons[0] if reasons else ""
         return result
 
     def _after_failure(self, error: Exception) -> Sent:
         return Sent.UNANSWERED if _is_unanswered(error, self.connection.connection_errors) else Sent.MAYBE
 
-    def _options(self, record: Open, options: dict[str, Any]) -> dict[str, Any]:
+    def _options(self, record: Open, options: dict[str, Any], *, is_run: bool = True) -> dict[str, Any]:
         changed = self._timed(record, options)
-        changed["headers"] = {**(options.get("headers") or {}), HEADER: self._header(record)}
-        changed["task_id"] = task_id(self._settings.namespace, record.occurrence, record.n)
+        changed["headers"] = {
+            **(options.get("headers") or {}),
+            HEADER: self._header(record) if is_run else None,
+        }
+        if is_run:
+            changed["task_id"] = task_id(self._settings.namespace, record.occurrence, record.n)
         changed.setdefault(compat.confirm_option(), changed.pop("confirm_timeout", _CONFIRM_S))
         return changed
 

@@ -14,6 +14,7 @@ from typing import Any
 from celery.result import denied_join_result
 from celery.signals import after_task_publish, before_task_publish
 
+from jobguard.celery.beat.broadcast import unguarded_if_broadcast
 from jobguard.celery.beat.plan_and_publish import OwnMessage
 from jobguard.celery.kept_scheduler.any_scheduler import Source, copy_of
 from jobguard.celery.worker.other_beats import BEAT_HEADER
@@ -37,8 +38,13 @@ def send_through(source: Source, entry: Any, options: dict[str, Any], header: di
     scheduler.apply_async = apply_async
     before_task_publish.connect(watch.before, weak=False)
     after_task_publish.connect(watch.after, weak=False)
+    broadcast: list[str] = []
     try:
-        with denied_join_result(), source.app.producer_or_acquire() as producer:
+        with (
+            denied_join_result(),
+            unguarded_if_broadcast(source.app, header) as broadcast,
+            source.app.producer_or_acquire() as producer,
+        ):
             scheduler.apply_entry(entry, producer=producer)
     except Exception as error:  # noqa: BLE001 - raised below, unless the message has left
         watch.error = error
@@ -46,7 +52,7 @@ def send_through(source: Source, entry: Any, options: dict[str, Any], header: di
         before_task_publish.disconnect(watch.before)
         after_task_publish.disconnect(watch.after)
         del scheduler.apply_async
-    return watch.outcome(source.name)
+    return OwnMessage(unguarded=broadcast[0]) if broadcast and watch.has_left else watch.outcome(source.name)
 
 
 @dataclass(eq=False)

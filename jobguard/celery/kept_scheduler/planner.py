@@ -126,7 +126,7 @@ class Planner(Scheduler):
         if self._main.source.sends_itself or is_in_store_alone:
             return self._send_in_main_thread(record, job)
         sent = super()._send(record, job, producer)
-        if sent is Sent.YES:
+        if sent is Sent.YES or isinstance(sent, OwnMessage):  # the latter for a broadcast
             self._following.counter.sent(record)
         return sent
 

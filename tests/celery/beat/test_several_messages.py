@@ -1,0 +1,130 @@
+"""An entry that goes to every worker, or once to each tenant: each message runs, and none is sent twice."""
+
+import copy
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import celery.beat
+import pytest
+from celery import Celery
+from celery.signals import after_task_publish
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+
+from jobguard.celery.beat.broadcast import why_unguarded
+from jobguard.celery.beat.plan_and_publish import OwnMessage, Sent
+from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.celery.kept_scheduler.own_messages import send_through
+from jobguard.runs.records.header import HEADER
+from tests.celery.beat.test_scheduler import NOWHERE, publish, record
+
+FANOUT = Exchange("all", type="fanout")
+
+
+@pytest.fixture
+def app() -> Iterator[Celery]:
+    with Celery("beats", broker="memory://", set_as_current=False) as app:
+        app.conf.jobguard_endpoints = NOWHERE
+        app.conf.beat_schedule = {"work": {"task": "beats.work", "schedule": 5.0}}
+        yield app
+
+
+@pytest.fixture
+def sent() -> Iterator[list[dict[str, Any]]]:
+    found: list[dict[str, Any]] = []
+
+    def keep(headers: dict[str, Any], **_: Any) -> None:
+        found.append(headers)
+
+    after_task_publish.connect(keep)
+    yield found
+    after_task_publish.disconnect(keep)
+
+
+class PerTenant(Scheduler):
+    def apply_entry(self, entry: Any, producer: Any = None) -> None:
+        for tenant in ("north", "south", "west"):
+            one = copy.copy(entry)
+            one.options = {**entry.options, "headers": {"tenant": tenant}}
+            super().apply_entry(one, producer=producer)
+
+
+def tenants(sent: list[dict[str, Any]]) -> list[tuple[str, bool]]:
+    return [(each["tenant"], each[HEADER] is not None) for each in sent]
+
+
+ALL = [("north", True), ("south", False), ("west", False)]
+
+
+def test_the_first_message_is_the_run_and_the_others_are_ordinary_calls(app: Celery, sent: Any) -> None:
+    assert publish(PerTenant(app), record()) is Sent.YES
+    assert tenants(sent) == ALL
+    assert len({each["id"] for each in sent}) == 3
+
+
+@pytest.mark.parametrize("again", [{"published": 1}, {"n": 2}, {"r": 1}])
+def test_another_beat_sends_only_the_guarded_message_again(app: Celery, sent: Any, again: Any) -> None:
+    assert publish(PerTenant(app), record(**again)) is Sent.YES
+    assert tenants(sent) == ALL[:1]
+
+
+def test_so_does_a_beat_that_could_not_record_the_first_sending(app: Celery, sent: Any) -> None:
+    scheduler = PerTenant(app)
+    publish(scheduler, record())
+    publish(scheduler, record())
+    assert tenants(sent) == ALL + ALL[:1]
+
+
+def test_if_the_first_message_fails_the_others_wait_for_it(app: Celery, sent: Any) -> None:
+    scheduler, errors, send_task = PerTenant(app), [ValueError("refused")], app.send_task
+
+    def fail_once(*args: Any, **options: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return send_task(*args, **options)
+
+    app.send_task = fail_once
+    assert publish(scheduler, record()) is Sent.MAYBE
+    assert publish(scheduler, record()) is Sent.YES
+    assert tenants(sent) == ALL
+
+
+def broadcasting(app: Celery) -> None:
+    app.conf.task_queues = (Queue("celery"), Broadcast("all"))
+    app.conf.task_routes = {"beats.work": {"queue": "all"}}
+
+
+def test_a_broadcast_is_an_ordinary_call_and_is_sent_once(app: Celery, sent: Any) -> None:
+    broadcasting(app)
+    scheduler = Scheduler(app)
+    for _ in range(2):
+        outcome: Any = publish(scheduler, record())
+        assert "fanout exchange 'all'" in outcome.unguarded
+    assert [each[HEADER] for each in sent] == [None]
+
+
+def test_so_is_the_broadcast_of_a_kept_scheduler(app: Celery, sent: Any) -> None:
+    broadcasting(app)
+    scheduler = celery.beat.Scheduler(app)
+    source: Any = SimpleNamespace(scheduler=scheduler, app=app, name="theirs")
+    outcome = send_through(source, scheduler.schedule["work"], {}, {"job": "work"})
+    assert outcome == OwnMessage(unguarded=why_unguarded(app, "all", None))
+    assert [each[HEADER] for each in sent] == [None]
+
+
+@pytest.mark.parametrize(
+    ("broker", "queues", "is_broadcast"),
+    [
+        ("amqp", [Broadcast("all")], True),
+        ("amqp", [Queue("a", FANOUT), Queue("b", FANOUT)], True),
+        ("amqp", [Queue("shared", FANOUT)], False),
+        ("redis", [Queue("shared", FANOUT)], True),
+        ("redis", [Queue("a", Exchange("all")), Broadcast("other")], False),
+    ],
+)
+def test_a_run_stays_guarded_unless_several_workers_get_its_message(
+    app: Celery, broker: str, queues: list[Queue], is_broadcast: bool
+) -> None:
+    app.conf.update(broker_url=f"{broker}://127.0.0.1", task_queues=queues)  # nothing connects to it
+    assert bool(why_unguarded(app, "all", queues[:1])) is is_broadcast
