@@ -40,8 +40,16 @@ class Bug:
             raise ValueError(
                 f"{self.path.relative_to(ROOT)} has {text.count(before)} places like this:\n{before}"
             )
-        changed = compile(text.replace(before, after), self.path, "exec", dont_inherit=True)
-        return next(each for each in _codes(changed) if each.co_qualname == self.function)
+        # A change that has moved to another function would be planted as nothing.
+        line = text[: text.index(before)].count("\n") + 1
+        last = max(end or 0 for _, end, _, _ in self._compiled(text).co_positions())
+        if not self._compiled(text).co_firstlineno <= line <= last:
+            raise ValueError(f"{self.path.relative_to(ROOT)}:{line} is not in {self.function}")
+        return self._compiled(text.replace(before, after))
+
+    def _compiled(self, text: str) -> CodeType:
+        module = compile(text, self.path, "exec", dont_inherit=True)
+        return next(each for each in _codes(module) if each.co_qualname == self.function)
 
 
 def _codes(code: CodeType) -> Iterator[CodeType]:
@@ -63,7 +71,7 @@ _BUGS = [
         "A retry that is due after the start deadline expires in its queue, and the run is lost.",
         "c89fcde Let retries outlive a deadline, and no beat send a successor that it does not know",
         "jobguard.celery.beat.scheduler",
-        "Scheduler._options",
+        "Scheduler._timed",
         r"""
          if record.expires:
              changed["expires"] = record.expires
@@ -332,7 +340,7 @@ _BUGS = [
         "The beat sends a lost first retry again, but the message does not say that it is a retry.",
         "",
         "jobguard.celery.beat.scheduler",
-        "Scheduler._options",
+        "Scheduler._timed",
         r"""
 -        if record.r:
 +        if record.r > 1:
@@ -393,7 +401,7 @@ _BUGS = [
         "The message of a run does not say that the run starts some seconds after it was due.",
         "",
         "jobguard.celery.beat.scheduler",
-        "Scheduler._options",
+        "Scheduler._timed",
         r"""
 -            changed |= {"countdown": None, "eta": record.eta if record.eta > _now() else None}
 +            changed |= {"countdown": None, "eta": None}
