@@ -66,6 +66,7 @@ def test_a_failed_run_is_started_again_on_a_host(client: Client, run: Run, pages
         assert "Run it again" not in pages.get(page).text
     page = pages.get(f"/schedules/{job_id('backup')}").text
     assert "Start it now" not in page
+    assert "start its command" not in page, "a function has none"
     assert "another host that stands by takes over" in page
     assert "No worker" not in run("runs", "show", "backup").stdout
 
