@@ -12,6 +12,7 @@ from typing import Any
 import celery
 from celery import Celery
 
+from jobguard.celery.ask_workers import ask as ask_nodes
 from jobguard.celery.ask_workers import task_names
 from jobguard.celery.beat.check_namespace import NamespaceOwner
 from jobguard.celery.beat.entries import Job, configured_jobs
@@ -24,6 +25,7 @@ from jobguard.celery.install import STEPS
 from jobguard.celery.old_schedules import SCHEDULERS, old_schedules
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.guard import Guard
+from jobguard.celery.worker.remote_control import SERVES, has_no_lease
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.client import Client
 from jobguard.doctor import (
@@ -60,12 +62,13 @@ class WorkerReports:
     answered: Mapping[str, Mapping[str, Any]]  # their settings
     tasks: Mapping[str, Iterable[str]]
     guarding: Mapping[str, Worker]
+    cut_off: frozenset[str] = frozenset()  # guard their tasks, but have no lease and so no entry
 
     def without_strangers(self, app: Celery, planned: Iterable[Job]) -> "WorkerReports":
         """Leave out the answers of other projects' workers, because remote control reaches them, too."""
         others = strangers(app, self.tasks, planned) - self.guarding.keys()
         answered = {node: conf for node, conf in self.answered.items() if node not in others}
-        return replace(self, answered=answered)
+        return replace(self, answered=answered, cut_off=self.cut_off - others)
 
 
 def check_app(app: Celery, client: Client) -> Iterator[Finding]:
@@ -210,7 +213,7 @@ def _install(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
         yield passed("install", "jobguard_enabled is on")
     elif app.steps["worker"] >= STEPS:
         yield passed("install", f"jobguard.install was called on app {app.main or app!r}")
-    elif workers.answered and workers.answered.keys() <= workers.guarding.keys():
+    elif workers.answered and workers.answered.keys() <= workers.guarding.keys() | workers.cut_off:
         yield passed("install", "jobguard is not switched on here, but it is in all workers that answer")
     else:
         yield failed(
@@ -301,10 +304,14 @@ def _clock_changes(app: Celery, planned: Mapping[str, Job]) -> Iterator[Finding]
 def _ask_workers(app: Celery, client: Client, store_answers: bool, broker_answers: bool) -> WorkerReports:
     ask = app.control.inspect(timeout=_INSPECT_S)
     answered = (ask.conf(with_defaults=True) or {}) if broker_answers else {}
+    guarding = guarding_workers(client) if store_answers else {}
+    unlisted = sorted(answered.keys() - guarding.keys())
+    serves = ask_nodes(app, "registered", unlisted, taskinfoitems=[SERVES], builtins=True)
     return WorkerReports(
         answered=answered,
         tasks=(ask.registered() or {}) if answered else {},
-        guarding=guarding_workers(client) if store_answers else {},
+        guarding=guarding,
+        cut_off=frozenset(node for node, tasks in serves.items() if has_no_lease(tasks)),
     )
 
 
@@ -318,7 +325,13 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
         return
     if not store_answers:
         return
-    unguarded = workers.answered.keys() - workers.guarding.keys()
+    if workers.cut_off:
+        yield failed(
+            "workers",
+            f"{named(workers.cut_off)} cannot reach the store, and so cannot start scheduled runs",
+            "check the network, jobguard_endpoints and the login there; the worker's log has the error",
+        )
+    unguarded = workers.answered.keys() - workers.guarding.keys() - workers.cut_off
     if unguarded:
         yield failed(
             "workers",
@@ -327,7 +340,7 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
             "set JOBGUARD_ENABLED=1 there, or call jobguard.install(app), with the same endpoints and "
             "namespace",
         )
-    else:
+    elif not workers.cut_off:
         count = len(workers.answered)
         yield passed("workers", "1 answers, and guards" if count == 1 else f"{count} answer, and all guard")
     versions = {worker.version for worker in workers.guarding.values()}
@@ -374,7 +387,8 @@ def turns(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
     There, jobguard is not installed, or is older than the option.
     """
     asking = {name for name, task in app.tasks.items() if getattr(task, OPTION, None) is not None}
-    knowing = {node: asking & task_names(tasks) for node, tasks in workers.tasks.items()}
+    known = workers.tasks.keys() - workers.cut_off  # only a worker's entry says whether it knows the option
+    knowing = {node: asking & task_names(workers.tasks[node]) for node in known}
     giving = {node for node, worker in workers.guarding.items() if worker.turns}
     without = {node: tasks for node, tasks in knowing.items() if tasks and node not in giving}
     if without:

@@ -91,7 +91,7 @@ def _send_claim(
 ) -> Claim | Rejected | UnguardedRun:
     while True:
         try:
-            lease = process.lease_to_claim_on(give_up_at)
+            lease = process.lease_to_claim_on(_patience(process, process.lease(), give_up_at))
         except (Unavailable, ServerError) as error:
             return _without_store(process, delivery, error)
         attempt = delivery.attempt(process.pid, process.incarnation)
@@ -109,7 +109,7 @@ def _send_claim(
             identity=delivery.header.identity,
         )
         try:
-            answer = process.send(step, give_up_at)
+            answer = process.send(step, _patience(process, lease, give_up_at))
         except LeaseNotFound as error:
             if time.monotonic() >= give_up_at:
                 _leave_unclaimed(delivery, error)
@@ -132,6 +132,16 @@ def _send_claim(
             _leave_unclaimed(delivery, Unavailable("the worker's lease ended while it waited for the store"))
         body = StoppableBody(attempt.nonce)
         return Claim(attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at)
+
+
+def _patience(process: PoolProcess, lease: WorkerLease, give_up_at: float) -> float:
+    """Return until when to wait for the store. The time for which the worker has already waited counts.
+
+    Otherwise each message would hold up this process, and all tasks behind it, for the whole claim timeout.
+    """
+    left_s = lease.answer_due_at + process.settings.claim_timeout - boottime()
+    # While the lease lives, a claim is worth a try. Perhaps only the main process hangs.
+    return min(give_up_at, time.monotonic() + max(left_s, _ASK_MAX_S if lease.may_start() else 0.0))
 
 
 def _take_back(process: PoolProcess, delivery: Delivery, attempt: Attempt, lease: int) -> None:
@@ -168,6 +178,7 @@ def _store_answers(process: PoolProcess) -> bool:
 
 
 def _leave_unclaimed(delivery: Delivery, error: Exception) -> NoReturn:
-    """Raise Ignore and leave the run open. Its message is published again, by a beat or else from here."""
+    """Raise Ignore and leave the run open. Its message is published again, from here or else by a beat."""
     why = f"left unclaimed, to be published again: {error}"
-    resend.drop(delivery, delivery.fate(Event.CANNOT_CLAIM), why, level=logging.WARNING)
+    level = logging.INFO if delivery.message.handed_on else logging.WARNING
+    resend.drop(delivery, delivery.fate(Event.CANNOT_CLAIM), why, level=level)

@@ -12,7 +12,7 @@ from celery.utils.log import get_logger
 from jobguard.celery import current
 from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task.dropped import Dropped
-from jobguard.celery.task.message_fate import Death, Event, Fate, Message, decide
+from jobguard.celery.task.message_fate import Death, Event, Fate, Message, Spread, decide
 from jobguard.celery.task.pool_process import HOST
 from jobguard.runs import claims
 from jobguard.runs.keys import Keys, Occurrence
@@ -52,8 +52,15 @@ class Delivery:
 
     @property
     def message(self) -> Message:
-        redelivered = (self.request.delivery_info or {}).get("redelivered")
-        return Message(self.header, self.r, bool(self.task.acks_late), bool(redelivered))
+        redelivered = bool((self.request.delivery_info or {}).get("redelivered"))
+        return Message(self.header, self.r, bool(self.task.acks_late), redelivered, spread=self._spread())
+
+    def _spread(self) -> Spread:
+        if not (name := (self.request.delivery_info or {}).get("exchange")):
+            return Spread.ONE
+        exchanges = (queue.exchange for queue in self.task.app.amqp.queues.values())
+        to_all = any(each and each.name == name and each.type == "fanout" for each in exchanges)
+        return Spread.ALL if to_all else Spread.UNKNOWN
 
     def fate(self, event: Event | Death, **facts: Any) -> Fate:
         """Look up what happens to this message. `facts` are those of a Message that only the caller knows."""

@@ -23,6 +23,7 @@ LATER_S = 30.0  # before the next try of a run that cannot start now; a beat wai
 _PASS_ON_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, LATER_S)  # the pause before each time
 _PASSES_OF_STRAY = 10  # two minutes
 _PASSES_MAX = 3000  # about a day, after which the beat that planned the run has ended it
+_HAND_ON_S = (0.0, 1.0, 1.0, 2.0, 2.0, 4.0, 4.0, 8.0)  # the pause before each time
 _DEATHS_MAX = 4  # `on_lost: rerun` allows as many attempts
 
 
@@ -73,6 +74,18 @@ class Callers(Enum):
     ERROR = auto()  # Celery handles the error as it would without jobguard
 
 
+class Spread(Enum):
+    """How many queues get a copy of a message."""
+
+    ONE = auto()  # it is addressed to a queue, as Celery does by default
+    UNKNOWN = auto()  # the bindings of an exchange decide
+    ALL = auto()  # a fanout exchange
+
+
+# Five minutes in all. But a message that goes to several queues multiplies each time it is handed on.
+_HAND_ONS_MAX = {Spread.ONE: 43, Spread.UNKNOWN: 4, Spread.ALL: 0}
+
+
 @dataclass(frozen=True, slots=True)
 class Message:
     header: Header
@@ -80,6 +93,7 @@ class Message:
     unacknowledged: bool  # by `acks_late`, the broker still has it
     redelivered: bool  # as the broker says
     celery_requeues: bool = False  # when it handles the error
+    spread: Spread = Spread.ONE
 
     @property
     def is_redelivery(self) -> bool:
@@ -90,6 +104,11 @@ class Message:
     def is_stray(self) -> bool:
         """Whether workers have passed this message on for minutes, and none has found its run."""
         return self.header.passed_on >= _PASSES_OF_STRAY
+
+    @property
+    def handed_on(self) -> int:
+        """How often workers that could not claim this message have sent it on."""
+        return self.header.handed_on if self.header.handed_on_r == self.r else 0
 
     @property
     def copy(self) -> Header:
@@ -104,6 +123,7 @@ class Fate:
     header: Header | None = None  # of the copy to publish
     after_s: float = 0.0
     if_unsent: "Fate | None" = None  # if the broker does not take the copy; None to just drop the message
+    waits_for_broker: bool = True  # if that is unreachable; the tasks behind the message wait as well
     why: str = "{}"  # for the log and the callers, around the text that describes the event
 
 
@@ -118,6 +138,9 @@ def decide(event: Event | Death, message: Message) -> Fate:
         case Death():
             return _after_death(event, message)
 
+        # Perhaps only this worker is cut off from the store. A beat would wait half a minute or longer.
+        case Event.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
+            return _hand_on(message, irreplaceable=unknown_to_beats or message.is_redelivery)
         # No beat sends a redelivery if its run has ended without a result, or if it is an old worker's retry.
         case Event.CANNOT_CLAIM if unknown_to_beats or message.is_redelivery:
             return Fate(Action.RESEND, Callers.WAIT, message.copy, LATER_S)
@@ -185,6 +208,13 @@ def _after_death(death: Death, message: Message) -> Fate:
             return _FAIL
 
 
+def _hand_on(message: Message, *, irreplaceable: bool) -> Fate:
+    """Publish the message again for a worker that reaches the store. The pauses grow, in case none does."""
+    header = replace(message.copy, handed_on=message.handed_on + 1, handed_on_r=message.r)
+    pause = _HAND_ON_S[min(message.handed_on, len(_HAND_ON_S) - 1)]
+    return Fate(Action.RESEND, Callers.WAIT, header, pause, waits_for_broker=irreplaceable)
+
+
 def _pass_on(message: Message, why: str = "{}") -> Fate:
     """Publish the message again, so that sooner or later it reaches a worker whose store has its run."""
     passes = message.header.passed_on + 1
@@ -192,4 +222,4 @@ def _pass_on(message: Message, why: str = "{}") -> Fate:
         return Fate(Action.DROP, Callers.REVOKE, why="{}, and no worker there took it")
     header, pause = replace(message.copy, passed_on=passes), _PASS_ON_S[min(passes, len(_PASS_ON_S)) - 1]
     if_unsent = Fate(Action.REQUEUE) if message.unacknowledged else None
-    return Fate(Action.RESEND, Callers.WAIT, header, pause, if_unsent, f"{why}, so it is sent on")
+    return Fate(Action.RESEND, Callers.WAIT, header, pause, if_unsent, why=f"{why}, so it is sent on")

@@ -25,6 +25,7 @@ _BROKER_PATIENCE_S = 600.0
 """How long to wait for a broker. A host that cannot reach the store may not reach the broker either, and then
 the process has nothing else to do.
 """
+_CONNECT_S = 1.0
 _CONFIRM_S = 3.0
 """How long to wait for RabbitMQ to confirm. The main process waits in its event loop, so it must be short."""
 
@@ -41,6 +42,8 @@ def carry_out(
 
     `tell_beat` writes to the store that the run is returned to the leading beat, or given up.
     """
+    if not fate.waits_for_broker:
+        patience_s = min(patience_s, _CONNECT_S)
     if fate.action in (Action.RETURN_TO_BEAT, Action.GIVE_UP):
         assert tell_beat is not None, "its event can lead to this"
         tell_beat()

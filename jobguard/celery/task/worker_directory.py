@@ -7,6 +7,7 @@ with a body need not answer.
 
 import fcntl
 import hashlib
+import math
 import os
 import secrets
 import shutil
@@ -42,6 +43,7 @@ class WorkerLease:
     id: int = 0
     expires_at: float = 0.0  # by `boottime`; the lease lives at least until then
     ttl: float = 0.0
+    answer_due_at: float = math.inf  # the store's next renewal or grant; in the past while it is unreachable
 
     @property
     def stop_at(self) -> float:
@@ -62,7 +64,7 @@ class WorkerLease:
 class LeaseFile:
     """The file in which the main process notes the worker's lease at each renewal. Pool processes read it."""
 
-    _RECORD = struct.Struct("<qdd")
+    _RECORD = struct.Struct("<qddd")
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
         self._mapped = MappedRecord(path, self._RECORD, create=create)
@@ -70,12 +72,12 @@ class LeaseFile:
             self.write(WorkerLease())
 
     def write(self, lease: WorkerLease) -> None:
-        self._mapped.pack(lease.id, lease.expires_at, lease.ttl)
+        self._mapped.pack(lease.id, lease.expires_at, lease.ttl, lease.answer_due_at)
 
     def read(self) -> WorkerLease:
         match self._mapped.unpack():
-            case (int(id), float(expires_at), float(ttl)):
-                return WorkerLease(id, expires_at, ttl)
+            case (int(id), float(expires_at), float(ttl), float(answer_due_at)):
+                return WorkerLease(id, expires_at, ttl, answer_due_at)
         return WorkerLease()
 
 

@@ -64,9 +64,11 @@ class LeaseKeeper:
                 write_log(logger.error, text, exc_info=error)
 
     def _publish_lease(self) -> None:
-        session, now = self._shared.session, WorkerLease()
+        session = self._shared.session
+        now = WorkerLease(answer_due_at=min(self._shared.lease.answer_due_at, boottime()))
         if session is not None:
-            held = WorkerLease(session.lease_id, session.deadline, session.ttl)
+            deadline, ttl = session.deadline, session.ttl
+            held = WorkerLease(session.lease_id, deadline, ttl, deadline - ttl * 2 / 3)  # as Session renews
             if session.state is not State.LOST:  # read last, because a lost session has no valid end
                 now = held
         if now == self._shared.lease:

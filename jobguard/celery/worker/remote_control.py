@@ -119,6 +119,11 @@ def read_serves(tasks: Iterable[str]) -> Serves | None:
     return None
 
 
+def has_no_lease(tasks: Iterable[str]) -> bool:
+    """Read from a worker's answer to Celery's `registered` whether it guards its tasks but has no lease."""
+    return any(task.endswith(f" [{SERVES}=]") for task in tasks)
+
+
 def asked_at(app: Celery) -> str:
     """Return the broker's address, or an empty string if the app's workers have remote control turned off."""
     return broker_address(app) if app.conf.worker_enable_remote_control else ""

@@ -20,7 +20,7 @@ _ENDED = frozenset(Verdict)
 _BY_STATE = {
     "not planned": "jobguard doctor",
     "not published": "see that the broker runs and accepts messages",
-    "not started": "see that a worker runs and takes messages from the job's queue",
+    "not started": "see that a worker runs, reaches the store, and takes messages from the job's queue",
     "slower": "the job's page in the web UI shows the last 90 days",
     "no leader": "start a beat; if one runs, its log says why it does not lead",
     "different schedulers": "start all beats with the same scheduler and the same JOBGUARD_ENABLED",

@@ -25,6 +25,8 @@ class Header(Record, frozen=True, kw_only=True):
     own_call: bool = False  # as in Open: no beat can send this call again, so its worker does
     identity: str = ""  # the id in the namespace's Identity; empty in messages of older code
     passed_on: int = 0  # how many workers of another store or namespace have sent it on
+    handed_on: int = 0  # how often workers that could not claim it have sent it on; older code drops both
+    handed_on_r: int = 0  # the retry for which that counts, because the next retry inherits the header
     published: int = 0  # as in Open, before this message was sent
     without_store: bool = False  # sent while the store was away, so perhaps no beat will send it again
     task_id: str = ""  # of the run's message; older code does not set it, and drops it when it resends

@@ -35,7 +35,7 @@ from tests.harness.workers import Bench, until
 
 @pytest.fixture
 def app(bench: Bench, main: MainProcess) -> Celery:
-    app = Celery("guarded", backend="cache+memory://", set_as_current=False)
+    app = Celery("guarded", broker="memory://", backend="cache+memory://", set_as_current=False)
     app.conf.update(jobguard_endpoints=[bench.store.url], jobguard_namespace=bench.namespace)
     return app
 

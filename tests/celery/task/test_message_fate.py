@@ -43,6 +43,7 @@ def messages() -> Iterator[Message]:
         BOTH, BOTH, (-1, 1), counters, BOTH, BOTH, BOTH
     ):
         header = Header(job=RUN.job, nominal=RUN.stamp, n=1, own_call=own_call, without_store=without_store)
+        header = replace(header, handed_on=passed_on, handed_on_r=1)
         message = Message(replace(header, replaces=replaces, deaths=deaths, passed_on=passed_on), 1, *rest)
         if message.unacknowledged or not message.celery_requeues:  # else the broker does not have it
             yield message
@@ -128,6 +129,18 @@ def test_a_message_is_passed_on_after_growing_pauses() -> None:
     assert pauses == [0, 1, 2, 4, 8, 16, 30, 30]
 
 
+def test_a_message_that_cannot_be_claimed_is_handed_on_quickly_and_then_slowly_for_five_minutes() -> None:
+    message, pauses = next(messages()), []
+    while (fate := decide(Event.CANNOT_CLAIM, message)).header and len(pauses) < 100:
+        message = Message(fate.header, 1, unacknowledged=False, redelivered=False)
+        pauses.append(fate.after_s)
+    assert pauses == [0, 1, 1, 2, 2, 4, 4] + [8] * 36
+    assert fate.action is Action.DROP
+    assert not message.is_stray, "its run was not looked for"
+    next_retry = Message(message.header, 2, unacknowledged=False, redelivered=False)
+    assert decide(Event.CANNOT_CLAIM, next_retry).action is Action.RESEND
+
+
 # --- workers follow the table ---
 
 
@@ -190,6 +203,7 @@ class Worker:
             settings=SimpleNamespace(**settings | changes),
             keys=Keys("default"),
             policy=partial(policy_of, {}),
+            lease=WorkerLease,
             lease_to_claim_on=lambda _: WorkerLease(1, 1.0, 1.0),
             client=SimpleNamespace(txn=unavailable, store_replaced_at=changes.get("replaced_at", 0.0)),
             send=send,

@@ -21,6 +21,7 @@ from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, Time
 from celery.signals import before_task_publish
 from celery.utils.dispatch import Signal
 from kombu import Connection, Producer
+from kombu.common import Broadcast
 from msgspec.structs import replace
 
 from jobguard.celery.compat import keep_receivers_in_one_list
@@ -47,6 +48,7 @@ from tests.celery.stage import START
 
 PLANNED = header("default", Occurrence("work", START), 1)
 OWN = {**PLANNED, "own_call": True}
+HANDED_ON_ENOUGH = {"handed_on": 43, "handed_on_r": 1}
 CLAIMED = Attempt(n=1, r=1, host="here", pid=1, nonce="b", since=START, task_id="1")
 
 
@@ -153,6 +155,7 @@ def pool_process(answer: Rejected | BaseException) -> Any:
         settings=Settings(claim_timeout=0.05),
         keys=Keys("default"),
         policy=lambda job: policy_of({}, job),
+        lease=WorkerLease,
         lease_to_claim_on=lambda until: WorkerLease(1, 1.0, 1.0),
         client=SimpleNamespace(txn=give, store_replaced_at=0.0),
         send=give,
@@ -182,7 +185,7 @@ def test_what_cannot_be_claimed_comes_again_though_no_beat_can_send_it(
     monkeypatch.setattr(rejected, "_running_instead", lambda *_: "another one")
 
     def claim(ours: dict[str, Any]) -> None:
-        delivery = Delivery.read(task, delivered(ours), {**ours, "overlap": "wait"})
+        delivery = Delivery.read(task, delivered(ours), {**ours, "overlap": "wait", **HANDED_ON_ENOUGH})
         with pytest.raises((Ignore, SoftTimeLimitExceeded)):
             claiming.claim(pool_process(answer), delivery)
 
@@ -190,6 +193,56 @@ def test_what_cannot_be_claimed_comes_again_though_no_beat_can_send_it(
     assert sent == []
     claim(OWN)
     assert_later(sent)
+
+
+def test_a_worker_waits_for_its_broker_only_with_a_message_that_no_beat_can_send(
+    task: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits = []
+    monkeypatch.setattr(resend, "send", lambda *told: waits.append(told[-1]))
+    for ours in (PLANNED, OWN):
+        with pytest.raises(Ignore):
+            claiming.claim(
+                pool_process(Unavailable("it is down")), Delivery.read(task, delivered(ours), ours)
+            )
+    assert waits == [1, 600]
+
+
+@pytest.mark.parametrize(("exchange", "times"), [("", 43), ("topics", 4), ("everyone", 0)])
+def test_a_message_that_may_multiply_is_handed_on_less_often(
+    task: Any, sent: list[dict[str, Any]], exchange: str, times: int
+) -> None:
+    task.app.amqp.queues.add(Broadcast("everyone"))
+    for count in range(50):
+        ours = sent[-1][HEADER] if sent else PLANNED
+        request = delivered(ours, delivery_info={"exchange": exchange, "routing_key": "celery"})
+        with pytest.raises(Ignore):
+            claiming.claim(pool_process(Unavailable("it is down")), Delivery.read(task, request, ours))
+        assert len(sent) == min(count + 1, times)
+
+
+@pytest.mark.parametrize(
+    ("silent_s", "lease_lives", "waits_s"),
+    [(-5, True, 10), (4, True, 6), (60, True, 1), (4, False, 6), (10, False, 0)],
+)
+def test_the_claim_timeout_counts_from_when_the_store_stopped_answering_the_worker(
+    task: Any, monkeypatch: pytest.MonkeyPatch, silent_s: float, lease_lives: bool, waits_s: float
+) -> None:
+    """So the tasks behind a scheduled one are held up once in an outage, and not by each message."""
+    monkeypatch.setattr(claiming, "boottime", lambda: 100.0)
+    monkeypatch.setattr(claiming, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    lease, waited = WorkerLease(int(lease_lives), float("inf"), 15, 100 - silent_s), []
+
+    def wait(*told: Any) -> None:
+        waited.append(told[-1])
+        raise Unavailable("it is down")
+
+    process = pool_process(Unavailable("it is down"))
+    process.settings, process.lease, process.send = Settings(claim_timeout=10), lambda: lease, wait
+    process.lease_to_claim_on = (lambda _: lease) if lease_lives else wait
+    with pytest.raises(Ignore):
+        claiming.claim(process, Delivery.read(task, delivered(PLANNED), PLANNED))
+    assert waited == [waits_s]
 
 
 @pytest.mark.parametrize("by", ["its worker", "the broker"])
@@ -277,7 +330,7 @@ def test_a_soft_limit_loses_no_message_that_is_being_sent_again(
     monkeypatch.setattr(owner, step, take_slowly)
     before = signal.signal(signal.SIGUSR1, exceed)
     try:
-        delivery = Delivery.read(task, delivered(OWN), OWN)
+        delivery = Delivery.read(task, delivered(OWN), OWN | HANDED_ON_ENOUGH)
         assert resend.carry_out(delivery, delivery.fate(Event.CANNOT_CLAIM)).action is Action.RESEND
     finally:
         signal.signal(signal.SIGUSR1, before)

@@ -316,7 +316,7 @@ def test_a_soft_limit_is_for_the_body(bench: Bench, store: Node) -> None:
 
 @pytest.mark.covers("T16")
 def test_a_worker_boots_without_a_store_and_leaves_deliveries_unclaimed(bench: Bench, store: Node) -> None:
-    """A beat sends the run again. A retry with arguments of its own is sent again by the worker."""
+    """The worker sends both messages again, also a retry with arguments of its own, which no beat can."""
     occurrence = bench.plan("early", "run_once")
     made = bench.plan("made by its task", "run_once", r=1, own_call=True)
     with silent(store):

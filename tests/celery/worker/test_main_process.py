@@ -220,7 +220,7 @@ def test_bodies_have_their_grace_when_the_lease_is_lost_while_the_keeper_looks_a
 
     main.shared.lease, main.shared.session = before, Lost()  # type: ignore[assignment]
     main.keeper._publish_lease()
-    assert main.shared.lease == WorkerLease()
+    assert main.shared.lease == WorkerLease(answer_due_at=main.shared.lease.answer_due_at)
     assert main.keeper._kill_at[before.id] > before.expires_at - 8
 
 

@@ -166,8 +166,10 @@ _BUGS = [
         "jobguard.celery.task.message_fate",
         "decide",
         r"""
--        case Event.CANNOT_CLAIM if unknown_to_beats or message.is_redelivery:
-+        case Event.CANNOT_CLAIM if message.is_redelivery:
+-        case Event.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
++        case Event.CANNOT_CLAIM if unknown_to_beats and not message.is_redelivery:
++            return Fate(Action.DROP)
++        case Event.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
 """,
         Temper(faults=("cut_off_from_store",), pause_s=5, habits=("retries",), every_s=10),
     ),
