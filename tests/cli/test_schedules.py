@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -371,7 +372,8 @@ def test_secrets_are_masked(run: Run) -> None:
 
 def test_short_commands_do_what_the_long_ones_do(client: Client, run: Run) -> None:
     assert run("schedules", "add", "hourly", "--task", "t", "--every", "5m").exit_code == 0
-    assert run("jobs").stdout == run("schedules", "list").stdout
+    times = re.compile(r"\S+T\S+Z")  # a job may become due between the two commands
+    assert times.sub("", run("jobs").stdout) == times.sub("", run("schedules", "list").stdout)
     assert "hourly" in run("jobs").stdout
     assert run("pause", "hourly", "--reason", "moves", "--until", "2h").exit_code == 0
     assert observe.schedule(client, "hourly").paused

@@ -142,6 +142,7 @@ def test_a_damaged_long_value_is_noticed_at_the_start(written: Path) -> None:
 
 
 @pytest.mark.covers("R21")
+@pytest.mark.slow
 def test_a_flipped_bit_is_noticed_or_changes_nothing(written: Path) -> None:
     """Some bits do not matter, in free space or in history. None of them may change the node's state."""
     content = written.read_bytes()
