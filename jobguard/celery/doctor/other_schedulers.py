@@ -63,7 +63,7 @@ def other_schedulers(app: Celery, facts: Facts, *, one_was_found: bool) -> Itera
 
 
 def _another_is_set(app: Celery, facts: Facts) -> Iterator[Finding]:
-    if facts.kept or is_enabled(app) or _is_ours(_named_scheduler(app)):
+    if facts.kept or is_enabled(app) or _extends_ours(_named_scheduler(app)):
         return
     # The beats may have a variable or an option that this command lacks.
     yield (warned if facts.a_beat_leads else failed)(
@@ -75,12 +75,13 @@ def _another_is_set(app: Celery, facts: Facts) -> Iterator[Finding]:
 
 
 def _another_is_set_elsewhere(app: Celery, facts: Facts) -> Iterator[Finding]:
-    if facts.kept or is_enabled(app) or not _is_ours(app.conf.beat_scheduler):
+    if facts.kept or is_enabled(app) or not _extends_ours(app.conf.beat_scheduler):
         return
     others = {
         node: conf["beat_scheduler"]
         for node, conf in facts.workers.items()
-        if not _is_ours(conf.get("beat_scheduler", "jobguard"))
+        if (theirs := conf.get("beat_scheduler", "jobguard")) != app.conf.beat_scheduler
+        and not _is_ours(theirs)
     }
     if others:
         yield warned(
@@ -217,6 +218,15 @@ _CHECKS: tuple[Callable[[Celery, Facts], Iterator[Finding]], ...] = (
     _stock_beat_wrote,
     _django_has_another,
 )
+
+
+def _extends_ours(scheduler: object) -> bool:
+    """Whether this app's scheduler is ours or a subclass. It is imported, so never pass a worker's value."""
+    try:
+        kind = scheduler_class(scheduler)
+    except Exception:  # noqa: BLE001 - its module may raise anything; the caller reports it as another one
+        return False
+    return isinstance(kind, type) and issubclass(kind, Scheduler)
 
 
 def _is_ours(scheduler: object) -> bool:

@@ -211,6 +211,11 @@ def test_the_command_without_an_app_says_what_it_did_not_see(bench: Bench) -> No
     ("spoilt", "check", "status", "text"),
     [
         ({"beat_scheduler": "celery.beat:PersistentScheduler"}, "schedulers", "fail", "publishes unguarded"),
+        ({"beat_scheduler": "nowhere:Scheduler"}, "schedulers", "fail", "publishes unguarded"),
+        (
+            {"beat_scheduler": "tests.celery.beat.test_several_messages:PerTenant"},
+            *("schedulers", "pass", "no other scheduler"),
+        ),
         ({"task_always_eager": True}, "eager", "fail", "past every guard"),
         ({"task_protocol": 1}, "protocol", "fail", "do not carry the headers"),
         ({"jobguard_jobs": {"digets": {}}}, "schedule", "fail", "did you mean 'digest'"),
