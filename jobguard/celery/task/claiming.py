@@ -91,7 +91,7 @@ def _send_claim(
 ) -> Claim | Rejected | UnguardedRun:
     while True:
         try:
-            lease = process.lease_to_claim_on(_patience(process, process.lease(), give_up_at))
+            lease = process.lease_to_claim_on(_patience(process, delivery, process.lease(), give_up_at))
         except (Unavailable, ServerError) as error:
             return _without_store(process, delivery, error)
         attempt = delivery.attempt(process.pid, process.incarnation)
@@ -109,7 +109,7 @@ def _send_claim(
             identity=delivery.header.identity,
         )
         try:
-            answer = process.send(step, _patience(process, lease, give_up_at))
+            answer = process.send(step, _patience(process, delivery, lease, give_up_at))
         except LeaseNotFound as error:
             if time.monotonic() >= give_up_at:
                 _leave_unclaimed(delivery, error)
@@ -134,11 +134,13 @@ def _send_claim(
         return Claim(attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at)
 
 
-def _patience(process: PoolProcess, lease: WorkerLease, give_up_at: float) -> float:
+def _patience(process: PoolProcess, delivery: Delivery, lease: WorkerLease, give_up_at: float) -> float:
     """Return until when to wait for the store. The time for which the worker has already waited counts.
 
     Otherwise each message would hold up this process, and all tasks behind it, for the whole claim timeout.
     """
+    if _may_run_unguarded(process, delivery):  # the last resort, so the store gets its whole time
+        return give_up_at
     left_s = lease.answer_due_at + process.settings.claim_timeout - boottime()
     # While the lease lives, a claim is worth a try. Perhaps only the main process hangs.
     return min(give_up_at, time.monotonic() + max(left_s, _ASK_MAX_S if lease.may_start() else 0.0))
@@ -157,13 +159,16 @@ def _take_back(process: PoolProcess, delivery: Delivery, attempt: Attempt, lease
 
 def _without_store(process: PoolProcess, delivery: Delivery, error: Exception) -> UnguardedRun:
     """Raise Ignore, unless the job's `no_quorum` policy lets the body run without a claim."""
-    chosen = process.policy(delivery.header.job).no_quorum
-    in_turn = getattr(delivery.task, OPTION, None) is not None
-    # A task with a `jobguard` option, such as `lock`, needs the store, because its lock is kept there. If the
-    # store answers now, perhaps only this process had been suspended, and the store was never away.
-    if chosen == "skip" or in_turn or isinstance(error, ServerError) or _store_answers(process):
+    # If the store answers now, perhaps only this process had been suspended, and the store was never away.
+    if not _may_run_unguarded(process, delivery) or isinstance(error, ServerError) or _store_answers(process):
         _leave_unclaimed(delivery, error)
     return UnguardedRun(process, delivery.as_own_call() if delivery.header.own_call else delivery, str(error))
+
+
+def _may_run_unguarded(process: PoolProcess, delivery: Delivery) -> bool:
+    # A task with a `jobguard` option, such as `lock`, needs the store, because its lock is kept there.
+    in_turn = getattr(delivery.task, OPTION, None) is not None
+    return process.policy(delivery.header.job).no_quorum != "skip" and not in_turn
 
 
 def _store_answers(process: PoolProcess) -> bool:

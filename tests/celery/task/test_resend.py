@@ -4,6 +4,7 @@ These tests need neither processes nor a store. They hand in what a process find
 """
 
 import signal
+import time
 from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import datetime
@@ -243,6 +244,22 @@ def test_the_claim_timeout_counts_from_when_the_store_stopped_answering_the_work
     with pytest.raises(Ignore):
         claiming.claim(process, Delivery.read(task, delivered(PLANNED), PLANNED))
     assert waited == [waits_s]
+
+
+def test_a_run_that_may_start_without_the_store_first_waits_for_the_whole_claim_timeout(task: Any) -> None:
+    waited = []
+
+    def wait(until: float) -> None:
+        waited.append(until)
+        raise Unavailable("it is down")
+
+    process = pool_process(Unavailable("it is down"))
+    process.settings, process.lease_to_claim_on = Settings(claim_timeout=10), wait
+    process.policy = lambda job: policy_of({job: {"no_quorum": "run-unguarded"}}, job)
+    process.lease = lambda: WorkerLease(answer_due_at=float("-inf"))
+    began = time.monotonic()
+    assert isinstance(claiming.claim(process, Delivery.read(task, delivered(PLANNED), PLANNED)), UnguardedRun)
+    assert waited[0] >= began + 10
 
 
 @pytest.mark.parametrize("by", ["its worker", "the broker"])
