@@ -216,7 +216,7 @@ _BUGS = [
 -    if ending is Verdict.LOST and report.activity is Activity.CLAIMING:
 +    if False:
 """,
-        Temper(faults=("die_at_a_step",), pause_s=1, policy={"on_lost": "fail"}, every_s=5),
+        Temper(faults=("die_at_a_step",), step="+active", pause_s=1, policy={"on_lost": "fail"}, every_s=5),
     ),
     Bug(
         "forgets_a_pause_that_is_over",

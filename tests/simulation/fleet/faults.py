@@ -119,7 +119,7 @@ class Faults:
         self._some_process().signal(signal.SIGKILL)
 
     def die_at_a_step(self) -> None:
-        self.steps.doom()
+        self.steps.doom(named=self.world.temper.step)
 
     def stand_still_at_a_step(self) -> None:
         self.steps.doom(self.random.uniform(1, 16))

@@ -43,9 +43,9 @@ class Steps:
         self._random, self._until = random, until
         self._doom: Doom | None = None
 
-    def doom(self, stands_still_s: float = 0.0) -> None:
-        if self.seen:
-            step, after = self._random.choice(list(self.seen)), self._random.random() < 0.5
+    def doom(self, stands_still_s: float = 0.0, named: str = "") -> None:
+        if steps := [each for each in self.seen if named in each]:
+            step, after = self._random.choice(steps), self._random.random() < 0.5
             self._doom = Doom(step, after, stands_still_s)
 
     def take(self, step: str, call: Callable[[], Any]) -> Any:

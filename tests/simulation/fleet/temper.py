@@ -15,6 +15,7 @@ class Temper:
 
     faults: tuple[str, ...] = ()
     pause_s: float = 0.0  # between two faults, on average
+    step: str = ""  # a part of the name of each step at which a process may die
     broker: str = ""
     habits: tuple[str, ...] = ()  # of all tasks
     options: Mapping[str, Any] = field(default_factory=dict)  # of all tasks
