@@ -74,14 +74,18 @@ def send(delivery: Delivery, header: Header, after_s: float = 0.0, patience_s: f
     # A soft time limit would lose the message, or leave it open whether the broker has it.
     may_strike = patience_s and threading.current_thread() is threading.main_thread()
     try:
-        with without_soft_limit() if may_strike else nullcontext():
+        # Not a connection of Celery's pool. A process that is forked in place of a dead one shuts those down,
+        # perhaps before the broker has confirmed the message, and kombu would then publish it a second time.
+        with (
+            without_soft_limit() if may_strike else nullcontext(),
+            task.app.connection_for_write() as connection,
+        ):
             if patience_s:
                 # Wait for the connection only. A message that was not confirmed may be out, and repeating it
                 # would multiply it.
-                with task.app.connection_for_write() as connection:
-                    connection.ensure_connection(timeout=patience_s)
+                connection.ensure_connection(timeout=patience_s)
             with header_kept(request.id, lambda: again.options["headers"][HEADER]):
-                again.apply_async(countdown=after_s, **{confirm_option(): _CONFIRM_S})
+                again.apply_async(countdown=after_s, connection=connection, **{confirm_option(): _CONFIRM_S})
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         logger.warning("%s: cannot be sent again by its worker: %s", delivery, error)
         return False
