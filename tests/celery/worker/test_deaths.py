@@ -341,8 +341,8 @@ def test_a_claim_whose_answer_was_lost_is_taken_back(bench: Bench, store: Node) 
         bench.send(occurrence, "run_once")
         until(lambda: given_up.search(worker.log), "the delivery is given up")
     until(lambda: not bench.shared_files("unsent-*"), "the claim is taken back")
-    assert (bench.active(occurrence), bench.attempt(occurrence, 1)) == (None, None)
-    assert bench.run(occurrence, "run_once").verdict is Verdict.RAN
+    done = bench.run(occurrence, "run_once")  # the copy that the worker has handed on may be faster
+    assert (done.verdict, done.n, done.lost) == (Verdict.RAN, 1, 0)
     assert bench.events(occurrence) == ["started", "finished"]
 
 
