@@ -13,9 +13,9 @@ from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Done, Open, Verdict
-from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.schedule import StoredSchedule, Unsent
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
 
 ANN = Actor(by="ann", via="test", reason="asked for")
@@ -136,6 +136,20 @@ def test_beats_need_a_leader_and_a_standby(client: Client) -> None:
     beats(client, "h2")
     schedules.add(client, "yearly", YEARLY, actor=ANN)
     assert concerns(client) == {}
+
+
+def test_the_first_page_shows_what_is_wrong_with_the_scheduler(client: Client, pages: FlaskClient) -> None:
+    elected = [
+        client.put(client.key("elections", "beat", "1", host), f'{{"host":"{host}","value":"{source}"}}')
+        for host, source in (("h1", "django-celery-beat"), ("h2", ""))
+    ]
+    reasons = {"<b>bad</b>": "its hour is 24"}
+    unsent = Unsent(leader=int(elected[0].revision), count=1, reasons=reasons, unreadable="no such table")
+    client.put(Keys(client.namespace).unsent(), encode(unsent))
+    page = pages.get("/")
+    assert page.status_code == 200
+    for text in ("No beat sends &lt;b&gt;bad", "its hour is 24", "no such table", "from beat_schedule"):
+        assert text in page.text
 
 
 def test_a_removed_job_needs_no_attention(client: Client) -> None:

@@ -247,7 +247,7 @@ def update_state(self: Task, previous: Method, /, *args: Any, **kwargs: Any) -> 
 def _failure_text(meta: object) -> str:
     if isinstance(meta, BaseException):
         return error_text(meta)
-    return kept_text(f"the task stored the state FAILURE: {saferepr(meta)}")
+    return kept_text("the task stored the state FAILURE" + ("" if meta is None else f": {saferepr(meta)}"))
 
 
 def _as_delivered(task: Task, request: Context) -> Context:

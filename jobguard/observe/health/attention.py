@@ -174,8 +174,8 @@ def _schedulers(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concer
             subject=SCHEDULE,
             state="unreadable",
             headline="The schedule cannot be read",
-            text=f"The leading beat cannot read {found.leading}. It plans the jobs as it last saw them.",
-            error=unsent.unreadable,
+            text=f"The leading beat cannot read {found.leading} ({unsent.unreadable}). It plans the jobs as "
+            "it last saw them.",
         )
     if unsent.count:
         name, why = next(iter(unsent.reasons.items()))

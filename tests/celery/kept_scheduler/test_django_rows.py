@@ -201,7 +201,7 @@ def test_while_the_database_is_down_the_jobs_keep_running_also_under_the_next_le
     assert (first.terms, second.terms) == (1, 0)
     first.kill()
     until(lambda: second.leads, "the second beat leads")
-    assert "no such table" in until(lambda: shop.concern("unreadable"), "status says so").error
+    assert "no such table" in until(lambda: shop.concern("unreadable"), "status says so").text
     shop.wait_for_runs("work", 2)
 
     schedules.pause(shop.client, "work", actor=ACTOR)

@@ -141,7 +141,7 @@ def test_a_sync_that_fails_half_way_withdraws_no_job(project: Make) -> None:
     shop.leading_beat()
     until(shop.stored, "the job is planned")
     shop.sql("ALTER TABLE jobs RENAME TO gone")
-    assert "no such table" in until(lambda: shop.concern("unreadable"), "status says so").error
+    assert "no such table" in until(lambda: shop.concern("unreadable"), "status says so").text
     assert set(shop.stored()) == {"work"}
 
 
