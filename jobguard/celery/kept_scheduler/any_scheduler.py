@@ -121,7 +121,7 @@ class Source:
         except Exception as error:
             if is_outage(error):
                 raise
-            found.unsent[name] = f"{type(error).__name__}: {error}".removesuffix(".")
+            found.unsent[name] = f"correct or disable it, because it cannot be read ({error})"
 
     def _job(self, name: str, entry: Any, row: Row) -> Job:
         schedule, policy = _plain_schedule(entry.schedule, policy_of(self._policies, name))
