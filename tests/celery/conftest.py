@@ -12,6 +12,7 @@ from celery import _state
 
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.task.worker_directory import WorkerDirectory
+from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import advertisement
@@ -34,6 +35,7 @@ def tasks_and_apps_stay_in_their_test(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))
     monkeypatch.setattr(_state, "default_app", _state.default_app)
     monkeypatch.setattr(_state._tls, "current_app", _state._tls.current_app)
+    remote_control.requests_received.clear()  # those of an earlier test, until they are collected
 
 
 @pytest.fixture(autouse=True)

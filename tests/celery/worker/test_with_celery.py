@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from celery import Celery, Task, chain
-from celery.app.trace import build_tracer
+from celery.app.trace import build_tracer, reset_worker_optimizations, setup_worker_optimizations
 from celery.exceptions import Ignore
 from celery.signals import after_task_publish
 
@@ -40,6 +40,7 @@ class Worker:
         return run, self.published.pop()
 
     def deliver(self, message: Message) -> None:
+        setup_worker_optimizations(self.app)  # as a worker does; in Celery 5.3 a body needs it
         wrap_tasks(self.app, Guard(self.app), self.main)
         headers, body = message
         task = self.app.tasks[headers["task"]]
@@ -73,6 +74,7 @@ def worker(bench: Bench, main: MainProcess) -> Iterator[Worker]:
 
     after_task_publish.connect(keep)
     yield worker
+    reset_worker_optimizations(app)
     after_task_publish.disconnect(keep)
 
 
