@@ -88,7 +88,6 @@ class Upkeep:
     leader: Leader
     fleet: Fleet
     pace: Pace = PACE
-    idle: bool = False  # no run was open in the last round
     open_runs: Collection[Occurrence] = ()  # in the last round
     _resume_from: Occurrence | None = None
     _warned: set[str] = field(default_factory=set)
@@ -113,7 +112,7 @@ class Upkeep:
 
     def _advance_all(self, until: float) -> None:
         runs, now = self._read(), self.leader.clock()
-        self.idle, self.open_runs = not runs.opened, runs.opened.keys()
+        self.open_runs = runs.opened.keys()
         self.leader.forget_closed(opened.record for opened in runs.opened.values())
         self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
         self._received_at = {each: at for each, at in self._received_at.items() if each in runs.opened}

@@ -341,7 +341,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         upcoming = term.leader.plan_due()
         if time.monotonic() >= term.upkeep_at:
             term.upkeep.round(store_was_away=self._store_was_away())
-            term.upkeep_at = time.monotonic() + (_IDLE_S if term.upkeep.idle else _UPKEEP_S)
+            term.upkeep_at = time.monotonic() + (_UPKEEP_S if term.upkeep.open_runs else _IDLE_S)
             for name, duty in term.duties.items():
                 with isolated(name):
                     duty()

@@ -153,9 +153,8 @@ class MainThread:
 
     def _round(self) -> None:
         now = time.monotonic()
-        if (
-            self._own_tick is not None and now >= self._tick_at
-        ):  # it may load entries, or touch a probe's file
+        # The scheduler's own tick may load entries, or touch the file of a liveness probe.
+        if self._own_tick is not None and now >= self._tick_at:
             self._tick_at = now + _TICK_S
             self._try("run", self._own_tick)
         if now >= self._sync_at and self._try("sync", self._scheduler.sync):  # it may load entries, too
