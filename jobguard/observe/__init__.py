@@ -28,7 +28,7 @@ from jobguard.observe.facts.schedule_changes import Change, schedule_changes
 from jobguard.observe.facts.schedule_version import Deploy, Installed, deploy, find_deploy, installed_versions
 from jobguard.observe.facts.schedules import Schedule, job_id, job_of, schedule, schedules, upcoming_fires
 from jobguard.observe.facts.workers import WorkerAtWork, workers
-from jobguard.observe.health.attention import Concern
+from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.overdue import Late, late
 from jobguard.observe.health.status import Status, Trouble, status, status_of
 from jobguard.observe.views.jobs import JobOverview, job, jobs, overlap

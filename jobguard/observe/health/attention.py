@@ -8,22 +8,22 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 
-import msgspec
-
 from jobguard.observe.facts.cluster import Cluster
 from jobguard.observe.facts.locks import Leader
 from jobguard.observe.facts.other_beats import OtherBeat
 from jobguard.observe.facts.runs import ABANDONED
 from jobguard.observe.facts.schedulers import Schedulers
+from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth, need_beat
 from jobguard.observe.health.overdue import LATE
+from jobguard.observe.health.store import store_concerns
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import CLEAN_UP
 
 _VARYING = re.compile(r"\b0x[0-9a-f]+\b|\d+", re.IGNORECASE)
 """Parts of an error that differ although the cause is the same: addresses, process ids, numbers of rows."""
 
-STORE, BEATS, SCHEDULE = "The store", "The beats", "The schedule"
+BEATS, SCHEDULE = "The beats", "The schedule"
 _NAME_MAX = 60
 _ENDED = frozenset(map(str, Verdict))
 
@@ -37,30 +37,6 @@ _HAVE_DONE = {
     "missed": "{} were missed for one reason",
     "slower": "{} have become slower",
 }
-
-
-class Concern(msgspec.Struct, frozen=True, kw_only=True):
-    """What is wrong, and with what. `headline` says it in a few words, and `text` explains it.
-
-    `job` is empty if the cause concerns several jobs, or none. `jobs` names all that it concerns. `error` is
-    what the tasks of these jobs or the verdicts of their runs say. `lock_id` releases the run that is in the
-    way. If `by_hosts`, hosts start these jobs themselves, so no beat can start them again. `started_by`
-    is as in JobHealth.
-    """
-
-    urgent: bool
-    subject: str
-    state: str
-    headline: str = ""
-    text: str
-    since: datetime | None = None
-    job: str = ""
-    jobs: list[str] = []
-    run_id: str = ""
-    lock_id: str = ""
-    error: str = ""
-    by_hosts: bool = False
-    started_by: str = ""
 
 
 def attention(
@@ -81,7 +57,7 @@ def attention(
     rest = [each for each in troubled if planned or each.state != "not planned"]
     beats = _beats(leaders, unplanned) if planned or need_beat(jobs) else ()
     found = [*beats, *_others(others), *_schedulers(schedulers or Schedulers(), jobs), *_jobs(rest)]
-    return [*_store(cluster), *sorted(found, key=_order)]
+    return [*store_concerns(cluster), *sorted(found, key=_order)]
 
 
 def _order(concern: Concern) -> tuple[bool, bool, bool, bool, float]:
@@ -106,26 +82,6 @@ def headline(concerns: Sequence[Concern], jobs: int) -> str:
     well = "All is well" if not concerns else "Nothing is urgent"
     later = {0: "", 1: " One thing can wait."}.get(len(concerns), f" {len(concerns)} things can wait.")
     return f"{well}.{later}"
-
-
-def _store(cluster: Cluster) -> Iterator[Concern]:
-    if cluster.health == "well":
-        return
-    down = cluster.health == "down"
-    gone = [each.name or each.id for each in cluster.members if each.state == "unreachable"]
-    if down:
-        told = "The store accepts no writes, so no job starts"
-    elif gone:
-        told = f"The store has lost {' and '.join(gone)}"
-    else:
-        told = "The store is degraded"
-    yield Concern(
-        urgent=down or "no other may fail" in cluster.summary,
-        subject=STORE,
-        state=cluster.health,
-        headline=told,
-        text=cluster.summary,
-    )
 
 
 def _beats(leaders: Sequence[Leader], unplanned: Sequence[JobHealth]) -> Iterator[Concern]:

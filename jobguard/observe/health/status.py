@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 from jobguard.client import Client
 from jobguard.observe.facts.cluster import Cluster
 from jobguard.observe.facts.runs import ABANDONED, occurrence_of
-from jobguard.observe.health.attention import Concern
+from jobguard.observe.health.concern import Concern
 from jobguard.observe.views.overview import Overview, overview
 from jobguard.runs.records.run import Verdict
 

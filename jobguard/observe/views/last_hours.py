@@ -11,7 +11,7 @@ from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.observe.consistent_reads import read
 from jobguard.observe.facts.runs import Run, ended_run
-from jobguard.observe.health.attention import Concern
+from jobguard.observe.health.concern import Concern
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit

@@ -16,7 +16,8 @@ from jobguard.observe.facts.other_beats import other_beats
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.runs import Run
 from jobguard.observe.facts.schedulers import schedulers
-from jobguard.observe.health.attention import Concern, attention, headline
+from jobguard.observe.health.attention import attention, headline
+from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import HealthCheck, JobHealth, need_beat
 from jobguard.observe.views.last_hours import LastHours, last_hours
 from jobguard.runs.keys import Keys
