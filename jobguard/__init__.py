@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from jobguard.celery.at import at
+    from jobguard.celery.cron import cron
     from jobguard.celery.current import Held, Run, current, held
     from jobguard.celery.install import install
     from jobguard.client import Client
@@ -73,6 +74,7 @@ __all__ = [
     "WrongCluster",
     "at",
     "client",
+    "cron",
     "current",
     "held",
     "holders",
@@ -81,6 +83,7 @@ __all__ = [
 
 _HOME = {
     "celery.at": ("at",),
+    "celery.cron": ("cron",),
     "celery.current": ("Held", "Run", "current", "held"),
     "celery.install": ("install",),
     "client": ("Client",),

@@ -1,7 +1,6 @@
 """Say which run of a job a start belongs to, if each host starts the job by its own clock, as cron does."""
 
 import re
-from dataclasses import replace
 from datetime import datetime, timedelta
 
 from jobguard.jobs.time_zones import zone_called
@@ -72,8 +71,8 @@ def _as_cron_reads(fields: str, zone: str) -> Cron:
     if len(words) != 5:
         return cron(fields, zone)
     *others, weekday = words
-    times = cron(" ".join((*others, _UP_TO_SUNDAY.sub(r"\1-7", weekday))), zone)
-    return replace(times, either_day="*" not in (words[2][0], weekday[0]))
+    either_day = "*" not in (words[2][0], weekday[0])
+    return cron(" ".join((*others, _UP_TO_SUNDAY.sub(r"\1-7", weekday))), zone, either_day=either_day)
 
 
 def planned_time(times: HostTimes, now: datetime) -> datetime:

@@ -6,6 +6,7 @@ every hour of a 25-hour day.
 """
 
 import heapq
+import re
 from calendar import monthrange
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -25,6 +26,7 @@ _LEAP_YEAR = 2024
 _DST_SHIFT_MAX = timedelta(hours=3)
 _KEEP = 60  # so many missed runs get a record each, and all before them share one
 _EACH, _EITHER = "each-", "+either-day"  # in the last word of a cron's fingerprint
+_BY_POSITION = re.compile(r"LW?|[0-6](L|#[1-5])")  # a day that is named by its position in the month
 
 _NICKNAMES = {
     "@hourly": "0 * * * *",
@@ -118,13 +120,16 @@ class Cron:
     """The times that cron fields name.
 
     Day of month and day of week must both match, as in Celery, unless `either_day` is set.
+
+    A day that is named by its position in the month is a text: L or LW among `days`, 2#2 or 5L among
+    `weekdays`. Release 0.1.0 cannot read such a fingerprint, and leaves the job to newer beats.
     """
 
     minutes: frozenset[int]
     hours: frozenset[int]
-    days: frozenset[int]  # of the month
+    days: frozenset[int | str]  # of the month
     months: frozenset[int]
-    weekdays: frozenset[int]  # 0 is Sunday
+    weekdays: frozenset[int | str]  # 0 is Sunday
     zone: tzinfo = UTC
     dst: str = "once"  # for an hour that the clocks skip or repeat: skip, once, both
     wildcard: bool = False  # whether minute or hour began with a star
@@ -142,6 +147,11 @@ class Cron:
         dst = self.dst if self._by_wall_clock else "elapsed"
         dst += _EITHER if self.either_day else ""  # release 0.1.0 reads past it, and expects fewer runs
         return f"cron {self._expression()} {zone_name(self.zone)} {dst}{self.window.fingerprint}"
+
+    @property
+    def has_days_by_position(self) -> bool:
+        """Whether it names a day such as the last of the month, which Celery's `crontab` cannot."""
+        return any(isinstance(each, str) for each in self.days | self.weekdays)
 
     @property
     def _by_wall_clock(self) -> bool:
@@ -261,10 +271,11 @@ def next_look(times: Times, cursor: datetime) -> datetime | None:
     return times.look(cursor) if isinstance(times, Polled) else next(times.after(cursor), None)
 
 
-def cron(fields: str, zone: str = "UTC", dst: str = "once") -> Cron:
+def cron(fields: str, zone: str = "UTC", dst: str = "once", *, either_day: bool = False) -> Cron:
     """Read five cron fields or a nickname such as @daily. Raises ValueError.
 
-    As in Celery's crontab, and unlike most crons, day of month and day of week must both match.
+    As in Celery's crontab, and unlike most crons, day of month and day of week must both match, unless
+    `either_day` is set.
     """
     spelled = _NICKNAMES.get(fields.strip().lower(), fields).split()
     if fields.strip().lower() == "@reboot":
@@ -277,23 +288,31 @@ def cron(fields: str, zone: str = "UTC", dst: str = "once") -> Cron:
         read = CronSim(" ".join(spelled), _ANCHOR)
     except CronSimError as error:
         raise ValueError(f"{fields!r} names no times: {error}") from None
-    minutes, hours, days = read.minutes, read.hours, read.days
-    weekdays = {each % 7 for each in read.weekdays if isinstance(each, int)}
-    if min(days) < 1 or any(not isinstance(each, int) for each in read.weekdays):
-        raise ValueError(f"{fields!r}: L and # are not known here")
-    if not a_date_exists(days, read.months):
+    minutes, hours = read.minutes, read.hours
+    if not a_date_exists(read.days, read.months):  # cronsim's numbers for L and LW are below any day
         raise ValueError(f"{fields!r} names no times: none of these months has such a day")
-    return Cron(
+    times = Cron(
         minutes=frozenset(minutes),
         hours=frozenset(hours),
-        days=frozenset(days),
+        days=frozenset({CronSim.LAST: "L", CronSim.LAST_WEEKDAY: "LW"}.get(each, each) for each in read.days),
         months=frozenset(read.months),
-        weekdays=frozenset(weekdays),
+        weekdays=frozenset(map(_weekday, read.weekdays)),
         zone=zone_called(zone),
         dst=dst,
         wildcard=spelled[0][0] == "*" or spelled[1][0] == "*" or len(minutes) == 60 or len(hours) == 24,
         spelled=" ".join(spelled),
+        either_day=either_day,
     )
+    if times.has_days_by_position and not upcoming(times, _ANCHOR, 1):
+        raise ValueError(f"{fields!r} names no times: no date matches both days; write * for one of them")
+    return times
+
+
+def _weekday(read: int | tuple[int, int]) -> int | str:
+    if isinstance(read, int):
+        return read % 7
+    day, position = read
+    return f"{day % 7}L" if position == CronSim.LAST else f"{day % 7}#{position}"
 
 
 def a_date_exists(days: Collection[int], months: Collection[int]) -> bool:
@@ -320,9 +339,9 @@ def times_of(fingerprint: str) -> Times:
             return Cron(
                 minutes=_values(minutes, range(60)),
                 hours=_values(hours, range(24)),
-                days=_values(days, range(1, 32)),
+                days=_days(days, range(1, 32)),
                 months=_values(months, range(1, 13)),
-                weekdays=_values(weekdays, range(7)),
+                weekdays=_days(weekdays, range(7)),
                 zone=zone_called(zone),
                 dst="once" if dst == "elapsed" else dst,
                 wildcard=dst == "elapsed",
@@ -336,8 +355,14 @@ def _values(field: str, whole: range) -> frozenset[int]:
     return frozenset(whole if field == "*" else (int(each) for each in field.split(",")))
 
 
-def _field(values: frozenset[int], whole: range) -> str:
-    return "*" if values >= frozenset(whole) else ",".join(str(value) for value in sorted(values))
+def _days(field: str, whole: range) -> frozenset[int | str]:
+    days = whole if field == "*" else field.split(",")
+    return frozenset(each if _BY_POSITION.fullmatch(str(each)) else int(each) for each in days)
+
+
+def _field(values: frozenset[int | str], whole: range) -> str:
+    in_order = sorted(values, key=lambda each: (isinstance(each, str), each))
+    return "*" if values >= frozenset(whole) else ",".join(map(str, in_order))
 
 
 def _readings(wall: datetime, zone: tzinfo) -> tuple[datetime, datetime]:

@@ -242,3 +242,17 @@ def test_a_released_beat_leaves_alone_what_hosts_start_themselves(
                 check=True,
             )
             assert [run["verdict"] for run in json.loads(listed.stdout)["items"]] == ["ran"]
+
+
+def test_a_released_beat_leaves_a_month_end_job_alone(
+    project: Project, released: Path, store: Client
+) -> None:
+    keys, actor = Keys(), Actor(by="the test", via="test", reason="billing")
+    schedules.add(store, "bill", schedules.Definition(task="app.work", cron="0 6 L * *"), actor=actor)
+    before = store.prefix(keys.schedule("bill")).kvs
+
+    project.beat(released)
+
+    eventually(lambda: len(store.prefix(keys.prefix("open")).kvs) > 5, PATIENCE_S, "runs of the other jobs")
+    assert store.prefix(keys.schedule("bill")).kvs == before
+    assert not [kv for kv in store.prefix(keys.prefix("open")).kvs if b"bill" in kv.key]

@@ -55,6 +55,8 @@ def test_a_wrong_text_is_explained(field: str, given: dict[str, Any], told: str)
         Definition(task="t", cron="5 0 * * 0,6", dst="once", zone="Europe/Berlin"),
         Definition(task="t", cron="*/10 3 1 * *", dst="both", zone="Europe/Berlin"),
         Definition(task="t", cron="@daily"),
+        Definition(task="t", cron="0 6 * * TUE#2"),
+        Definition(task="t", cron="0 6 LW * *"),
         Definition(task="t", cron="30 2 * * *", zone="Asia/Tokyo", until=datetime(2199, 7, 1, tzinfo=UTC)),
         Definition(task="t", every_seconds=60, until=datetime(2001, 7, 1, 0, 0, 5, 7, tzinfo=UTC)),
         Definition(

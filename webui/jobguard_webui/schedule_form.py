@@ -121,7 +121,12 @@ def _when(definition: Definition) -> Fields:
                 "dst": definition.dst,
             }
             minute, hour, day, month, _ = times.fields
-            if minute.isdecimal() and hour.isdecimal() and day == month == "*":
+            if (
+                minute.isdecimal()
+                and hour.isdecimal()
+                and day == month == "*"
+                and not times.has_days_by_position
+            ):
                 weekdays = [each for each in WEEKDAYS if int(each) in times.weekdays]
                 return shared | {"kind": "day", "time": f"{hour:0>2}:{minute:0>2}", "weekday": weekdays}
             return shared

@@ -20,6 +20,7 @@ from jobguard.celery import compat
 from jobguard.celery.at import at
 from jobguard.celery.beat.crontab_zones import aligns_with_utc, clock_of, named_zone, zone_of
 from jobguard.celery.beat.ignored_settings import check
+from jobguard.celery.cron import cron
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.message_times import AT_ONCE, Timing, timing_of
 from jobguard.jobs.policy import Policy, from_stored, policies
@@ -269,6 +270,8 @@ def stored_entry(record: StoredSchedule) -> dict[str, Any]:
 def _celery_schedule(times: Times) -> Any:
     """Return these times as one of Celery's schedules. Hooks such as Sentry's read it from the beat entry."""
     match times:
+        case Cron(has_days_by_position=True):
+            return cron(" ".join(times.fields))
         case Cron():
             minute, hour, day, month, weekday = times.fields
             return celery_schedules.crontab(minute, hour, weekday, day, month)
@@ -324,6 +327,8 @@ def times_said(name: str, schedule: Any, policy: Policy) -> Times:
         return _interval(name, schedule, policy)
     if isinstance(schedule, at):
         return At(schedule.moment)
+    if isinstance(schedule, cron):
+        return replace(schedule.times, zone=policy.zone or named_zone(schedule.tz), dst=policy.dst)
     if isinstance(schedule, celery_schedules.BaseSchedule):
         return _polled(schedule)
     raise ConfigurationError(

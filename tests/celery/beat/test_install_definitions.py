@@ -69,7 +69,7 @@ def replace_policy(definition: Definition) -> Definition:
         ({}, "exactly one of"),
         ({"cron": "30 2 * *"}, "five fields"),
         ({"cron": "30 25 * * *"}, "names no times"),
-        ({"cron": "30 2 L * *"}, "L and # are not known"),
+        ({"cron": "30 2 1 * TUE#2"}, "no date matches both days"),
         ({"cron": "30 2 * * *", "zone": "Mars/Olympus"}, "no such time zone"),
         ({"cron": "30 2 * * *", "dst": "twice"}, "dst"),
         ({"cron": "30 2 * * *", "every_seconds": 5}, "exactly one of"),
