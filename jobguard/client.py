@@ -3,14 +3,18 @@
 The module can be called: `jobguard.client()` returns the process's own client.
 """
 
+import os
 import sys
+from collections.abc import Sequence
 from datetime import timedelta
 from functools import cache
 from types import ModuleType
 from typing import TYPE_CHECKING, Self
 
+from jobguard import config_dir
 from jobguard.election import Election
 from jobguard.etcd.client import EtcdClient, Grant, Known
+from jobguard.etcd.tls import Path
 from jobguard.etcd.txn import (
     compare_absent,
     compare_created,
@@ -47,6 +51,13 @@ __all__ = [
 ]
 
 
+class _Default(str):
+    """The default of an argument, which can be told from the same text given by the caller."""
+
+
+_LOCAL_NODE, _DEFAULT_NAMESPACE = _Default("http://127.0.0.1:2379"), _Default("default")
+
+
 class Client(EtcdClient):
     """A client of one store, given the URLs of its nodes. It asks the first node until that fails.
 
@@ -55,6 +66,44 @@ class Client(EtcdClient):
     cluster answers, the client goes over to the new one and logs a warning. Locks, leaderships and sessions
     of the old cluster are then lost, and their `check()` raises.
     """
+
+    def __init__(
+        self,
+        endpoints: Sequence[str] | str = _LOCAL_NODE,
+        *,
+        namespace: str = _DEFAULT_NAMESPACE,
+        timeout: float = 5.0,
+        cacert: Path | None = None,
+        cert: Path | None = None,
+        key: Path | None = None,
+        username: str | None = None,
+        password: str | None = None,
+        password_file: Path | None = None,
+    ) -> None:
+        """Check the arguments; the first call connects. Raises ConfigurationError.
+
+        Without `endpoints`, and with JOBGUARD_CONFIG_DIR set, the settings of the environment supply the
+        store, the namespace, the certificates and the user. `EtcdClient` explains the arguments.
+        """
+        if endpoints is _LOCAL_NODE and config_dir.VARIABLE in os.environ:
+            found = Settings.from_environment()
+            endpoints, cacert = found.endpoints, cacert or found.cacert
+            cert, key, username = cert or found.cert, key or found.key, username or found.username
+            if namespace is _DEFAULT_NAMESPACE:
+                namespace = found.namespace
+            if password is None and password_file is None:
+                password, password_file = found.password, found.password_file
+        super().__init__(
+            endpoints,
+            namespace=str(namespace) if namespace is _DEFAULT_NAMESPACE else namespace,
+            timeout=timeout,
+            cacert=cacert,
+            cert=cert,
+            key=key,
+            username=username,
+            password=password,
+            password_file=password_file,
+        )
 
     @classmethod
     def from_settings(cls, settings: Settings, *, timeout: float | None = None) -> Self:

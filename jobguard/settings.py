@@ -2,8 +2,8 @@
 
 A setting `x` is looked up as `jobguard_x` in the app's configuration, which is `CELERY_JOBGUARD_X` with
 Celery's usual namespace. Then comes `JOBGUARD_X` in the configuration, then in the environment, then the
-default. jobguard does not add its defaults with `app.add_defaults`, because they would win over what the user
-wrote.
+config folder, then the default. jobguard does not add its defaults with `app.add_defaults`, because they
+would win over what the user wrote.
 
 This module does not import Celery, because programs that only take a lock need it too.
 """
@@ -13,11 +13,12 @@ import os
 import re
 import signal
 from base64 import b64decode
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 from urllib.parse import urlsplit
 
+from jobguard import config_dir
 from jobguard.celery import compat
 from jobguard.errors import ConfigurationError
 from jobguard.misspelt_names import misspelt, misspelt_variable
@@ -55,6 +56,10 @@ def _text(value: Any) -> str:
     if not isinstance(value, str) or not value:
         raise ValueError("a text that is not empty is needed")
     return value
+
+
+def _folder(value: Any) -> str:
+    return _text(os.fspath(value) if isinstance(value, os.PathLike) else value)
 
 
 def _amount(of: str) -> Callable[[Any], float]:
@@ -154,6 +159,9 @@ class Settings:
     enabled: bool = _setting(False, _switch)
     """Whether jobguard guards the app's workers and leads its beats, without a call of `jobguard.install`."""
 
+    config_dir: str | None = _setting(None, _folder)
+    """A folder from `jobguard cluster init`. It supplies the settings that are not set anywhere else."""
+
     endpoints: tuple[str, ...] = _setting(("http://127.0.0.1:2379",), endpoint_urls)
     """The client URLs of the store's nodes. The first is preferred until it fails."""
 
@@ -239,22 +247,32 @@ class Settings:
         return cls._read(lambda name: None)
 
     @classmethod
-    def current(cls) -> "Settings":
-        """Read the settings of the current Celery app, or of the environment if this process has no app."""
+    def current(cls, *, folder: str | None = None) -> "Settings":
+        """Read the settings of the current Celery app, or of the environment if this process has no app.
+
+        `folder` replaces the setting `config_dir`.
+        """
         app = compat.current_app()
-        return cls.from_environment() if app is None else cls.from_app(app)
+        if app is None:
+            return cls._read(lambda name: None, folder)
+        _refuse_unknown(app.conf)
+        return cls._read(lambda name: _from_conf(app.conf, name), folder)
 
     @classmethod
-    def _read(cls, configured: Callable[[str], Any]) -> "Settings":
+    def _read(cls, configured: Callable[[str], Any], folder: str | None = None) -> "Settings":
         if wrong := misspelt_variable(_PREFIX.upper(), _names(), _OTHER_VARIABLES):
             raise ConfigurationError(wrong)
-        found = {}
-        for each in fields(cls):
-            source, value = _look_up(each.name, configured(each.name))
-            if value is not None:
-                found[each.name] = _checked(
-                    source, value, each.metadata["read"], secret="secret" in each.metadata
-                )
+        given = {name: _look_up(name, configured(name)) for name in _names()}
+        given = {name: (source, value) for name, (source, value) in given.items() if value is not None}
+        if folder is not None:
+            given["config_dir"] = "--config-dir", folder
+        if "config_dir" in given:
+            given = _from_folder(_checked(*given["config_dir"], _folder, secret=False), given) | given
+        found = {
+            each.name: _checked(*given[each.name], each.metadata["read"], secret="secret" in each.metadata)
+            for each in fields(cls)
+            if each.name in given
+        }
         if "session_ttl" in found:
             found.setdefault("beat_ttl", found["session_ttl"])
         return cls(**found)
@@ -270,6 +288,20 @@ def _look_up(name: str, configured: Any) -> tuple[str, Any]:
     """Return a setting's name as the user wrote it, and its value. The configuration comes first."""
     source = f"{_PREFIX}{name}"
     return (source.upper(), os.environ.get(source.upper())) if configured is None else (source, configured)
+
+
+def _from_folder(folder: str, given: Collection[str]) -> dict[str, tuple[str, Any]]:
+    """Return the settings in a config folder, each with its source. `given` are set somewhere else."""
+    # Celery reads `enabled` before any other setting, and a folder cannot name another folder.
+    known = [name for name in _names() if name not in ("enabled", "config_dir")]
+    try:
+        values = config_dir.read(folder, config_dir.CLIENT_FILE, known)
+    except config_dir.UnusableConfigDir as error:
+        raise ConfigurationError(str(error)) from None
+    passwords = {"password", "password_file"}  # a client takes only one of them
+    replaced = passwords if passwords.intersection(given) else set()
+    file = os.path.join(folder, config_dir.CLIENT_FILE)
+    return {name: (f"{file}: {name}", value) for name, value in values.items() if name not in replaced}
 
 
 def _checked(source: str, value: Any, read: Callable[[Any], Any], *, secret: bool) -> Any:

@@ -52,7 +52,7 @@ jobguard.fencing
 jobguard.etcd
 jobguard.host jobguard.settings
 jobguard.celery.compat jobguard.celery.current
-jobguard.nested_json
+jobguard.nested_json jobguard.config_dir
 jobguard.errors jobguard.misspelt_names jobguard.celery.protocols
 
 jobguard_store.grpc
@@ -71,6 +71,7 @@ jobguard_store.counters
 jobguard_store.machine jobguard_store.raft
 jobguard_store.errors
 
+jobguard_webui.command
 jobguard_webui.app
 jobguard_webui.pages jobguard_webui.api
 jobguard_webui
@@ -103,7 +104,12 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard_webui", {"jobguard_store", "jobguard_migrations", "sqlalchemy"}, set()),
     ("jobguard_migrations", OURS - {"jobguard_migrations"}, set()),
 ]
-SHARED_WITH_THE_STORE = ("jobguard.etcd.wire", "jobguard.etcd.tls", "jobguard.misspelt_names")
+SHARED_WITH_THE_STORE = (
+    "jobguard.etcd.wire",
+    "jobguard.etcd.tls",
+    "jobguard.misspelt_names",
+    "jobguard.config_dir",
+)
 
 
 def modules() -> dict[str, Path]:

@@ -30,6 +30,7 @@ COMMANDS = {
     "status": ("jobguard.cli.status", "Say whether all is well, and what to do if it is not."),
     "store": (None, "Run a node of the store."),
     "trigger": ("jobguard.cli.schedules", "Start one more run of a job now: short for schedules trigger."),
+    "web": (None, "Serve the web UI and the REST API."),
     "workers": ("jobguard.cli.workers", "Show which workers are there, and what each of them does."),
 }
 
@@ -90,13 +91,14 @@ def _from_extra(name: str) -> object:
     except ModuleNotFoundError as missing:
         if (missing.name or "").startswith("jobguard"):
             raise
-        raise click.ClickException(f'jobguard {name} needs: pip install "jobguard[{name}]"') from None
+        extra = "ui" if name == "web" else name
+        raise click.ClickException(f'jobguard {name} needs: pip install "jobguard[{extra}]"') from None
 
 
 @click.command(
     cls=Commands,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog="Commands find the store by --endpoints or JOBGUARD_ENDPOINTS: URLs, separated by commas.",
+    epilog="Commands find the store by JOBGUARD_CONFIG_DIR, or by the URLs in JOBGUARD_ENDPOINTS.",
 )
 @click.version_option(package_name="jobguard", message="jobguard %(version)s")
 def main() -> None:

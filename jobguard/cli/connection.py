@@ -21,6 +21,7 @@ def _setting_option(name: str, metavar: str, help: str) -> Callable[[Any], Any]:
 
 
 SETTINGS = (
+    _setting_option("config_dir", "DIR", "A folder from `jobguard cluster init`: app, or admin."),
     _setting_option("endpoints", "URLS", "The store's nodes, separated by commas."),
     _setting_option("namespace", "NAME", "The app's part of the store."),
     _setting_option("cacert", "FILE", "The authorities (PEM) that sign the certificate of an https store."),
@@ -52,4 +53,4 @@ def read_settings(options: Mapping[str, str | None]) -> Settings:
         said["endpoints"] = endpoint_urls(endpoints)
     if "password_file" in said:
         said["password"] = None
-    return replace(Settings.current(), **said)
+    return replace(Settings.current(folder=said.get("config_dir")), **said)

@@ -72,7 +72,7 @@ def _notes(crontab: str, daemon: Daemon) -> Iterator[str]:
         yield "CRON_TZ has become --zone. Debian's cron and busybox ignore it: there, name the host's zone."
     elif "CRON_TZ" in settings:
         yield "This host's cron ignores CRON_TZ, so the lines keep the times of the host's zone."
-    if "JOBGUARD_ENDPOINTS" not in settings:
+    if "JOBGUARD_ENDPOINTS" not in settings and "JOBGUARD_CONFIG_DIR" not in settings:
         yield (
             "Cron does not read your profile: set JOBGUARD_ENDPOINTS in the crontab, and a PATH that has "
             "jobguard. Busybox reads no such setting: give it to crond's own environment."

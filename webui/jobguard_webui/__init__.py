@@ -1,6 +1,6 @@
 """The web UI and the REST API, which show what is in the store and let operators change it by hand.
 
-To serve them, run `gunicorn --threads 8 "jobguard_webui:create_app()"`.
+To serve them, run `jobguard web`, or give `jobguard_webui:create_app()` to any WSGI server.
 """
 
 from typing import TYPE_CHECKING
@@ -15,7 +15,7 @@ def create_app(client: "Client | None" = None, *, token: str | None = None) -> "
     """Return the WSGI application.
 
     Without `client`, it uses the store at JOBGUARD_ENDPOINTS. Without `token`, it takes JOBGUARD_WEB_TOKEN.
-    If that is not set either, it generates a token and prints it once.
+    JOBGUARD_CONFIG_DIR supplies both. If there is still no token, it generates a token and prints it once.
     """
     try:
         from jobguard.errors import ConfigurationError

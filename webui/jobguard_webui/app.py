@@ -11,13 +11,14 @@ from flask import Flask, g, request
 from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.wrappers import Response
 
-from jobguard import Client
+from jobguard import Client, config_dir
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.time_zones import zone_name
 from jobguard.misspelt_names import misspelt_variable
 from jobguard.settings import Settings
 from jobguard_webui import api, auth, charts, compression, errors, formats, health, metrics
 from jobguard_webui.auth import Visitor
+from jobguard_webui.configured_token import configured_token
 from jobguard_webui.freshness import Store, stale_because, store
 from jobguard_webui.generated_token import generate_token, print_once
 from jobguard_webui.log_links import log_url_from_environment
@@ -71,7 +72,7 @@ def build(client: Client | None, token: str | None) -> Flask:
         raise ConfigurationError(wrong)
     app = Flask("jobguard_webui")
     app.config.update(MAX_CONTENT_LENGTH=64 * 1024, TRAP_BAD_REQUEST_ERRORS=False)
-    store_client = client or _client_from_environment()
+    store_client = client or client_for(Settings.from_environment())
     app.extensions["jobguard_store"] = Store(store_client)
     # Each trusted proxy adds an entry to the X-Forwarded headers. Only that many entries are believed.
     if proxies := _trusted_proxies():
@@ -112,16 +113,15 @@ def build(client: Client | None, token: str | None) -> Flask:
     return app
 
 
-def _client_from_environment() -> Client:
-    settings = Settings.from_environment()
+def client_for(settings: Settings) -> Client:
     return Client.from_settings(settings, timeout=min(settings.timeout, STORE_TIMEOUT_S))
 
 
 def _token_from_environment() -> str:
-    token = os.environ.get("JOBGUARD_WEB_TOKEN", "").strip()
-    if not token:
-        token = generate_token()
-        print_once(token)
+    if configured := configured_token(os.environ.get(config_dir.VARIABLE)):
+        return configured.value
+    token = generate_token()
+    print_once(token)
     return token
 
 

@@ -1,0 +1,47 @@
+"""`jobguard web` says where it is and how to sign in."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from jobguard.cli import main
+from jobguard_webui.configured_token import Token, configured_token
+from tests.harness.commands import JOBGUARD
+from tests.harness.gateway import Gateway
+from tests.harness.ports import REFUSING
+
+
+def test_it_serves_at_the_printed_address_with_the_printed_token() -> None:
+    drop = ("JOBGUARD_WEB_TOKEN", "PYTHONHASHSEED")
+    environment = {name: value for name, value in os.environ.items() if name not in drop}
+    command = [JOBGUARD, "web", "--bind", "127.0.0.1:0", "--endpoints", REFUSING]
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stdout
+            (url,) = re.findall(r"^The web UI is at (http://127.0.0.1:\d+)$", server.stdout.readline())
+            (token,) = re.findall(r"^Sign in with this token.*: (jg_\S+)$", server.stdout.readline())
+            with Gateway(url) as web:
+                assert web.get("/api/v1/nothing").status == 401
+                assert web.get("/api/v1/nothing", {"Authorization": f"Bearer {token}"}).status == 404
+        finally:
+            server.terminate()
+    assert server.returncode == 0
+
+
+@pytest.mark.parametrize("address", ["8000", "localhost", "http://localhost:8000", "localhost:99999"])
+def test_an_address_without_host_and_port_is_rejected(address: str) -> None:
+    done = CliRunner().invoke(main, ["web", "--bind", address])
+    assert (done.exit_code, "is not of the form HOST:PORT" in done.output) == (2, True)
+
+
+def test_the_variable_comes_before_the_folders_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("JOBGUARD_WEB_TOKEN", raising=False)
+    assert configured_token(str(tmp_path)) is None
+    (tmp_path / "web-token").write_text("jg_folder\n")
+    assert configured_token(str(tmp_path)) == Token("jg_folder", str(tmp_path / "web-token"))
+    monkeypatch.setenv("JOBGUARD_WEB_TOKEN", "jg_variable")
+    assert configured_token(str(tmp_path)) == Token("jg_variable", "JOBGUARD_WEB_TOKEN")

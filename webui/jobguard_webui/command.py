@@ -1,0 +1,68 @@
+"""`jobguard web`: serve the web UI on gunicorn, and print its address and how to sign in."""
+
+import re
+from typing import Any
+
+import click
+from flask import Flask
+from gunicorn.app.base import BaseApplication
+from gunicorn.arbiter import Arbiter
+
+from jobguard.cli.connection import read_settings, store_options
+from jobguard.errors import ConfigurationError
+from jobguard_webui.app import build, client_for
+from jobguard_webui.configured_token import configured_token
+from jobguard_webui.generated_token import generate_token
+
+THREADS = 8
+
+
+def _check_address(_context: click.Context, _option: click.Parameter, address: str) -> str:
+    found = re.fullmatch(r"(?:[\w.-]+|\[[\da-fA-F:]+\]):(\d{1,5})", address)
+    if found is None or int(found[1]) > 65535:
+        raise click.BadParameter(f"{address!r} is not of the form HOST:PORT, such as 0.0.0.0:8000")
+    return address
+
+
+@click.command(epilog="Example: jobguard web --bind 0.0.0.0:8000")
+@click.option(
+    "--bind",
+    default="127.0.0.1:8000",
+    show_default=True,
+    metavar="HOST:PORT",
+    callback=_check_address,
+    help="Where to listen. It serves plain HTTP, so put a proxy with TLS in front of any other address.",
+)
+@store_options
+def web(bind: str, **options: str | None) -> None:
+    """Serve the web UI and the REST API until SIGTERM."""
+    try:
+        settings = read_settings(options)
+        if configured := configured_token(settings.config_dir):
+            token, sign_in = configured.value, f"Sign in with the token in {configured.source}"
+        else:
+            token = generate_token()
+            sign_in = f"Sign in with this token, which is valid until the next start: {token}"
+        app = build(client_for(settings), token)
+    except ConfigurationError as error:
+        raise click.ClickException(f"{error}.") from None
+
+    def announce(arbiter: Arbiter) -> None:
+        click.echo(f"The web UI is at {arbiter.LISTENERS[0]}\n{sign_in}")
+
+    _Server(app, bind=bind, threads=THREADS, when_ready=announce).run()
+
+
+class _Server(BaseApplication):  # type: ignore[misc]
+    def __init__(self, app: Flask, **options: Any) -> None:
+        self._app = app
+        # The control socket would need a writable home folder, which a hardened service does not have.
+        self._options = {"loglevel": "warning", "control_socket_disable": True, **options}
+        super().__init__()
+
+    def load_config(self) -> None:
+        for name, value in self._options.items():
+            self.cfg.set(name, value)
+
+    def load(self) -> Flask:
+        return self._app
