@@ -27,4 +27,5 @@ def started_by_hand(schedule: StoredSchedule, nominal: datetime, now: datetime, 
         deadline=now + (timedelta(seconds=seconds) if seconds else DAY) + timing.delay(nominal),
         cluster=cluster_name(cluster_id),
         eta=timing.start(nominal),
+        requested_at=now,
     )

@@ -91,14 +91,15 @@ def intend(keys: Keys, fence: Fence, seen: Seen[Open], planner: str) -> Transact
 
 
 def mark_published(
-    keys: Keys, fence: Fence, seen: Seen[Open], at: datetime, expires: datetime | None = None
+    keys: Keys, fence: Fence, seen: Seen[Open], at: datetime, expires: datetime | None = None, queue: str = ""
 ) -> Transaction[Led]:
-    """Record when the broker took the message of a run, and when that message expires."""
+    """Record when the broker took the message of a run, when that message expires, and its queue."""
     noted = msgspec.structs.replace(
         seen.record,
         published=seen.record.published + 1,
         published_at=at,
         expires=seen.record.expires or expires,
+        queue=queue,
     )
     return note(keys, fence, seen, noted)
 

@@ -16,7 +16,7 @@ from jobguard.etcd.wire import RangeRequest, int64
 from jobguard.host.struct_types import structs_in, study
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record
-from jobguard.runs.records.run import FINE, NOT_STARTED, Done, Verdict
+from jobguard.runs.records.run import NOT_STARTED, Done, Verdict
 
 LATEST = 15
 """How many durations a summary keeps. Their median is how long a run usually takes."""
@@ -103,7 +103,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         )
     if summary.last and _came_too_late(done, summary.last):
         return msgspec.structs.replace(summary, today=today, ended=ended)
-    bad = done.verdict not in FINE
+    bad = not done.is_fine
     ran = done.verdict is Verdict.RAN
     seconds = _seconds(done)
     return JobSummary(
@@ -170,7 +170,7 @@ def _add_to_day(today: Today | None, done: Done) -> Today:
     if today is None or day > today.date:
         today = Today(date=day)
     seconds = _seconds(done)
-    ran, fine = done.verdict is Verdict.RAN, done.verdict in FINE
+    ran, fine = done.verdict is Verdict.RAN, done.is_fine
     return Today(
         date=today.date,
         ran=today.ran + ran,

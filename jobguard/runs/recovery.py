@@ -34,6 +34,7 @@ from jobguard.runs.state import Phase, RunState
 RETRY_GRACE = timedelta(seconds=30)  # how late the message of a retry may come
 DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last moment
 LEASE_EXPIRED = "its lease expired, so its worker died or was cut off"
+NO_WORKER = "no worker started it before its start_deadline"
 _LOOK_AGAIN = timedelta(seconds=5)
 _RERUN_S = (0, 10, 60, 300, 600)  # the pause before each rerun
 
@@ -167,7 +168,7 @@ def _late(record: Open, workers: Workers) -> Step:
     if record.published == 0 and not record.unguarded:
         turn = "its turn did not come" if record.overlap == "wait" else "it could not be published"
         return End(Verdict.LATE, f"{turn} before its start_deadline")
-    return _unstarted(record, workers, Verdict.LATE, "no worker started it before its start_deadline")
+    return _unstarted(record, workers, Verdict.LATE, NO_WORKER)
 
 
 def _longest_wait(record: Open) -> timedelta:

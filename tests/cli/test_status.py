@@ -47,7 +47,7 @@ def test_a_failed_job_is_named_with_the_reason_and_what_to_do(client: Client, ru
     told = run("status")
     assert told.exit_code == 1
     first, _, head, why, fix = told.stdout.splitlines()[:5]
-    assert first == "the digest failed."
+    assert first == "the digest failed. 2 problems need attention."
     assert head.startswith("the digest: failed since 20")
     assert why == "  Failed on worker-1 pid 4242 as attempt 1: no such host  [2J."
     shown = f"jobguard runs show 'the digest' {failed.occurrence.stamp}"
@@ -69,7 +69,7 @@ def test_a_missed_run_is_not_urgent_but_no_success(client: Client, run: Run) -> 
     add(client, "digest")
     ended(client, done("digest", 60, Verdict.MISSED))
     told = run("status")
-    assert (told.exit_code, told.stdout.splitlines()[0]) == (1, "Nothing is urgent. One thing can wait.")
+    assert (told.exit_code, told.stdout.splitlines()[0]) == (1, "digest missed a run.")
 
 
 def test_without_a_leading_beat_nothing_is_well(client: Client, run: Run, beats: int) -> None:

@@ -62,7 +62,7 @@ def test_jobs_that_failed_with_the_same_error_are_one_concern(client: Client, pa
     page = pages.get("/").text
     assert "OperationalError: &lt;db1&gt; refused" in page
     assert "<title>(2) Now" in page
-    assert "job11 failed. 2 things need you." in page
+    assert "job11 failed. 2 problems need attention." in page
 
 
 def test_without_a_leading_beat_late_jobs_are_no_concerns_of_their_own(client: Client) -> None:
@@ -74,7 +74,7 @@ def test_without_a_leading_beat_late_jobs_are_no_concerns_of_their_own(client: C
     put(client, keys.schedule("frequent"), since)
     (concern,) = observe.overview(client).attention
     assert (concern.subject, concern.jobs) == ("The beats", ["frequent"])
-    assert concern.text == "No beat leads: nothing is planned. 1 job is due."
+    assert concern.text == "Scheduled runs wait until a beat starts. 1 job is due."
     beats(client, "h1", "h2")
     assert concerns(client) == {"frequent": "not planned"}
 
@@ -99,7 +99,7 @@ def test_the_store_comes_first_then_what_goes_on(client: Client) -> None:
     )
     found = attention(store, [leader], jobs)
     assert [each.subject for each in found] == ["The store", "c", "b", "a", "d"]
-    assert headline(found, 5) == "The store has lost s3. 4 things need you."
+    assert headline(found, 5) == "The store has lost s3. 5 problems need attention."
 
 
 def test_the_headline_says_that_all_is_well(client: Client, pages: FlaskClient) -> None:

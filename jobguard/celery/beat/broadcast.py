@@ -11,6 +11,7 @@ from typing import Any
 from celery.signals import before_task_publish
 
 from jobguard.runs.records.header import HEADER
+from jobguard.runs.records.run import BROADCAST
 
 
 def why_unguarded(app: Any, exchange: Any, declare: Sequence[Any] | None) -> str:
@@ -32,9 +33,7 @@ def why_unguarded(app: Any, exchange: Any, declare: Sequence[Any] | None) -> str
     is_shared = len(bound) == 1 and not any(each.auto_delete or each.exclusive for each in bound.values())
     if is_shared and app.connection_for_write().transport.driver_type != "redis":
         return ""
-    return (
-        f"it is a broadcast through the fanout exchange {name!r}, so each worker runs it as an ordinary call"
-    )
+    return f"{BROADCAST} through the fanout exchange {name!r}, so each worker runs it as an ordinary call"
 
 
 @contextmanager

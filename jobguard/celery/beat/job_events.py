@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 from hashlib import sha256
 
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.recovery import has_recovered, is_old_news
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.webhook_events import RECOVERED, JobEvent
 
@@ -44,8 +45,10 @@ def news(
     for job in jobs:
         last = gone.pop(job.job, None)
         if job.state not in EVENTS:
-            if last:
-                yield _event(RECOVERED, job, last, now, "The job is well again.")
+            if last and has_recovered(job, run_id=last.run_id, since=last.since, at=last.at):
+                yield _event(RECOVERED, job, last, now, "A run has succeeded.")
+            continue
+        if last and is_old_news(job, run_id=last.run_id, since=last.since):
             continue
         event = EVENTS[job.state]
         if event == "late" and not late_jobs:

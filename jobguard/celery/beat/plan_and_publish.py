@@ -125,6 +125,7 @@ class Leader:
     clock: Callable[[], datetime]
     # Planned times, by job, of runs that were sent while the store was away, and are not published again.
     sent_offline: Mapping[str, Collection[datetime]] = field(default_factory=dict)
+    queues: Mapping[str, str] = field(default_factory=dict)  # by job, where its last message went
     nonce: str = field(default_factory=lambda: secrets.token_hex(8))
     _agenda: _Agenda = field(default_factory=_Agenda)
     _attempted: set[MessageKey] = field(default_factory=set)  # messages that may be out
@@ -439,7 +440,8 @@ class Leader:
         for each in sent:
             job = self.definitions.find_job(each.record.job)
             expires = job.timing.expiry(now) if job else None
-            steps.append(beat_transactions.mark_published(self.keys, self.fence, each, now, expires))
+            queue = self.queues.get(each.record.job, "")
+            steps.append(beat_transactions.mark_published(self.keys, self.fence, each, now, expires, queue))
         if steps:
             send_all(self.client, steps)
 

@@ -43,6 +43,7 @@ from jobguard.celery.beat.plan_and_publish import Leader, OwnMessage, Sent
 from jobguard.celery.beat.recover_runs import Upkeep
 from jobguard.celery.beat.send_as_leader import LeadershipEnded, NamespaceTaken, Stale, isolated
 from jobguard.celery.beat.send_without_store import OfflineSender
+from jobguard.celery.beat.sent_queues import SentQueues
 from jobguard.celery.beat.summarise_jobs import Summaries
 from jobguard.celery.beat.trim_history import HistoryLimits, HistoryTrimmer
 from jobguard.celery.beat.unsent_entries import Leftovers, UnsentReport
@@ -139,6 +140,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._term: Term | None = None
         self._offline: OfflineSender | None = None
         self._sent_offline: dict[str, set[datetime]] = {}
+        self._sent_queues = SentQueues()
         self._dispatch: _Dispatch | None = None
         # Runs that had unguarded messages, with `_Dispatch.broadcast`. The store may not know of them.
         self._sent_unguarded: dict[Occurrence, str] = {}
@@ -282,7 +284,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             project=self._namespace_owner.project,
             source=self._source,
         )
-        leader = Leader(definitions, self._publish, self._ensure_campaign().clock, self._sent_offline)
+        clock = self._ensure_campaign().clock
+        leader = Leader(definitions, self._publish, clock, self._sent_offline, self._sent_queues.by_job)
         self._fleet = self._fleet or Fleet(self.app, client, self._keys)
         self._fleet.begin_term(fence)
         age = timedelta(days=settings.history_days)

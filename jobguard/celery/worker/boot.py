@@ -77,6 +77,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
             directory.remove()
             raise
         setattr(worker, _MAIN, main)
+        main.entry.report_routes_of(worker)
         remote_control.tell_serves(app, main.entry.serves)
         signals.task_revoked.connect(partial(on_revoked, main.shared), weak=False, dispatch_uid=__name__)
         signals.worker_shutting_down.connect(main.entry.takes_no_more, weak=False, dispatch_uid=__name__)

@@ -4,6 +4,7 @@ import os
 from contextlib import suppress
 from datetime import UTC, datetime
 from importlib.metadata import version
+from typing import Any
 
 import msgspec
 
@@ -17,7 +18,7 @@ from jobguard.etcd.txn import delete_op, put_op
 from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Identity
-from jobguard.runs.records.worker import Worker
+from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.transaction_parts import see
 
 _LEAVE_S = 0.2
@@ -25,18 +26,25 @@ _LEAVE_S = 0.2
 
 class WorkerEntry:
     def __init__(self, shared: Shared, worker: Worker, unclaimed_runs: UnclaimedRuns) -> None:
-        self._shared, self._worker, self._unclaimed_runs = shared, worker, unclaimed_runs
+        self._shared, self._unclaimed_runs = shared, unclaimed_runs
         self._stops = False
         self._consumer = b""  # the key that says from which broker we take messages
-        self._written: tuple[int, tuple[str, ...]] = (0, ())  # the lease, and tasks that run without a claim
+        self._written = 0, worker  # on which lease, and what
+        self._celery: Any = None  # Celery's own object for this worker
         self._identity: Identity | None = None
+
+    def report_routes_of(self, celery_worker: Any) -> None:
+        """List the queues and tasks of Celery's worker in the entry from now on. Both may change."""
+        self._celery = celery_worker
 
     def write(self, lease: int) -> None:
         """Write the entry on this lease, unless the store has it as it is."""
-        escaping = self._unclaimed_runs.tasks
-        if self._written == (lease, escaping):
+        entry = self._with_routes(self._written[1])
+        entry = msgspec.structs.replace(entry, escaping=self._unclaimed_runs.tasks)
+        if self._written == (lease, entry):
             return
-        entry = msgspec.structs.replace(self._worker, since=datetime.now(UTC), escaping=escaping)
+        if self._written[0] != lease:
+            entry = msgspec.structs.replace(entry, since=datetime.now(UTC))
         keys, writes = self._shared.keys, []
         if entry.broker and not self._stops:
             self._consumer = keys.consumer(entry.broker, entry.worker, lease)
@@ -44,7 +52,16 @@ class WorkerEntry:
         writes.append(put_op(keys.worker(entry.worker), encode(entry), lease))
         self._shared.client.txn_until_known(success=writes)
         self._read_identity()
-        self._written = lease, escaping
+        self._written = lease, entry
+
+    def _with_routes(self, entry: Worker) -> Worker:
+        if self._celery is None:
+            return entry
+        # This is what Celery's `active_queues` reports. There is no consumer while the broker is unreachable.
+        consumer = getattr(getattr(self._celery, "consumer", None), "task_consumer", None)
+        queues = sorted(queue.name for queue in consumer.queues) if consumer and not self._stops else ()
+        tasks = task_digests(self._celery.app.tasks.copy())
+        return msgspec.structs.replace(entry, queues=tuple(queues), tasks=tasks)
 
     def takes_no_more(self, **_: object) -> None:
         """Note that the worker takes no more messages, although its last tasks may still run for hours.

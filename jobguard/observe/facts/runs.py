@@ -67,7 +67,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     `attempts` does not count retries. `why` explains the verdict in a sentence. `host`, `pid` and `worker`
     name the process that ran it, or that rejected it if it was skipped, missed, late or expired. `sent_at` is
     when the message of the present attempt was sent last, and is known until the run ends. `blocked_by`
-    is the id of the run that was going on instead of a skipped one, or null if that is not known.
+    is the id of the run that was going on instead of a skipped one, or null if that is not known. `queue`
+    is where its message went. It is known for a run that has not ended or was late.
     """
 
     id: str
@@ -95,6 +96,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     count: int = 1
     lock_id: str | None = None
     blocked_by: str | None = None
+    queue: str = ""
     history: list[RunAttempt] | msgspec.UnsetType = msgspec.UNSET
     refusals: list[Refusal] | msgspec.UnsetType = msgspec.UNSET
 
@@ -271,6 +273,7 @@ def open_run(keys: Keys, state: RunState, record: Open) -> Run:
         worker=holder.worker if holder else "",
         fencing_token=int(held.create_revision) if held else None,
         sent_at=record.published_at,
+        queue=record.queue,
         started_at=holder.since if holder else None,
         lock_id=lock_id(keys, keys.active(record.occurrence)) if holder else None,
     )
@@ -444,6 +447,7 @@ def as_run(done: Done) -> Run:
         error=done.error,
         output=done.output,
         count=done.count,
+        queue=done.queue,
         blocked_by=run_id(blocking) if blocking else None,
     )
 
@@ -475,6 +479,8 @@ def ending(done: Done) -> str:
             return f"{done.reason[:1].upper()}{done.reason[1:]}." if done.reason else "Lost."
         case Verdict.RELEASED:
             return f"Taken from its holder{at} by an operator{because}."
+        case Verdict.UNCLAIMED if done.is_broadcast:
+            return f"Sent to all workers{because}."
         case Verdict.UNCLAIMED:
             return f"Published, and never claimed{because or ': an unguarded worker may have run it'}."
         case Verdict.UNRECORDED:

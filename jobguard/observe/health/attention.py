@@ -4,31 +4,41 @@ If sixty jobs failed with the same error, that is one concern. A concern disappe
 gone.
 """
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
+from hashlib import sha256
+
+from msgspec.structs import replace
 
 from jobguard.observe.facts.cluster import Cluster
 from jobguard.observe.facts.locks import Leader
 from jobguard.observe.facts.other_beats import OtherBeat
-from jobguard.observe.facts.runs import ABANDONED
 from jobguard.observe.facts.schedulers import Schedulers
-from jobguard.observe.health.concern import Concern
+from jobguard.observe.health.concern import ENDED, Concern
 from jobguard.observe.health.job_health import JobHealth, need_beat
 from jobguard.observe.health.overdue import LATE
+from jobguard.observe.health.same_error import essence
 from jobguard.observe.health.store import store_concerns
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import CLEAN_UP
 
-_VARYING = re.compile(r"\b0x[0-9a-f]+\b|\d+", re.IGNORECASE)
-"""Parts of an error that differ although the cause is the same: addresses, process ids, numbers of rows."""
-
 BEATS, SCHEDULE = "The beats", "The schedule"
 _NAME_MAX = 60
-_ENDED = frozenset(map(str, Verdict))
 
+_HAS_DONE = {
+    "hanging": "{} is hanging",
+    "failed": "{} failed",
+    "slower": "{} has become slower",
+    "lost": "A run of {} was lost",
+    "missed": "{} missed a run",
+    "late": "{} did not run",
+    "expired": "{} did not run",
+    "unclaimed": "It is unknown whether {} ran",
+    "unrecorded": "{} finished after it had lost its claim",
+}
 _HAVE_DONE = {
-    "hanging": "{} hang",
+    "late": "{} did not run",
+    "expired": "{} did not run",
     "not planned": "{} are due and not planned",
     "not published": "{} are due, and the broker does not take them",
     "not started": "{} are due, and no worker starts them",
@@ -50,38 +60,36 @@ def attention(
 
     `others` has the beats without jobguard.
     """
-    troubled = [each for each in jobs if each.troubled]
-    planned = any(each.election == "beat" for each in leaders)
-    # Without a leading beat, all jobs are late for that one reason.
-    unplanned = [] if planned else [each for each in troubled if each.state == "not planned"]
-    rest = [each for each in troubled if planned or each.state != "not planned"]
-    beats = _beats(leaders, unplanned) if planned or need_beat(jobs) else ()
-    found = [*beats, *_others(others), *_schedulers(schedulers or Schedulers(), jobs), *_jobs(rest)]
-    return [*store_concerns(cluster), *sorted(found, key=_order)]
+    sources = schedulers or Schedulers()
+    led = any(each.election == "beat" for each in leaders)
+    # If no beat leads, or it cannot read its scheduler's database, all jobs are late for that one reason.
+    blocked = "not planned" if not led else "not published" if sources.unsent.unreadable else ""
+    held_up = [each for each in jobs if each.state == blocked]
+    rest = [each for each in jobs if each.troubled and each.state != blocked]
+    beats = _beats(leaders, held_up) if led or need_beat(jobs) else ()
+    found = map(_identified, (*beats, *_others(others), *_schedulers(sources, jobs, held_up)))
+    return [*map(_identified, store_concerns(cluster)), *sorted((*found, *_jobs(rest)), key=_order)]
 
 
 def _order(concern: Concern) -> tuple[bool, bool, bool, bool, float]:
-    """Put what is urgent first, then the beats, then what still goes on, then what began last.
-
-    Jobs that have become slower come at the end.
-    """
+    """Put what is urgent first and advice last. Then come the beats, running problems, and the newest."""
     began = concern.since.timestamp() if concern.since else 0.0
-    slower = concern.state == "slower"
-    return not concern.urgent, slower, concern.subject != BEATS, concern.state in _ENDED, -began
+    ended = concern.state in ENDED
+    return not concern.urgent, not concern.needs_attention, concern.subject != BEATS, ended, -began
 
 
 def headline(concerns: Sequence[Concern], jobs: int) -> str:
     """Say in a sentence or two what is wrong, or that all is well."""
-    urgent = [each for each in concerns if each.urgent]
-    if len(urgent) > 1:
-        return f"{urgent[0].headline}. {len(urgent)} things need you."
-    if urgent:
-        return f"{urgent[0].headline}."
+    problems = [each for each in concerns if each.needs_attention]
+    if len(problems) > 1:
+        return f"{problems[0].headline}. {len(problems)} problems need attention."
+    if problems:
+        return f"{problems[0].headline}."
     if not jobs:
         return "No jobs are planned yet."
-    well = "All is well" if not concerns else "Nothing is urgent"
-    later = {0: "", 1: " One thing can wait."}.get(len(concerns), f" {len(concerns)} things can wait.")
-    return f"{well}.{later}"
+    advice = sum(each.state != "alone" for each in concerns)
+    later = {0: "", 1: " One thing can wait."}.get(advice, f" {advice} things can wait.")
+    return f"{'Nothing is urgent' if advice else 'All is well'}.{later}"
 
 
 def _beats(leaders: Sequence[Leader], unplanned: Sequence[JobHealth]) -> Iterator[Concern]:
@@ -93,12 +101,12 @@ def _beats(leaders: Sequence[Leader], unplanned: Sequence[JobHealth]) -> Iterato
             subject=BEATS,
             state="no leader",
             headline="No beat leads, so no job is planned",
-            text=f"No beat leads: nothing is planned.{due}",
+            text=f"Scheduled runs wait until a beat starts.{due}",
             since=_since(unplanned),
             jobs=[each.job for each in unplanned],
         )
     elif not beat.standing_by:
-        text = f"{beat.where} leads, and nobody would take over: start a second beat on another host."
+        text = f"The beat on {beat.where} has no standby. Start a second beat on another host."
         yield Concern(urgent=False, subject=BEATS, state="alone", headline="Only one beat runs", text=text)
 
 
@@ -108,13 +116,16 @@ def _others(others: Iterable[OtherBeat]) -> Iterator[Concern]:
             urgent=True,
             subject=BEATS,
             state="sent twice",
+            cause=beat.where,
             headline=f"A beat without jobguard on {beat.host or 'an unknown host'} sends jobs twice",
             text=f"{beat.text[0].upper()}{beat.text[1:]}. Stop that process.",
             jobs=beat.jobs,
         )
 
 
-def _schedulers(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concern]:
+def _schedulers(
+    found: Schedulers, jobs: Sequence[JobHealth], held_up: Sequence[JobHealth]
+) -> Iterator[Concern]:
     unsent = found.unsent
     if found.others:
         yield Concern(
@@ -132,6 +143,8 @@ def _schedulers(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concer
             headline="The schedule cannot be read",
             text=f"The leading beat cannot read {found.leading} ({unsent.unreadable}). It plans the jobs as "
             "it last saw them.",
+            since=_since(held_up),
+            jobs=[each.job for each in held_up],
         )
     if unsent.count:
         name, why = next(iter(unsent.reasons.items()))
@@ -139,6 +152,7 @@ def _schedulers(found: Schedulers, jobs: Sequence[JobHealth]) -> Iterator[Concer
             urgent=True,
             subject=SCHEDULE,
             state="not sent",
+            cause="not sent",
             headline=f"No beat sends {_shortened(name) if unsent.count == 1 else f'{unsent.count} entries'}",
             text=f"{name}: {why}." if unsent.count == 1 else f"For example {name}: {why}.",
         )
@@ -154,72 +168,77 @@ def _shortened(name: str) -> str:
 
 
 def _jobs(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
-    causes: dict[tuple[bool, str, str, str], list[JobHealth]] = {}
+    causes: dict[tuple[object, ...], list[JobHealth]] = {}
     for each in jobs:
         causes.setdefault((each.by_hosts, each.started_by, *_cause(each)), []).append(each)
-    for together in causes.values():
-        first = together[0]
-        if len(together) == 1:
-            yield _one(first)
-            continue
-        count = f"{len(together)} jobs"
-        yield Concern(
+    for cause, together in causes.items():
+        first = min(together, key=lambda each: each.state in ENDED)  # a run that still waits, if there is one
+        concern = Concern(
+            cause=_digest(*cause),
             urgent=first.urgent,
-            subject=count,
+            subject=first.job,
             state=first.state,
-            headline=_have_done(first).format(count),
-            text=f"For example {first.job}: {first.why}" if first.state == "slower" else first.why,
+            headline=_headline_of(first),
+            text=f"{first.why} Its last line of output: {first.printed}" if first.printed else first.why,
             since=_since(together),
             jobs=[each.job for each in together],
             error=first.error,
             by_hosts=first.by_hosts,
             started_by=first.started_by,
+            route=first.route,
         )
+        if all(each.paused for each in together):
+            concern = replace(
+                concern,
+                paused_by=first.paused_by,
+                paused_why=first.paused_why,
+                paused_until=first.paused_until,
+            )
+        if len(together) == 1:
+            yield replace(concern, job=first.job, run_id=first.run_id, lock_id=first.lock_id)
+            continue
+        count = f"{len(together)} jobs"
+        text = f"For example {first.job}: {first.why}" if first.state == "slower" else concern.text
+        yield replace(concern, subject=count, headline=_have_done(first).format(count), text=text)
 
 
 def _have_done(job: JobHealth) -> str:
     if job.by_hosts and job.state == "not started":
         return "{} are due, and no host starts them"
-    return _HAVE_DONE.get(job.state, "{} need a look")
+    return _HAVE_DONE.get(job.state, "{} need attention")
 
 
-def _cause(job: JobHealth) -> tuple[str, str]:
-    """Return what is equal for jobs whose trouble has one cause."""
+def _cause(job: JobHealth) -> tuple[str, ...]:
+    """Return what is equal for jobs whose problem has one cause."""
+    if job.route:  # the cause stays the same when a run that waited is dropped
+        return "not started", job.route.queue, job.route.task if job.route.problem == "unknown task" else ""
     if job.state == "hanging":
         return job.state, job.job
-    if job.state in (*LATE, "slower") and job.why != ABANDONED:
-        return job.state, ""
-    return job.state, _VARYING.sub("#", (job.error or job.why).partition("\n")[0])
+    if job.state in (*LATE, "slower"):
+        return job.state, job.why if job.state == "not published" else ""
+    error = job.error or job.why
+    if job.state == Verdict.LOST:
+        error = error.partition(" was lost")[2].partition(": ")[2] or error  # without the process that had it
+    if job.state == Verdict.FAILED and error.startswith("the command "):
+        # Unrelated commands end with the same exit code, so only their output can show a common cause.
+        return job.state, error, essence(job.printed) or job.job
+    return job.state, essence(error)
 
 
-def _one(job: JobHealth) -> Concern:
+def _headline_of(job: JobHealth) -> str:
     name = _shortened(job.job)
-    match job.state:
-        case "hanging":
-            told = f"{name} hangs"
-        case "failed" if job.failed_in_a_row > 1:
-            told = f"{name} failed {job.failed_in_a_row} times in a row"
-        case "failed":
-            told = f"{name} failed"
-        case "slower":
-            told = f"{name} has become slower"
-        case _:
-            told = f"{name} is late" if job.state in LATE else f"The last run of {name} was {job.state}"
-    return Concern(
-        urgent=job.urgent,
-        subject=job.job,
-        state=job.state,
-        headline=told,
-        text=job.why,
-        since=job.since,
-        job=job.job,
-        jobs=[job.job],
-        run_id=job.run_id,
-        lock_id=job.lock_id,
-        error=job.error,
-        by_hosts=job.by_hosts,
-        started_by=job.started_by,
-    )
+    if job.state == "failed" and job.failed_in_a_row > 1:
+        return f"{name} failed {job.failed_in_a_row} times in a row"
+    return _HAS_DONE.get(job.state, "{} is late").format(name)
+
+
+def _identified(concern: Concern) -> Concern:
+    """Give a concern that is not about jobs its `cause`. What it has there tells it from similar concerns."""
+    return replace(concern, cause=_digest(concern.subject, concern.cause or essence(concern.headline)))
+
+
+def _digest(*parts: object) -> str:
+    return sha256(repr(parts).encode()).hexdigest()[:16]
 
 
 def _since(jobs: Iterable[JobHealth]) -> datetime | None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -11,13 +12,16 @@ from jobguard.jobs.times import times_of
 from jobguard.observe.consistent_reads import Page, run_id, under
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.job_summaries import JobSummaries
+from jobguard.observe.facts.routes import Route, route
 from jobguard.observe.facts.runs import ABANDONED, Run, ending, open_ranges, open_runs
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.job_summary import JobSummary, Pace, usual
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.run import FINE, URGENT
+from jobguard.runs.records.run import URGENT, Done, Verdict
 from jobguard.runs.records.schedule import Control, StoredSchedule
+from jobguard.runs.records.worker import Worker
+from jobguard.runs.recovery import NO_WORKER
 
 KNOWN_MIN = 3
 """From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""
@@ -27,6 +31,7 @@ FAR_SLOWER = 2
 SLOWER_BY_S = 10.0
 """The durations of jobs that take only seconds vary by a factor, and so few seconds matter to nobody."""
 
+_PRINTED_MAX = 300
 _NEVER = datetime.max.replace(tzinfo=UTC)
 _NO_SUMMARY = JobSummary()
 _NO_CONTROL = Control()
@@ -41,7 +46,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     names the run that is the cause, which was due at `nominal_time`. `lock_id` releases it if it goes on.
     `host` has it, or had it. `error` is what its task or its verdict says. If `by_hosts`, hosts start the job
     themselves, so no beat can start or repeat it. `started_by` is then "command", "function" or
-    "apscheduler", if it is known.
+    "apscheduler", if it is known. `route` explains why no worker starts a run, or has started it.
     """
 
     job: str
@@ -56,7 +61,15 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     by_hosts: bool = False
     started_by: str = ""
+    printed: str = ""  # the last line of a command that has failed
+    route: Route | None = None
     paused: bool = False
+    paused_by: str = ""
+    paused_why: str = ""
+    paused_until: datetime | None = None
+    last_run: datetime | None = None  # the planned time of the latest run that has ended and was not skipped
+    last_verdict: str = ""
+    last_succeeded: bool = False
     running: int = 0
     running_since: datetime | None = None  # of the run that has gone on for the longest time
     behind: int = 0  # late runs
@@ -81,6 +94,7 @@ class HealthCheck:
         self._keys = Keys(client.namespace)
         self._lateness = Lateness(client)
         self._summaries = JobSummaries(self._keys)
+        self._workers = RecordsByJob(self._keys, "workers", Worker)
         # Nothing changes for a job that does not run, until it has another summary or is due at another time.
         self._idle: dict[str, tuple[JobSummary, datetime | None, JobHealth]] = {}
         self.runs: list[Run] = []  # the runs that had not ended at the last look
@@ -108,11 +122,9 @@ class HealthCheck:
         behind: dict[str, list[Late]] = {}
         for each in lateness.found(opened, running, elections, now):
             behind.setdefault(each.job, []).append(each)
-        for run in self.runs:
-            if run.why == ABANDONED and not lateness.controls.records.get(run.job, _NO_CONTROL).pauses(now):
-                behind.setdefault(run.job, []).append(_abandoned(run, now))
+        abandoned = {run.job: run for run in self.runs if run.why == ABANDONED}
         told = summaries.found(mark, ended, snapshot.cluster, snapshot.revision)
-        busy = going.keys() | behind.keys() | lateness.controls.revisions.keys()
+        busy = going.keys() | behind.keys() | abandoned.keys() | lateness.controls.revisions.keys()
         before, self._idle = self._idle, {}
         items = []
         for job in (*lateness.schedules.revisions, *lateness.once.revisions):
@@ -120,18 +132,35 @@ class HealthCheck:
             known = before.get(job)
             if job in busy or known is None or known[0] is not summary or known[1] is not due:
                 health = self._health(job, summary, going.get(job, []), behind.get(job, []), now)
+                if job in abandoned and not health.paused:
+                    health = _abandoned(health, abandoned[job])
                 known = (summary, due, health)
             if job not in busy:
                 self._idle[job] = known
             items.append(known[2])
+        items = self._with_routes(items, stale)
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
         return Page(items=items, revision=snapshot.revision, stale=stale)
+
+    def _with_routes(self, jobs: list[JobHealth], stale: bool) -> list[JobHealth]:
+        """Add what the workers report now to each job whose run no worker has started."""
+        if not any(each.route for each in jobs):
+            return jobs
+        read_again(self._client, [self._workers], [], stale=stale)
+        unreadable = self._workers.revisions.keys() - self._workers.records.keys()
+        workers = [*self._workers.records.values()]
+        workers += [Worker(worker=name, host="", pid=0, since=_NEVER) for name in unreadable]
+        find = cache(lambda task, queue: route(task, queue, workers))
+        return [
+            _routed(each, find(each.route.task, each.route.queue)) if each.route else each for each in jobs
+        ]
 
     def _health(
         self, job: str, summary: JobSummary, going: list[Run], behind: list[Late], now: datetime
     ) -> JobHealth:
         first = min(going, key=lambda run: run.started_at or now, default=None)
-        paused = self._lateness.controls.records.get(job, _NO_CONTROL).pauses(now)
+        control, last = self._lateness.controls.records.get(job, _NO_CONTROL), summary.last
+        paused = control.pauses(now)
         at_hosts = self._lateness.once.records.get(job)
         facts = JobHealth(
             job=job,
@@ -139,12 +168,18 @@ class HealthCheck:
             started_by=at_hosts.started_by if at_hosts else "",
             state="paused" if paused else "well" if summary.last or summary.skipped else "new",
             paused=paused,
+            paused_by=control.by if paused else "",
+            paused_why=control.why if paused else "",
+            paused_until=control.until if paused else None,
+            last_run=last.nominal if last else None,
+            last_verdict=str(last.verdict) if last else "",
+            last_succeeded=last is not None and (last.verdict is Verdict.RAN or last.is_broadcast),
             running=len(going),
             running_since=first.started_at if first else None,
             behind=len(behind),
             late_seconds=behind[0].seconds if behind else 0,
             skipped=summary.skipped,
-            failed_in_a_row=summary.bad,
+            failed_in_a_row=0 if last and last.is_fine else summary.bad,
             ended=summary.ended,
             succeeded_at=summary.succeeded_at,
             usual_seconds=usual(summary.took),
@@ -156,8 +191,8 @@ class HealthCheck:
                 return _hanging(facts, summary, first, now - first.started_at)
         if behind:
             return _late(facts, behind[0])
-        if summary.last and summary.last.verdict not in FINE:
-            return _ended_badly(facts, summary)
+        if last and not last.is_fine:
+            return _ended_badly(facts, last, summary.bad_since)
         if summary.pace and is_slower(summary.pace) and not paused:
             return _slower(facts, summary.pace)
         return facts
@@ -194,11 +229,25 @@ def _hanging(facts: JobHealth, summary: JobSummary, run: Run, lasting: timedelta
     )
 
 
-def _abandoned(run: Run, now: datetime) -> Late:
+def _abandoned(facts: JobHealth, run: Run) -> JobHealth:
     """A run of hosts gets its verdict only from the next start, which may be a month away."""
-    seconds = max(int((now - run.nominal_time).total_seconds()), 0)
-    why = run.why.removesuffix(".")
-    return Late(job=run.job, nominal_time=run.nominal_time, state="not started", seconds=seconds, why=why)
+    return msgspec.structs.replace(
+        facts,
+        state=str(Verdict.LOST),
+        urgent=True,
+        why=run.why,
+        since=run.nominal_time,
+        run_id=run.id,
+        nominal_time=run.nominal_time,
+        error=run.why,
+        printed="",
+    )
+
+
+def _routed(job: JobHealth, found: Route) -> JobHealth:
+    # What the workers do now says nothing about a run that has ended, unless they still could not start it.
+    explains = found.problem or job.state == "not started"
+    return msgspec.structs.replace(job, route=found, why=f"{job.why} {found.text}" if explains else job.why)
 
 
 def _late(facts: JobHealth, late: Late) -> JobHealth:
@@ -211,22 +260,25 @@ def _late(facts: JobHealth, late: Late) -> JobHealth:
         since=late.nominal_time,
         run_id=run_id(Occurrence(late.job, late.nominal_time)) if planned else "",
         nominal_time=late.nominal_time,
+        route=Route(task=late.task, queue=late.queue) if planned and late.state == "not started" else None,
     )
 
 
-def _ended_badly(facts: JobHealth, summary: JobSummary) -> JobHealth:
-    last = summary.last
-    assert last
+def _ended_badly(facts: JobHealth, last: Done, since: datetime | None) -> JobHealth:
+    dropped = last.verdict is Verdict.LATE
+    printed = last.output.strip().rpartition("\n")[2][:_PRINTED_MAX] if last.verdict is Verdict.FAILED else ""
     return msgspec.structs.replace(
         facts,
         state=str(last.verdict),
-        urgent=last.verdict in URGENT,
+        urgent=dropped or last.verdict in URGENT,
         why=ending(last),
-        since=summary.bad_since,
+        since=since,
         run_id=run_id(last.occurrence),
         nominal_time=last.nominal,
         host=last.host,
         error=last.error or last.reason,
+        printed=printed,
+        route=Route(task=last.task, queue=last.queue) if dropped and NO_WORKER in last.reason else None,
     )
 
 

@@ -18,7 +18,7 @@ from jobguard.observe.facts.locks import election_leaders
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceJob
-from jobguard.runs.records.run import RERUN_PATIENCE
+from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import attempt_text
 from jobguard.runs.state import states_of
@@ -35,15 +35,22 @@ HOSTS_PATIENCE = timedelta(minutes=2)
 LATE = ("not planned", "not published", "not started")
 """How a late run can stand."""
 
+_BY_HAND = ("manual", "backfill")
+
 
 class Late(msgspec.Struct, frozen=True, kw_only=True):
-    """A run that is late. Its `state` is one of LATE."""
+    """A run that is late. Its `state` is one of LATE. `seconds` count from its planned time.
+
+    `task` and `queue` are those of its message, if it was published and they are known.
+    """
 
     job: str
     nominal_time: datetime
     state: str
     seconds: int
     why: str
+    task: str = ""
+    queue: str = ""
 
 
 class Lateness:
@@ -108,14 +115,14 @@ class Lateness:
             self._next[job] = known
             due = known[2]
             if due and now - due > self._patience:
-                yield _late(Occurrence(job, due), "not planned", now - due, who)
+                yield _late(Occurrence(job, due), "not planned", who, now - due)
         for job, revision in self.once.revisions.items():
             known = before.get(job)
             if known is None or known[:2] != (0, revision):
                 known = (0, revision, self._due_at_hosts(job))
             self._next[job] = known
             if (due := self._unpaused(job, known[2])) and now - due > HOSTS_PATIENCE:
-                yield _late(Occurrence(job, due), "not started", now - due, "no host has started it")
+                yield _late(Occurrence(job, due), "not started", "no host has started it", now - due)
 
     def _due_at_hosts(self, job: str) -> datetime | None:
         record = self.once.records.get(job)
@@ -148,33 +155,45 @@ class Lateness:
             if state.open is None:
                 continue
             record = state.open.record
-            if state.begun:
-                # A rerun or retry is reported only after a day, because it may keep other runs back.
-                if not state.was_claimed and now - record.due > RERUN_PATIENCE:
-                    why = f"no worker has started {attempt_text(record)}"
-                    yield _late(record.occurrence, "not started", now - record.due, why)
-                continue
-            first_sent = record.published_at if record.published == 1 else None  # a resend is no fresh start
-            since = max(filter(None, (record.nominal, record.not_before, first_sent, record.eta)))
-            if now - since <= self._patience:
-                continue
-            if record.overlap == "wait" and (record.job in busy or not record.planner):
+            if record.unguarded or state.was_claimed:
+                continue  # a worker has started it, or one without a guard may have
+            if record.overlap == "wait" and not state.begun and (record.job in busy or not record.planner):
                 continue  # its turn has not come
-            if record.unguarded:
-                continue  # a worker without a guard may have run it
-            if record.published:
-                times = "once" if record.published == 1 else f"{record.published} times"
-                why = f"published {times}, and no worker has started it"
-                yield _late(record.occurrence, "not started", now - since, why)
-            else:
-                yield _late(record.occurrence, "not published", now - since, "the broker has not taken it")
+            due = max(filter(None, (record.due, record.eta, record.requested_at)))
+            if now - max(due, _could_start(record)) > self._patience:
+                late = _late(record.occurrence, *self._why_unstarted(record), now - due)
+                yield msgspec.structs.replace(late, task=record.task, queue=record.queue)
+
+    def _why_unstarted(self, record: Open) -> tuple[str, str]:
+        if record.r or (record.claimed and record.published):
+            return "not started", f"no worker has started {attempt_text(record)}"
+        if record.published:
+            times = "once" if record.published == 1 else f"{record.published} times"
+            queue = f" to queue {record.queue!r}" if record.queue else ""
+            return "not started", f"published {times}{queue}, and no worker has started it"
+        schedule = self.schedules.records.get(record.job)
+        if schedule and schedule.is_from_scheduler:
+            return (
+                "not published",
+                f"{schedule.source} has not sent it; its database or the broker may be down",
+            )
+        return "not published", "the broker has not taken it"
+
+
+def _could_start(record: Open) -> datetime:
+    """Return since when a worker could have started a run that had to wait for its turn.
+
+    For any other run, only the planned time counts. Otherwise it would look punctual when it is published.
+    """
+    waited = record.overlap == "wait" or (record.trigger in _BY_HAND and record.requested_at is None)
+    return record.published_at if waited and record.published == 1 and record.published_at else record.nominal
 
 
 def late(client: Client, *, stale: bool = False) -> Page[Late]:
     return Lateness(client).look(stale=stale)
 
 
-def _late(occurrence: Occurrence, state: str, behind: timedelta, why: str) -> Late:
+def _late(occurrence: Occurrence, state: str, why: str, behind: timedelta) -> Late:
     return Late(
         job=occurrence.job,
         nominal_time=occurrence.nominal,

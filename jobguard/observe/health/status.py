@@ -11,16 +11,14 @@ from msgspec.structs import asdict
 
 from jobguard.client import Client
 from jobguard.observe.facts.cluster import Cluster
+from jobguard.observe.facts.routes import Route
 from jobguard.observe.facts.runs import ABANDONED, occurrence_of
-from jobguard.observe.health.concern import Concern
+from jobguard.observe.health.concern import ENDED, Concern
 from jobguard.observe.views.overview import Overview, overview
-from jobguard.runs.records.run import Verdict
 
-_ENDED = frozenset(Verdict)
 _BY_STATE = {
     "not planned": "jobguard doctor",
     "not published": "see that the broker runs and accepts messages",
-    "not started": "see that a worker runs, reaches the store, and takes messages from the job's queue",
     "slower": "the job's page in the web UI shows the last 90 days",
     "no leader": "start a beat; if one runs, its log says why it does not lead",
     "different schedulers": "start all beats with the same scheduler and the same JOBGUARD_ENABLED",
@@ -37,8 +35,6 @@ _AGAIN_ON_A_HOST = {
 
 class Trouble(Concern, frozen=True, kw_only=True):
     """Something that needs an operator's attention. `text` says why, and `fix` what to do."""
-
-    fix: str = ""
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,12 +60,14 @@ def status_of(page: Overview) -> Status:
     state: Literal["well", "trouble", "down"] = "well"
     if page.cluster.health == "down":
         state = "down"
-    elif any(each.urgent or each.state in _ENDED for each in page.attention):
+    elif any(each.needs_attention for each in page.attention):
         state = "trouble"
     return Status(
         state=state,
         summary=page.headline,
-        attention=[Trouble(**asdict(each), fix=_fix(each, page.cluster)) for each in page.attention],
+        attention=[
+            Trouble(**asdict(each) | {"fix": each.fix or _fix(each, page.cluster)}) for each in page.attention
+        ],
         jobs=page.jobs,
         running=page.running_now,
         stale=page.stale,
@@ -87,11 +85,14 @@ def _fix(concern: Concern, store: Cluster) -> str:
             else "jobguard schedules remove"
         )
         return f"see that cron or its scheduler runs on its hosts; if they do not start it any more: {remove}"
+    if concern.route and (concern.route.problem or concern.state not in ENDED):
+        start = "; then jobguard runs again starts what was dropped" if concern.state in ENDED else ""
+        return _fix_route(concern.route) + start
     if concern.state in _BY_STATE:
         return _BY_STATE[concern.state]
     if not concern.jobs:
         return store.advice[0] if concern.subject == "The store" and store.advice else ""
-    if concern.state not in ("hanging", *_ENDED):
+    if concern.state not in ("hanging", *ENDED):
         return ""
     if not concern.job:
         if concern.by_hosts:
@@ -104,3 +105,14 @@ def _fix(concern: Concern, store: Cluster) -> str:
     if concern.by_hosts:
         return f"{look}; then {again}"
     return f"{look}; then jobguard runs again {job} starts it again"
+
+
+def _fix_route(route: Route) -> str:
+    if route.problem == "unknown task":
+        return "correct the job's task name, or import the task's module in the workers and restart them"
+    if route.problem:
+        option = f" with -Q {shlex.quote(route.queue)}" if route.queue else ""
+        return f"start a worker{option}; if one is running, see that it reaches the store and the broker"
+    if {*route.consumers} & {*route.knowing}:
+        return "jobguard workers shows what keeps them busy; add workers, or see that the broker delivers"
+    return "celery -A proj jobguard doctor asks the workers for their queues and tasks"

@@ -38,6 +38,8 @@ class Open(Record, frozen=True, kw_only=True):
     eta: datetime | None = None  # the message tells workers to wait until then
     expires: datetime | None = None  # when the first message of attempt n expires; later ones expire with it
     task_id: str = ""  # of attempt n, if the project's own scheduler has chosen it
+    queue: str = ""  # to which its message went, if that is known
+    requested_at: datetime | None = None  # when an operator asked for it, which may be long after `nominal`
 
     @property
     def occurrence(self) -> Occurrence:
@@ -60,6 +62,8 @@ class Open(Record, frozen=True, kw_only=True):
     def ended(self, verdict: "Verdict", **how: Any) -> "Done":
         """Return the record of this run with a verdict. `how` has the further fields of `Done`."""
         known = ("job", "nominal", "task", "trigger", "n", "r", "lost")
+        if verdict is Verdict.LATE:
+            how = {"queue": self.queue, **how}
         return Done(verdict=verdict, **{name: getattr(self, name) for name in known}, **how)
 
 
@@ -143,6 +147,9 @@ URGENT = frozenset((Verdict.FAILED, Verdict.LOST))
 NOT_STARTED = frozenset((Verdict.SKIPPED, Verdict.MISSED, Verdict.LATE, Verdict.EXPIRED, Verdict.UNCLAIMED))
 """Verdicts of runs that no guarded worker has started."""
 
+BROADCAST = "it is a broadcast"
+"""How the reason begins if a run is unclaimed only because its message went to all workers."""
+
 
 class Done(Record, frozen=True, kw_only=True):
     """A run that has ended, with its verdict, stored under done/<job>/<nominal>."""
@@ -171,10 +178,20 @@ class Done(Record, frozen=True, kw_only=True):
     blocked_by: datetime | None = None  # if it was skipped for another run of its job: when that one was due
     retryable: bool = False  # it failed on a host, and a later start may use a try that is left
     work: str = ""  # as in OnceRun
+    queue: str = ""  # as in Open, if it was late
 
     @property
     def occurrence(self) -> Occurrence:
         return Occurrence(self.job, self.nominal)
+
+    @property
+    def is_broadcast(self) -> bool:
+        """Whether it was sent to all workers. No worker claims such a run, so it cannot end any better."""
+        return self.verdict is Verdict.UNCLAIMED and self.reason.startswith(BROADCAST)
+
+    @property
+    def is_fine(self) -> bool:
+        return self.verdict in FINE or self.is_broadcast
 
     @property
     def run_in_the_way(self) -> Occurrence | None:

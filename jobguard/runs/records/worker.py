@@ -1,6 +1,8 @@
 """Define the records that describe workers, and the messages that they have noticed."""
 
 import hashlib
+import zlib
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
 
@@ -25,6 +27,20 @@ class Worker(Record, frozen=True, kw_only=True):
     answers: tuple[str, ...] = ()  # the remote-control commands of jobguard that it knows
     escaping: tuple[str, ...] = ()  # tasks whose bodies were seen to run past the guard there
     broker: str = ""  # as in Identity; empty if it answers no questions there
+    queues: tuple[str, ...] | None = None  # which it consumes now; None if its version does not report that
+    tasks: bytes = b""  # which it knows, see `task_digests`
+
+    def knows(self, task: str) -> bool:
+        digest = task_digests([task])
+        position = self.tasks.find(digest)
+        while position > 0 and position % len(digest):  # it is the end of one digest and the start of another
+            position = self.tasks.find(digest, position + 1)
+        return position >= 0
+
+
+def task_digests(tasks: Iterable[str]) -> bytes:
+    """Return four bytes for each task name, because beats often read the entries of all workers."""
+    return b"".join(sorted(zlib.crc32(task.encode(errors="replace")).to_bytes(4, "big") for task in tasks))
 
 
 class UnguardedWorkers(Record, frozen=True, kw_only=True):

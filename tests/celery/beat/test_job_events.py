@@ -4,8 +4,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from jobguard.celery.beat.job_events import EVENTS, news
+from jobguard.observe import run_id
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.overdue import LATE
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import FINE, Verdict
 from jobguard.runs.webhook_events import JobEvent
 
@@ -29,8 +31,21 @@ class Receiver:
         return [(each.job, each.event) for each in found]
 
 
-def digest(state: str, run: str = "", why: str = "") -> JobHealth:
-    return JobHealth(job="digest", state=state, run_id=run, why=why)
+def planned(run: float) -> datetime:
+    return NIGHT + timedelta(minutes=run)
+
+
+def digest(state: str, run: str = "", **more: Any) -> JobHealth:
+    """`run` is the minute for which the run was planned."""
+    id = run and run_id(Occurrence("digest", planned(int(run))))
+    return JobHealth(job="digest", state=state, run_id=id, **more)
+
+
+def after(verdict: str, run: int, state: str = "well", **more: Any) -> JobHealth:
+    """Return the job's health when the run of this minute is the last one that has ended."""
+    succeeded = verdict == "ran"
+    last = {"last_run": planned(run), "last_verdict": verdict, "last_succeeded": succeeded}
+    return digest(state, str(run) if state == verdict else "", **last, **more)
 
 
 def test_each_trouble_is_told_once_and_then_its_end() -> None:
@@ -39,7 +54,7 @@ def test_each_trouble_is_told_once_and_then_its_end() -> None:
     assert receiver.hears(digest("hanging", "1")) == [("digest", "hanging")]
     assert receiver.hears(digest("hanging", "1"), minute=600) == []
     assert receiver.hears(digest("failed", "1"), minute=601) == [("digest", "failed")]
-    assert receiver.hears(digest("well"), minute=602) == [("digest", "recovered")]
+    assert receiver.hears(after("ran", 2), minute=602) == [("digest", "recovered")]
     assert receiver.hears(digest("well"), minute=603) == []
     assert receiver.hears(digest("failed", "2"), minute=604) == [("digest", "failed")]
     assert len(set(receiver.ids)) == 4
@@ -54,8 +69,39 @@ def test_a_job_that_fails_again_and_again_is_told_once_an_hour() -> None:
 def test_a_job_that_is_only_slower_has_recovered() -> None:
     receiver = Receiver()
     assert receiver.hears(digest("slower")) == []
-    receiver.hears(digest("failed"))
-    assert receiver.hears(digest("slower")) == [("digest", "recovered")]
+    receiver.hears(digest("failed", "0"))
+    assert receiver.hears(after("ran", 1, "slower")) == [("digest", "recovered")]
+
+
+def test_a_late_job_recovers_when_its_run_succeeds_not_when_it_starts_or_is_paused() -> None:
+    receiver = Receiver()
+    assert receiver.hears(digest("not started", "5"), minute=6) == [("digest", "late")]
+    before = {"succeeded_at": planned(5.5)}
+    assert receiver.hears(after("ran", 0, running=1, **before), minute=7) == []
+    assert receiver.hears(after("ran", 0, "paused", **before), minute=8) == []
+    assert receiver.hears(after("ran", 5), minute=9) == [("digest", "recovered")]
+
+
+def test_stopping_a_hanging_run_is_no_recovery() -> None:
+    receiver = Receiver()
+    receiver.hears(digest("hanging", "0"))
+    assert receiver.hears(after("released", 0), minute=1) == []
+    assert receiver.hears(digest("hanging", "2"), minute=3) == []
+    assert receiver.hears(after("ran", 2), minute=4) == [("digest", "recovered")]
+
+
+def test_the_repeat_of_an_earlier_run_is_a_success_too() -> None:
+    receiver = Receiver()
+    receiver.hears(digest("failed", "5"), minute=6)
+    assert receiver.hears(after("ran", 0, succeeded_at=planned(7)), minute=8) == [("digest", "recovered")]
+
+
+def test_an_old_failure_is_not_reported_again_when_the_late_run_starts() -> None:
+    receiver = Receiver()
+    assert receiver.hears(after("failed", 0, "failed")) == [("digest", "failed")]
+    assert receiver.hears(digest("not started", "5"), minute=6) == [("digest", "late")]
+    assert receiver.hears(after("failed", 0, "failed", running=1), minute=7) == []
+    assert receiver.hears(after("failed", 5, "failed"), minute=8) == [("digest", "failed")]
 
 
 def test_a_removed_job_has_recovered() -> None:

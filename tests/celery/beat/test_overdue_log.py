@@ -80,7 +80,7 @@ def test_a_run_stays_behind_when_its_message_is_sent_again(stage: Stage, operato
 
 
 def test_a_run_on_time_is_not_behind(stage: Stage, operator: Client) -> None:
-    leader = stage.term(job("work", every_s=60))
+    leader = stage.term(job("work", every_s=5))
     stage.now = datetime.now(UTC)
     leader.plan_due()
     assert states(Lateness(operator)) == {}
@@ -93,19 +93,19 @@ def test_a_run_with_a_countdown_is_not_behind_before_its_start(stage: Stage, ope
     assert {each.state for each in Lateness(operator).look().items} == {"not planned"}  # the next one
 
 
-@pytest.mark.parametrize(("hours", "behind"), [(23, False), (25, True)])
-def test_a_retry_that_waits_for_more_than_a_day_is_behind(
+@pytest.mark.parametrize(("hours", "behind"), [(0, False), (1, True)])
+def test_a_retry_that_no_worker_starts_is_behind(
     stage: Stage, operator: Client, hours: int, behind: bool
 ) -> None:
     """Other runs of its job may wait for it, and it does not end as lost while a worker has its message."""
-    stage.now = datetime.now(UTC) - timedelta(hours=hours)
+    stage.now = datetime.now(UTC) - timedelta(hours=2)
     leader = stage.term(job("work", every_s=60))
     stage.now += timedelta(minutes=1)
     leader.plan_due()
     since = stage.open()[0].nominal - START
     claimed = stage.claim(since // timedelta(minutes=1))
     assert "not started" not in {each.state for each in Lateness(operator).look().items}, "it runs"
-    stage.retry(claimed, eta_s=since.total_seconds())
+    stage.retry(claimed, eta_s=since.total_seconds() + (2.1 - hours) * 3600)
     found = [each.why for each in Lateness(operator).look().items if each.state == "not started"]
     assert found == ["no worker has started attempt 1 retry 1"] * behind
 
@@ -114,7 +114,7 @@ def test_each_late_job_is_logged_once_and_so_is_the_end(
     stage: Stage, operator: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    leader = stage.term(*(job(f"j{number:02}", every_s=60) for number in range(13)))
+    leader = stage.term(*(job(f"j{number:02}", every_s=10) for number in range(13)))
     settings = Settings(endpoints=tuple(operator.urls), namespace=operator.namespace, timeout=30)
     standby = Standby(settings, lambda: False, lambda _: False)
     for _ in range(3):

@@ -135,6 +135,7 @@ _SIGNALS = (
     signals.worker_shutting_down,
     signals.worker_process_init,
     signals.before_task_publish,
+    signals.after_task_publish,
     signals.beat_init,
 )
 # Modules that have asked for the host's name when they were imported.

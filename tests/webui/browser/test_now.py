@@ -56,7 +56,7 @@ def test_a_hanging_job_is_one_click_from_its_release(client: Client, tab: Page) 
     hang(client, "digest")
     tab.reload()
     expect(tab.get_by_role("heading", level=1)).to_have_text(
-        "No beat leads, so no job is planned. 2 things need you."
+        "No beat leads, so no job is planned. 2 problems need attention."
     )
     card = tab.get_by_role("article", name="digest")
     expect(card).to_contain_text("One later run was skipped, because the run due")

@@ -1,0 +1,68 @@
+"""Find out which workers consume a run's queue, and whether they know its task.
+
+The leading beat notes the queue when it publishes a run. Each worker lists its queues and tasks in its entry.
+Release 0.1.0 does neither, so each of these facts may be unknown.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Literal
+
+import msgspec
+
+from jobguard.runs.records.worker import Worker
+
+_NAMED_MAX = 3
+
+Problem = Literal["no worker", "no consumer", "unknown task", ""]
+
+
+class Route(msgspec.Struct, frozen=True, kw_only=True):
+    """Where the message of a run went, and which workers can start it. Only workers with jobguard count.
+
+    `queue` is empty if it is not known. `consumers` take messages from it. `knowing` are all workers that
+    know the task, whatever their queues. `silent` are older workers, which report neither. `problem` is empty
+    unless it is certain. `text` says all this in a sentence.
+    """
+
+    task: str
+    queue: str = ""
+    consumers: list[str] = []
+    knowing: list[str] = []
+    silent: list[str] = []
+    problem: Problem = ""
+    text: str = ""
+
+
+def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
+    found = Route(
+        task=task,
+        queue=queue,
+        consumers=sorted(each.worker for each in workers if queue in (each.queues or ())),
+        knowing=sorted(each.worker for each in workers if each.knows(task)),
+        silent=sorted(each.worker for each in workers if each.queues is None),
+    )
+    problem, text = _explained(found, len(workers))
+    return msgspec.structs.replace(found, problem=problem, text=text)
+
+
+def _explained(found: Route, workers: int) -> tuple[Problem, str]:
+    queue, task = f"queue {found.queue!r}" if found.queue else "its queue", f"task {found.task!r}"
+    if not workers:
+        return "no worker", f"No worker with jobguard is connected to consume {queue}."
+    if able := sorted({*found.consumers} & {*found.knowing}):
+        return "", f"The {queue} is consumed by {_named(able)}, which may be busy."
+    if found.silent:
+        older = f"jobguard on {_named(found.silent)} is too old to report that"
+        return "", f"It is unknown whether a worker consumes {queue} and knows {task}: {older}."
+    if not found.knowing:
+        return "unknown task", f"No worker knows {task}."
+    if not found.queue:
+        return "", f"The {task} is known to {_named(found.knowing)}, but its queue was not recorded."
+    if not found.consumers:
+        return "no consumer", f"No worker consumes {queue}."
+    return "unknown task", f"The {task} is unknown to each worker of {queue}: {_named(found.consumers)}."
+
+
+def _named(workers: Sequence[str]) -> str:
+    more = len(workers) - _NAMED_MAX
+    return ", ".join(workers[:_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,37 @@
+"""Decide whether a job has recovered from the problem of its last alarm.
+
+A job also looks healthy while its late run has only just started, after an operator has stopped its hanging
+run, and while it is paused. None of that is a recovery.
+
+Invariant: recovered means that a run has succeeded.
+"""
+
+from datetime import datetime
+
+from jobguard.observe.facts.runs import occurrence_of
+from jobguard.observe.health.job_health import JobHealth
+
+
+def has_recovered(job: JobHealth, *, run_id: str, since: datetime | None, at: datetime) -> bool:
+    """Whether the job has no problem now, and a run has succeeded since the alarm.
+
+    `run_id` and `since` are what the job's health had when the alarm was raised, and `at` is that time.
+    """
+    if (job.troubled and job.state != "slower") or not job.last_succeeded:
+        return False
+    assert job.last_run
+    # Planned times need no clocks that agree. Only the repeat of an earlier run is recognised by the clock.
+    planned = _planned_time(run_id, since) or at
+    return job.last_run >= planned or (job.succeeded_at is not None and job.succeeded_at > at)
+
+
+def is_old_news(job: JobHealth, *, run_id: str, since: datetime | None) -> bool:
+    """Whether the job shows an earlier run's verdict again, only because the run of the alarm has started."""
+    planned = _planned_time(run_id, since)
+    shows_verdict = job.state == job.last_verdict and job.last_run is not None
+    return bool(shows_verdict and job.running and planned and job.last_run and job.last_run < planned)
+
+
+def _planned_time(run_id: str, since: datetime | None) -> datetime | None:
+    """Return the planned time of an alarm's run. A run without an id is late since that time."""
+    return occurrence_of(run_id).nominal if run_id else since

@@ -1,0 +1,178 @@
+"""Jobs share a concern only if their problem has one cause, and the concern says what that cause is."""
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from jobguard import Client, observe, schedules
+from jobguard.observe import Cluster
+from jobguard.observe.health.attention import attention
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.same_error import essence
+from jobguard.operate.audited import Actor
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import BROADCAST, Active, Open, Verdict
+from jobguard.runs.records.schedule import Unsent
+from jobguard.runs.records.worker import Worker, task_digests
+from jobguard.runs.recovery import NO_WORKER
+from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, put
+
+ANN = Actor(by="ann", via="test", reason="asked for")
+STORE = Cluster(health="well", summary="", leader="s1", term=1, members=[], revision=9)
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ("HTTP 401 from partner API", "HTTP 503 from partner API"),
+        ("HTTPError: 404 Client Error", "HTTPError: 403 Client Error"),
+        ("partner answered 429.", "partner answered 500."),
+        (
+            "Command 'sync' returned non-zero exit status 1.",
+            "Command 'sync' returned non-zero exit status 2.",
+        ),
+        ("ApiError: error_code=17", "ApiError: error_code=18"),
+        ("ORA-00942", "ORA-01017"),
+        ("cannot reach db1", "cannot reach db2"),
+    ],
+)
+def test_codes_and_names_tell_errors_apart(one: str, other: str) -> None:
+    assert essence(one) != essence(other)
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ("bad value in row 17", "bad value in row 404"),
+        ("customer 17 not found", "customer 12345678 not found"),
+        ("<Connection at 0x7f3a> closed", "<Connection at 0x7fff0> closed"),
+        ("10.0.0.7:5432 refused after 1.5s", "10.0.12.200:5432 refused after 30s"),
+        ("HTTP 503 for /orders/404", "HTTP 503 for /orders/7"),
+        ("no task 6ba6d1f5-6d9f-5b0e-9a4f-0f2b5d8f4c11", "no task aaaaaaaa-0000-5b0e-9a4f-0f2b5d8f4c12"),
+        ("locked at 2026-12-26T07:31:20Z\nSQL: a", "locked at 2026-12-27T08:00:00Z\nSQL: b"),
+    ],
+)
+def test_rows_addresses_and_times_do_not(one: str, other: str) -> None:
+    assert essence(one) == essence(other)
+
+
+def command(job: str, code: int, printed: str = "") -> JobHealth:
+    error = f"the command ended with exit code {code}"
+    return JobHealth(
+        job=job, state="failed", by_hosts=True, started_by="command", error=error, printed=printed
+    )
+
+
+def test_commands_share_a_concern_only_if_they_printed_the_same_error() -> None:
+    jobs = [
+        command("a", 1),
+        command("b", 1),
+        command("c", 3, "rate limited"),
+        command("d", 1, "rate limited"),
+    ]
+    jobs += [command("e", 1, "db down after 3 s"), command("f", 1, "db down after 4 s")]
+    found = attention(STORE, [], jobs)
+    assert [each.jobs for each in found] == [["a"], ["b"], ["c"], ["d"], ["e", "f"]]
+    assert "db down" in found[-1].text
+    assert len({each.cause for each in found}) == 5
+    assert attention(STORE, [], jobs[-1:])[0].cause == found[-1].cause
+
+
+@pytest.fixture
+def led(client: Client) -> int:
+    """Add the job digest and two beats. Return the leader's fencing token."""
+    schedules.add(client, "digest", schedules.Definition(task="t", cron=NOT_SOON), actor=ANN)
+    elected = [client.put(client.key("elections", "beat", "1", host), '{"host":"h"}') for host in "ab"]
+    return int(elected[0].revision)
+
+
+def waits(client: Client, **fields: Any) -> Open:
+    """Write a run of digest that was planned for five minutes ago, and has only just been published."""
+    record = Open(
+        n=1, r=0, job="digest", nominal=occurrence("digest", 300).nominal, task="t", queue="reports"
+    )
+    record = replace(record, **{"published": 1, "published_at": client.store_time()} | fields)
+    put(client, Keys(client.namespace).open(record.occurrence), record)
+    return record
+
+
+def worker(client: Client, name: str, queues: tuple[str, ...] | None, *tasks: str) -> None:
+    entry = Worker(worker=name, host="h", pid=1, since=NOW, queues=queues, tasks=task_digests(tasks))
+    put(client, Keys(client.namespace).worker(name), entry)
+
+
+def trouble(client: Client) -> observe.Trouble:
+    (found,) = observe.status(client).attention
+    return found
+
+
+@pytest.mark.usefixtures("led")
+def test_status_says_why_no_worker_starts_a_run(client: Client) -> None:
+    waits(client)
+    assert trouble(client).text.endswith("No worker with jobguard is connected to consume queue 'reports'.")
+    worker(client, "w1", ("celery",), "t")
+    assert trouble(client).text.endswith("No worker consumes queue 'reports'.")
+    assert "-Q reports" in trouble(client).fix
+    worker(client, "w2", ("reports",), "other")
+    assert trouble(client).text.endswith("The task 't' is unknown to each worker of queue 'reports': w2.")
+    worker(client, "w1", ("celery",), "other")
+    assert trouble(client).text.endswith("No worker knows task 't'.")
+    assert "task name" in trouble(client).fix
+    worker(client, "old", None)
+    assert "It is unknown whether" in trouble(client).text
+    worker(client, "w2", ("reports",), "other", "t")
+    assert trouble(client).text.endswith("The queue 'reports' is consumed by w2, which may be busy.")
+
+
+@pytest.mark.usefixtures("led")
+def test_a_dropped_run_keeps_its_cause_and_stays_urgent(client: Client) -> None:
+    worker(client, "w1", ("celery",), "t")
+    record, before = waits(client), trouble(client)
+    client.delete(Keys(client.namespace).open(record.occurrence))
+    ended(client, record.ended(Verdict.LATE, reason=NO_WORKER, finished=NOW, nonce="n"))
+    after = trouble(client)
+    assert (after.cause, after.urgent, after.headline) == (before.cause, True, "digest did not run")
+    assert after.text.endswith("No worker consumes queue 'reports'.")
+
+
+@pytest.mark.usefixtures("led")
+@pytest.mark.parametrize("published", [1, 2])
+def test_lateness_counts_from_the_planned_time(client: Client, published: int) -> None:
+    waits(client, published=published)
+    (late,) = observe.late(client).items
+    assert late.seconds >= 300
+
+
+@pytest.mark.usefixtures("led")
+def test_the_repeat_of_an_old_run_is_not_late_at_once(client: Client) -> None:
+    waits(client, trigger="manual", published=0, published_at=None, requested_at=client.store_time())
+    assert observe.late(client).items == []
+
+
+@pytest.mark.usefixtures("led")
+def test_a_rerun_that_no_worker_starts_is_late(client: Client) -> None:
+    record = waits(client, n=2, lost=1, not_before=NOW - timedelta(minutes=1))
+    claim = Active(n=1, r=0, host="h", pid=1, nonce="x", since=record.nominal)
+    put(client, Keys(client.namespace).running(record.occurrence), claim)
+    assert trouble(client).text.startswith("No worker has started attempt 2.")
+
+
+def test_the_broker_is_not_blamed_for_the_database_of_a_scheduler(client: Client, led: int) -> None:
+    waits(client, published=0, published_at=None)
+    put(client, Keys(client.namespace).unsent(), Unsent(leader=led, unreadable="connection refused"))
+    assert (trouble(client).state, trouble(client).jobs) == ("unreadable", ["digest"])
+
+
+@pytest.mark.usefixtures("led")
+def test_a_broadcast_is_healthy(client: Client) -> None:
+    ended(client, done("digest", 60, Verdict.UNCLAIMED, f"{BROADCAST} through the fanout exchange 'all'"))
+    assert observe.status(client).state == "well"
+
+
+@pytest.mark.usefixtures("led")
+def test_a_concern_says_who_paused_its_job(client: Client) -> None:
+    ended(client, done("digest", 60, Verdict.FAILED))
+    schedules.pause(client, "digest", actor=ANN)
+    assert (trouble(client).paused_by, trouble(client).paused_why) == ("ann", "asked for")
