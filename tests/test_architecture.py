@@ -45,7 +45,7 @@ jobguard.mirror
 jobguard.election jobguard.once jobguard.semaphore
 jobguard.lock
 jobguard.lock_queue jobguard.blocks
-jobguard.watch jobguard.session
+jobguard.watch jobguard.session jobguard.progress
 jobguard.runs
 jobguard.jobs
 jobguard.fencing

@@ -3,7 +3,7 @@
 jobguard sets the run and the key before it calls the body. `client.once` and the executor for APScheduler set
 the run, too.
 
-Invariant: nothing here makes a network call or imports Celery.
+Invariant: nothing here imports Celery, and only a run's `progress` makes network calls.
 """
 
 from collections.abc import Callable, Iterator
@@ -11,11 +11,31 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TypeVar
+from typing import Any, Protocol, TypeVar
 
 from jobguard.errors import NotGuarded
 
 T = TypeVar("T")
+
+
+class HandedOver(BaseException):
+    """Raised by `checkpoint` to end a resumable body, because its worker is shutting down."""
+
+
+class Progress(Protocol):
+    """Where a run's checkpoints are kept. `Run` explains the methods."""
+
+    def checkpoint(self, value: object, done: int | None, total: int | None) -> None: ...
+    def last_checkpoint(self) -> Any: ...
+    def last_success(self) -> datetime | None: ...
+
+
+class _NoProgress:
+    """The progress of a `Run` that a program has made itself. It keeps nothing."""
+
+    def checkpoint(self, value: object, done: int | None, total: int | None) -> None: ...
+    def last_checkpoint(self) -> None: ...
+    def last_success(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,6 +48,34 @@ class Run:
     fencing_token: int  # only grows, so a resource that saw a larger one rejects this run
     cluster_id: int  # the cluster in which the token means something
     check_held: Callable[[], None] = field(repr=False)
+    progress: Progress = field(default_factory=_NoProgress, repr=False, compare=False)
+
+    def checkpoint(self, value: object, *, done: int | None = None, total: int | None = None) -> None:
+        """Store how far this run has come: up to 4 KiB of JSON. `done` and `total` are shown to operators.
+
+        Call it after your own commit, because the next attempt repeats the work since then. It is one write
+        to the store. Raises LockLost if the claim is gone, and ConfigurationError for an unfit value.
+
+        If the body has read `last_checkpoint` and its worker is shutting down, the body ends here by a
+        BaseException, and another worker continues.
+        """
+        self.progress.checkpoint(value, done, total)
+
+    @property
+    def last_checkpoint(self) -> Any:
+        """The value that an earlier attempt or retry of this run stored last, or None.
+
+        A body that reads this and stores checkpoints is resumable: it is started again if its worker dies.
+        """
+        return self.progress.last_checkpoint()
+
+    @property
+    def last_success(self) -> datetime | None:
+        """The latest planned time before this run's at which the job has succeeded, or None.
+
+        The first use asks the store, and raises Unavailable if that does not answer.
+        """
+        return self.progress.last_success()
 
     def check(self) -> None:
         """Raise LockLost if this run's claim may have passed to another worker.

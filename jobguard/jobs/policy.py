@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, tzinfo
 from difflib import get_close_matches
+from enum import StrEnum
 from typing import Any
 
 from jobguard.errors import ConfigurationError
@@ -23,6 +24,12 @@ _CATCH_UP_MAX = 50  # one transaction of the store carries so many, with the mis
 _SECONDS_MAX = 36525 * 86400.0  # any date of today plus this is still a date that Python knows
 
 
+class Unchosen(StrEnum):
+    """Stands for a stored default that must not pass for the user's choice when a schedule is changed."""
+
+    FAIL = "fail"
+
+
 def _one_of(*known: str) -> Callable[[Any], str]:
     def read(value: Any) -> str:
         if value not in known:
@@ -32,7 +39,9 @@ def _one_of(*known: str) -> Callable[[Any], str]:
     return read
 
 
-def _on_lost(value: Any) -> int:
+def _on_lost(value: Any) -> int | None:
+    if value is Unchosen.FAIL:
+        return None
     match value:
         case "fail":
             return 0
@@ -80,7 +89,7 @@ class Policy:
     """The choices for one job. Except for `overlap`, the defaults do what users of plain Celery expect."""
 
     on_lost: int | None = _policy(None, _on_lost)
-    """How many lost attempts are followed by a rerun. None: 3 if the task says that it may repeat, else 0."""
+    """How many lost attempts are followed by a rerun. None: 3 if the task may repeat or resume, else 0."""
 
     overlap: str = _policy("skip", _one_of("skip", "queue-one", "allow"))
     """What happens to a run that is due while the run before it is still going on."""
@@ -157,10 +166,15 @@ def chosen(said: Mapping[str, Any], common: Policy, where: str) -> Policy:
     return replace(common, **read)
 
 
-def from_stored(stored: Mapping[str, Any]) -> Policy:
-    """Read back what `Policy.stored` returned. Raises ConfigurationError if newer code has added a policy."""
+def as_chosen(stored: Mapping[str, Any], *, fail_chosen: bool) -> dict[str, Any]:
+    """Return a stored policy as a user would write it."""
     said = {key: value for key, value in stored.items() if value is not None}
-    return chosen(said, Policy(), "the policy in the store")
+    return said | {"on_lost": Unchosen.FAIL} if said.get("on_lost") == "fail" and not fail_chosen else said
+
+
+def from_stored(stored: Mapping[str, Any], *, fail_chosen: bool = False) -> Policy:
+    """Read back what `Policy.stored` returned. Raises ConfigurationError if newer code has added a policy."""
+    return chosen(as_chosen(stored, fail_chosen=fail_chosen), Policy(), "the policy in the store")
 
 
 def suggest(word: str, known: Collection[str]) -> str:

@@ -23,7 +23,16 @@ from jobguard.observe.facts.locks import Holder, Leader, LeaseHolder, Lock, lead
 from jobguard.observe.facts.other_beats import OtherBeat, other_beats
 from jobguard.observe.facts.people import KnownPerson, people
 from jobguard.observe.facts.rejected_deliveries import Refusal, refusals
-from jobguard.observe.facts.runs import VERDICTS, WENT_WRONG, Run, RunAttempt, run, runs, runs_beside
+from jobguard.observe.facts.runs import (
+    VERDICTS,
+    WENT_WRONG,
+    Run,
+    RunAttempt,
+    RunProgress,
+    run,
+    runs,
+    runs_beside,
+)
 from jobguard.observe.facts.schedule_changes import Change, schedule_changes
 from jobguard.observe.facts.schedule_version import Deploy, Installed, deploy, find_deploy, installed_versions
 from jobguard.observe.facts.schedules import Schedule, job_id, job_of, schedule, schedules, upcoming_fires
@@ -64,6 +73,7 @@ __all__ = [
     "Refusal",
     "Run",
     "RunAttempt",
+    "RunProgress",
     "Schedule",
     "Status",
     "Trouble",

@@ -15,7 +15,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, prefix_end, put_op
 from jobguard.etcd.wire import RequestOp, TxnRequest, int64
-from jobguard.jobs.policy import STORED_POLICIES
+from jobguard.jobs.policy import STORED_POLICIES, as_chosen
 from jobguard.jobs.times import At, Cron, Every, FromMidnight, times_of, upcoming
 from jobguard.jobs.window import split_window, utc_text
 from jobguard.observe.consistent_reads import read, under
@@ -354,8 +354,8 @@ def _definition_of(record: StoredSchedule) -> Definition:
         options=record.options,
         policy={
             name: value
-            for name, value in record.policy.items()
-            if name in STORED_POLICIES and value is not None
+            for name, value in as_chosen(record.policy, fail_chosen=record.fail_chosen).items()
+            if name in STORED_POLICIES
         },
     )
 

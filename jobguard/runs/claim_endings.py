@@ -1,4 +1,4 @@
-"""Finish a run, hand it over to a retry, or take it from its worker.
+"""Finish a run, hand it over to a retry or another attempt, or take it from its worker.
 
 The key `active` is attached to the worker's lease, and its create_revision is the fencing token. The key
 `running` stays from the first claim to the verdict. So a run that waits for a rerun or a retry still counts
@@ -27,7 +27,7 @@ from jobguard.etcd.wire import RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.transaction_parts import (
     Ops,
     Seen,
@@ -62,6 +62,7 @@ def finish(
     done: Done,
     attempt: Attempt | None = None,
     traceback: str = "",
+    has_checkpoint: bool = False,
 ) -> Transaction[Written | Gone]:
     """Write the verdict of a run whose task has ended, if its worker still has the claim with this `token`.
 
@@ -73,6 +74,8 @@ def finish(
     late = _without_claim(done)
     failed = msgspec.structs.replace(attempt, traceback=traceback) if attempt and traceback else None
     active, ended = keys.active(occurrence), put_verdict(keys, occurrence, done)
+    if has_checkpoint and done.verdict is Verdict.RAN:
+        ended += (delete_op(keys.checkpoint(occurrence)),)
     ended_late = put_verdict(keys, occurrence, late)
     without_lease = (_without_lease(keys, occurrence, attempt, ended_late),) if attempt else ()
 
@@ -123,9 +126,27 @@ def retry(
     If the worker's lease has expired, the retry is opened nevertheless, as long as the attempt has not been
     recorded as lost or released. If it has, the result is Gone, and the store rejects the retry's message.
     """
+    following = next_retry(record, ended.r + 1, due=eta, own_call=own_call)
+    return _continue_as(keys, record, following, token, claimed, ended)
+
+
+def hand_over(
+    keys: Keys, record: Open, *, token: int, claimed: Attempt, at: datetime
+) -> Transaction[Written | Gone]:
+    """End an attempt that has stopped at a checkpoint, and open the next one for the leading beat to publish.
+
+    The attempt does not count as lost. The parameters and the result are those of `retry`.
+    """
+    ended = msgspec.structs.replace(claimed, outcome=Outcome.HANDED_OVER, ended=at)
+    following = next_attempt(record, lost=record.lost, not_before=at)
+    return _continue_as(keys, record, following, token, claimed, ended)
+
+
+def _continue_as(
+    keys: Keys, record: Open, following: Open, token: int, claimed: Attempt, ended: Attempt
+) -> Transaction[Written | Gone]:
     occurrence = record.occurrence
     active, own = keys.active(occurrence), keys.attempt(occurrence, ended.n, ended.r)
-    following = next_retry(record, ended.r + 1, due=eta, own_call=own_call)
     # Not the whole record: the leading beat may have noted since that it has published the run.
     still_open = open_at(keys, occurrence, ended.n, ended.r)
     writes = (put_op(keys.open(occurrence), encode(following)), put_op(own, encode(ended)))
@@ -134,7 +155,7 @@ def retry(
         if answer.succeeded:
             return Written(answer.revision)
         before, late = see(first(answer, 0), Attempt), answer.responses[1].response_txn
-        if before and before.record.nonce == ended.nonce and before.record.outcome == "retry":
+        if before and before.record.nonce == ended.nonce and before.record.outcome == ended.outcome:
             return Written(before.mod_revision)
         return Written(answer.revision) if late and late.succeeded else Gone()
 

@@ -16,7 +16,7 @@ from jobguard.etcd.txn import (
     prefix_end,
     put_op,
 )
-from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
+from jobguard.etcd.wire import Compare, KeyValue, RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Attempt, Done, Open
@@ -56,6 +56,7 @@ class Claimed:
 
     token: int
     open: Seen[Open]
+    checkpoint: KeyValue | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,10 +117,12 @@ def claim(
             put_op(keys.active(occurrence), encode(active), lease),
             put_op(keys.running(occurrence), encode(active)),
             *moves,
+            get_op(keys.checkpoint(occurrence)),
             get_op(keys.open(occurrence)),
         ),
         failure=(
             *reads(keys, occurrence, n, r),
+            get_op(keys.checkpoint(occurrence)),
             get_prefix_op(keys.prefix("running", occurrence.job), limit=8),
             get_op(keys.child(lease, attempt.child)) if attempt.child else get_op(own),
             get_op(keys.identity()),
@@ -148,12 +151,13 @@ def _read_claim(
     if answer.succeeded:
         seen = see(first(answer, -1), Open)
         assert seen is not None, "the claim compared it"
-        return Claimed(answer.revision, seen)
+        return Claimed(answer.revision, seen, first(answer, -2))
     state = state_of(answer)
     opened, own, active = state.open, state.attempt, state.active
     mine = attempt.nonce
     if own and own.record.nonce == mine and active and active.record.nonce == mine and opened:
-        return Claimed(active.create_revision, opened)  # an earlier sending of this claim had succeeded
+        # An earlier sending of this claim had succeeded.
+        return Claimed(active.create_revision, opened, first(answer, -4))
     holder, token = (active.record, active.create_revision) if active else (None, 0)
     whose = see(first(answer, -1), Identity)
     if identity and (whose is None or whose.record.id != identity):

@@ -65,6 +65,7 @@ class JobSummary(Record, frozen=True, kw_only=True):
 
     last: Done | None = None  # the latest run that says how the job is, see `add`; without its result
     succeeded_at: datetime | None = None  # when a run returned for the last time
+    succeeded_for: datetime | None = None  # the latest planned time of a run that returned
     bad: int = 0  # how many runs in a row have ended badly, up to `last`
     bad_since: datetime | None = None  # when the first of them ended
     skipped: int = 0  # how many runs were skipped after `last`
@@ -111,6 +112,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
             done, result=None, error=done.error[:_TEXT_MAX], reason=done.reason[:_TEXT_MAX]
         ),
         succeeded_at=done.finished if ran else summary.succeeded_at,
+        succeeded_for=max(filter(None, (summary.succeeded_for, done.nominal if ran else None)), default=None),
         bad=summary.bad + done.count if bad else 0,
         bad_since=(summary.bad_since or done.finished) if bad else None,
         took=summary.took if seconds is None else [*summary.took, seconds][-LATEST:],

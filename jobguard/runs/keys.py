@@ -110,6 +110,9 @@ class Keys:
     def attempt(self, occurrence: Occurrence, n: int, r: int = 0) -> bytes:
         return self.key("attempts", occurrence.job, occurrence.stamp, f"{n}.{r}" if r else str(n))
 
+    def checkpoint(self, occurrence: Occurrence) -> bytes:
+        return self.key("checkpoints", occurrence.job, occurrence.stamp)
+
     def unanswered(self, task_id: str) -> bytes:
         return self.key("unanswered", task_id)
 
@@ -184,6 +187,6 @@ class Keys:
         return tuple(map(txn.name_of, text[len(root) :].split("/")))
 
     def occurrence(self, key: bytes) -> Occurrence:
-        """Return the run to which a key under open/, running/, active/, done/ or attempts/ belongs."""
+        """Return the run to which a key such as open/<job>/<nominal> belongs."""
         _, job, nominal, *_ = self.parts(key)
         return Occurrence(job, moment(nominal))

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, auto
 
-from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Open, Verdict
+from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Checkpoint, Open, Verdict
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.state import Phase, RunState
 
@@ -37,6 +37,8 @@ LEASE_EXPIRED = "its lease expired, so its worker died or was cut off"
 NO_WORKER = "no worker started it before its start_deadline"
 _LOOK_AGAIN = timedelta(seconds=5)
 _RERUN_S = (0, 10, 60, 300, 600)  # the pause before each rerun
+RERUNS = 3  # of a resumable run that makes no progress, if `on_lost` names no number
+RESUMES_MAX = 100  # reruns of one run, however much progress it makes
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,11 +116,14 @@ def decide(
     now: datetime,
     received_at: datetime | None = None,
     pace: Pace = PACE,
+    checkpoint: Checkpoint | None = None,
+    fail_chosen: bool = False,
 ) -> Step:
     """Decide what the leading beat does next with one open run.
 
     `busy` says that the run must wait for another run of its job. `maybe_sent` says that a beat may have sent
     the open attempt's message. `received_at` is when a worker last said that it has the message.
+    `fail_chosen` says that the user has set `on_lost` to "fail", which holds for a resumable run, too.
 
     A run ends as *lost* if its attempt was lost and its `reruns` are used up, or if its rerun or retry has
     not started for a day, and no worker has had the message in that time.
@@ -133,7 +138,7 @@ def decide(
     # But the worker writes this after the delivery (`after_delivery` in celery/task/guard.py), and Celery has
     # sent the retry before. If the process dies in between, the attempt counts as lost.
     if state.phase is Phase.LAPSED and state.attempt:
-        return _lost(record, state.attempt.record, now)
+        return _lost(record, state.attempt.record, None if fail_chosen else checkpoint, now)
     if record.deadline and not record.claimed and now > record.deadline + DEADLINE_GRACE:
         return _late(record, workers)
     if now < start:
@@ -156,12 +161,15 @@ def _before_its_turn(record: Open, workers: Workers) -> Step:
     return NoteUnguarded() if workers is Workers.MIXED else AskWorkers()
 
 
-def _lost(record: Open, attempt: Attempt, now: datetime) -> Step:
+def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: datetime) -> Step:
     lost, why = f"{attempt_text(record)} on {attempt.holder} was lost", attempt.error or LEASE_EXPIRED
-    if record.lost >= record.reruns:
+    in_vain, allowed = record.lost, record.reruns
+    if checkpoint and checkpoint.resumable and record.lost < RESUMES_MAX:
+        in_vain, allowed = record.lost - checkpoint.lost, record.reruns or RERUNS
+    if in_vain >= allowed:
         again = f" after {record.lost} rerun{'s' * (record.lost > 1)}" if record.lost else ""
         return End(Verdict.LOST, f"{lost}{again}: {why}")
-    return Rerun(now + _pause(_RERUN_S, record.lost), f"{lost}: {why}")
+    return Rerun(now + _pause(_RERUN_S, in_vain), f"{lost}: {why}")
 
 
 def _late(record: Open, workers: Workers) -> Step:

@@ -10,6 +10,7 @@ from werkzeug.datastructures import MultiDict
 
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.host_times import period_text, seconds_in
+from jobguard.jobs.policy import Unchosen
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.jobs.times import At, Cron, Every, cron
 from jobguard.nested_json import TooDeep, read_json
@@ -46,7 +47,7 @@ def fields_of(definition: Definition) -> MultiDict[str, str]:
         "kwargs": _json(definition.kwargs),
         "options": _json(definition.options),
         "overlap": policy.get("overlap", "skip"),
-        "reruns": str(on_lost["rerun"] if isinstance(on_lost, dict) else 0),
+        "reruns": _reruns(on_lost),
         "catch_up": str(catch_up["all"] if isinstance(catch_up, dict) else int(catch_up == "last")),
         "start_deadline": period_text(policy["start_deadline"]) if "start_deadline" in policy else "",
     }
@@ -57,16 +58,23 @@ def fields_of(definition: Definition) -> MultiDict[str, str]:
     return fields
 
 
+def _reruns(on_lost: object) -> str:
+    if isinstance(on_lost, dict):
+        return str(on_lost["rerun"])
+    return "" if on_lost is None or on_lost is Unchosen.FAIL else "0"
+
+
 def read_definition(form: MultiDict[str, str]) -> Definition:
     """Return the definition that the fields make. Raises WrongField."""
     if not (task := form.get("task", "").strip()):
         raise WrongField("task", "a schedule needs the name of a task")
     reruns, missed = _number(form, "reruns", 1000, 0), _number(form, "catch_up", _MISSED_MAX, 1)
     policy: dict[str, Any] = {
-        "on_lost": {"rerun": reruns} if reruns else "fail",
         "overlap": form.get("overlap") or "skip",
         "catch_up": {0: "none", 1: "last"}.get(missed, {"all": missed}),
     }
+    if form.get("reruns", "").strip():
+        policy["on_lost"] = {"rerun": reruns} if reruns else "fail"
     if form.get("start_deadline", "").strip():
         policy["start_deadline"] = _period(form, "start_deadline")
     return Definition(
@@ -97,7 +105,6 @@ def _empty() -> Fields:
         "kind": "day",
         "weekday": [*WEEKDAYS],
         "zone": zone_name(viewer_zone()),
-        "reruns": "0",
         "catch_up": "1",
     }
 

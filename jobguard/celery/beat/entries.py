@@ -111,6 +111,7 @@ class Job:
             zone=zone_name(self.times.zone) if isinstance(self.times, Cron) else "UTC",
             since=since,
             policy=self.policy.stored(self.reruns),
+            fail_chosen=self.policy.on_lost == 0,
             source=self.source,
             by=by,
             args=plain.args,
@@ -229,7 +230,7 @@ def stored_job(record: StoredSchedule) -> Job:
 
     Raises ValueError or ConfigurationError if this version cannot read what a later one wrote.
     """
-    policy = from_stored(record.policy)
+    policy = from_stored(record.policy, fail_chosen=record.fail_chosen)
     times = times_of(record.fingerprint)
     return Job(
         record.job,

@@ -22,9 +22,9 @@ from jobguard.celery.beat.entries import Job, occurrence_text
 from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.celery.beat.send_as_leader import AFTER_FAILURE, isolated
 from jobguard.celery.beat.workers_with_message import Fleet
-from jobguard.etcd.txn import get_prefix_op
+from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.runs import beat_transactions
+from jobguard.runs import beat_transactions, checkpoints
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Attempt, Open, Outcome, Verdict
 from jobguard.runs.recovery import (
@@ -44,7 +44,7 @@ from jobguard.runs.recovery import (
 )
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.state import RunState, states_of
-from jobguard.runs.transaction_parts import Seen, Written, kvs
+from jobguard.runs.transaction_parts import Seen, Written, first, kvs
 
 logger = get_logger("jobguard.beat")
 
@@ -134,12 +134,15 @@ class Upkeep:
 
     def _advance(self, occurrence: Occurrence, runs: OpenRuns) -> None:
         opened, state = runs.opened[occurrence], runs.states[occurrence]
-        if key := state.missing_attempt(self.leader.keys):
-            state = state.with_attempt(self.leader.client.get(key))
+        keys, job, checkpoint = self.leader.keys, self._job(opened.record), None
+        if key := state.missing_attempt(keys):
+            answer = self.leader.client.txn(success=(get_op(key), get_op(keys.checkpoint(occurrence))))
+            state = state.with_attempt(first(answer, 0))
+            checkpoint = checkpoints.of_run(first(answer, 1), opened.create_revision)
         attempt = state.attempt.record if state.attempt else None
         if attempt is not None and not attempt.outcome and self._store_was_away:
             return
-        workers = self.fleet.state_for(opened.record, self._job(opened.record))
+        workers = self.fleet.state_for(opened.record, job)
         if workers is Workers.RECEIVED:
             self._received_at[occurrence] = self.leader.clock()
         step = decide(
@@ -151,6 +154,8 @@ class Upkeep:
             now=self.leader.clock(),
             received_at=self._received_at.get(occurrence),
             pace=self.pace,
+            checkpoint=checkpoint,
+            fail_chosen=job is not None and job.policy.on_lost == 0,
         )
         if attempt is not None:
             ended, error = attempt.ended or self.leader.clock(), attempt.error or LEASE_EXPIRED

@@ -10,7 +10,7 @@ from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import CLOCK_LIMIT_S
-from jobguard.runs import history_transactions
+from jobguard.runs import checkpoints, history_transactions
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done
@@ -42,6 +42,7 @@ class HistoryTrimmer:
     limits: HistoryLimits = HistoryLimits()
     _from: bytes = b""
     _calls_from: bytes = b""
+    _checkpoints_from: bytes = b""
     _next: float = 0.0
 
     def round(self) -> None:
@@ -54,6 +55,7 @@ class HistoryTrimmer:
         self._trim_verdicts()
         self._trim_audit()
         self._trim_completed_calls()
+        self._trim_checkpoints()
 
     def _trim_verdicts(self) -> None:
         leader, keys = self.leader, self.leader.keys
@@ -97,6 +99,15 @@ class HistoryTrimmer:
             leader.send(history_transactions.forget(leader.fence, gone))
         if len(gone) == _STEP:
             self._next = 0.0
+
+    def _trim_checkpoints(self) -> None:
+        """Delete the checkpoints of runs whose verdicts were trimmed, by this beat or by an older one."""
+        leader, prefix = self.leader, self.leader.keys.prefix("checkpoints")
+        start, end = self._checkpoints_from or prefix, prefix_end(prefix)
+        part = leader.client.range(start, end, limit=_STEP, keys_only=True).kvs
+        self._checkpoints_from = part[-1].key + b"\0" if len(part) == _STEP else b""
+        if runs := [leader.keys.occurrence(kv.key) for kv in part]:
+            leader.send(checkpoints.forget_orphans(leader.keys, leader.fence, runs))
 
     def _trim_completed_calls(self) -> None:
         """Delete old records of completed calls that have no lease, because the store granted none."""

@@ -6,6 +6,7 @@
     RAISED       failed                        failed                   given up
     REJECTED     failed                        failed                   given up
     HANDED_BACK  given back: message_fate.py   message_fate.py          given up, before the message returns
+    HANDED_OVER  the next attempt is opened    cannot occur             given up
     STOPPED      lost                          cannot occur             left to the main process
     TIMED_OUT    failed                        failed                   left to the main process
     KILLED       failed if revoked, else lost  nothing                  left to the main process
@@ -13,8 +14,9 @@
     EXITED       lost                          nothing                  left to the main process
 
 Some facts count more for a run, in this order. A body that was told to stop is lost, however it ended. If it
-has published a retry or a replacement, the run continues there. If it did not get its key, it is skipped.
-If it has stored the state FAILURE itself, then IGNORED means failed.
+has published a retry or a replacement, the run continues there. If it has caught HandedOver, it is still
+handed over. If it did not get its key, it is skipped. If it has stored the state FAILURE itself, then IGNORED
+means failed.
 The last four rows end a prefork pool process, so the main process records what happens to its claim.
 """
 
@@ -25,6 +27,7 @@ from typing import Any
 
 from celery.exceptions import Ignore, Reject, WorkerShutdown, WorkerTerminate
 
+from jobguard.celery.current import HandedOver
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.stopping import RunAborted
 from jobguard.runs.masking import error_text, kept_text
@@ -36,6 +39,7 @@ class How(Enum):
     RAISED = auto()  # also Retry, and the soft time limit
     REJECTED = auto()
     HANDED_BACK = auto()  # by `Reject(requeue=True)`
+    HANDED_OVER = auto()  # at a checkpoint, because its worker is shutting down
     STOPPED = auto()  # by jobguard, because its lease or its claim is gone
     TIMED_OUT = auto()  # at gevent's hard time limit
     KILLED = auto()  # its greenlet was
@@ -76,6 +80,10 @@ def how_of(error: BaseException) -> How:
     match error:
         case RunAborted():
             return How.STOPPED
+        case HandedOver():
+            return How.HANDED_OVER
+        case BaseExceptionGroup() if error.subgroup(HandedOver):  # from asyncio's TaskGroup
+            return How.HANDED_OVER
         case Reject():
             return How.HANDED_BACK if error.requeue else How.REJECTED
         case Ignore():

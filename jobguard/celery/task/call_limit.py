@@ -90,7 +90,7 @@ class _HeldRun:
                 self._end(end.value)
             case How.IGNORED | How.RAISED | How.REJECTED:  # it did not complete, so the next call may run
                 call.leave(held.key, held.token, held.lease)
-            case How.HANDED_BACK:
+            case How.HANDED_BACK | How.HANDED_OVER:
                 call.leave_for_next_delivery(held)
             case how:
                 call.leave_to_main(held.key)
@@ -128,7 +128,8 @@ class _HeldRun:
     def _end(self, result: Any) -> None:
         """Give the key up after the body has returned. Raises LockLost if the key was lost before that."""
         call, held = self.call, self.held
-        if call.option.window and not notes_of(call.request).retry_at:
+        notes = notes_of(call.request)
+        if call.option.window and not notes.retry_at and not notes.told_to_leave:
             kept = self._complete(result)
         else:
             kept = call.leave(held.key, held.token, held.lease)

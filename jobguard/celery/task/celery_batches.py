@@ -88,7 +88,8 @@ def _claim_run(
         claimed = claim(process, delivery)
         if isinstance(claimed, Claim):
             claimed = dataclasses.replace(claimed, stoppable=stoppable)
-            return ClaimedRun.start(process, claimed, delivery, f"{stoppable.nonce}-{at}")
+            run = ClaimedRun.start(process, claimed, delivery, f"{stoppable.nonce}-{at}")
+            return dataclasses.replace(run, in_batch=True)
     except (Ignore, Reject):
         return None
     return claimed if isinstance(claimed, UnguardedRun) else None  # a batch has no result for one message

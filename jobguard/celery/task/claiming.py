@@ -23,6 +23,7 @@ from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.worker_directory import Activity, WorkerLease
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd.txn import get_op
+from jobguard.etcd.wire import KeyValue
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Rejected, RejectionReason
@@ -48,6 +49,7 @@ class Claim:
     stoppable: StoppableBody
     may_stop: bool  # by the policy on_suspect
     sent_at: float  # by `boottime`
+    checkpoint: KeyValue | None = None  # as the claim found it
 
 
 def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedRun:
@@ -131,7 +133,9 @@ def _send_claim(
             _take_back(process, delivery, attempt, lease.id)
             _leave_unclaimed(delivery, Unavailable("the worker's lease ended while it waited for the store"))
         body = StoppableBody(attempt.nonce)
-        return Claim(attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at)
+        return Claim(
+            attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at, answer.checkpoint
+        )
 
 
 def _patience(process: PoolProcess, delivery: Delivery, lease: WorkerLease, give_up_at: float) -> float:

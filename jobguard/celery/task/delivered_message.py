@@ -75,7 +75,9 @@ class Delivery:
         setattr(self.request, HEADER, msgspec.to_builtins(ours.header))
         return ours
 
-    def as_run(self, token: int, cluster_id: int, check: Callable[[], None]) -> current.Run:
+    def as_run(
+        self, token: int, cluster_id: int, check: Callable[[], None], progress: current.Progress
+    ) -> current.Run:
         return current.Run(
             job=self.header.job,
             nominal_time=self.occurrence.nominal,
@@ -83,6 +85,7 @@ class Delivery:
             fencing_token=token,
             cluster_id=cluster_id,
             check_held=check,
+            progress=progress,
         )
 
     def attempt(self, pid: int, child: str) -> Attempt:

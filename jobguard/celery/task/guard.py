@@ -28,6 +28,7 @@ from jobguard.celery.task import body_end, resend, saved_results
 from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.dropped import Revoked
 from jobguard.celery.task.message_fate import Event
 from jobguard.celery.task.notes import noted, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
@@ -38,7 +39,8 @@ from jobguard.celery.task.worker_directory import ActivityReport, WorkerDirector
 from jobguard.errors import JobguardError, LockLost, NotGuarded
 from jobguard.etcd.txn import get_prefix_op
 from jobguard.host.boot_clock import boottime
-from jobguard.runs import claim_endings
+from jobguard.progress import StoredProgress
+from jobguard.runs import checkpoints, claim_endings
 from jobguard.runs.keys import Keys, Occurrence, cluster_name
 from jobguard.runs.masking import traceback_text
 from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verdict
@@ -53,6 +55,7 @@ logger = get_logger(__name__)
 
 _SOON_S = 1.0  # from the claim to the body, if the process does not stand still
 _ASK_S = 1.0
+_LEAVING = "its worker is shutting down"
 
 
 class Guard:
@@ -140,6 +143,8 @@ class ClaimedRun:
     claim: Claim
     delivery: Delivery
     unsent_name: str  # of the file in which the outcome is left to the main process, if the store is down
+    in_batch: bool = False  # its body has other runs, too, so a checkpoint does not say where to resume
+    progress: StoredProgress | None = None  # from the start of its body
 
     @classmethod
     def start(cls, process: PoolProcess, claim: Claim, delivery: Delivery, unsent_name: str) -> "ClaimedRun":
@@ -189,10 +194,32 @@ class ClaimedRun:
     def call(self, body: Callable[[], Any]) -> Any:
         process, claim = self.process, self.claim
         check = partial(process.check, self.delivery, claim.stoppable, claim.lease)
-        run = self.delivery.as_run(claim.token, process.client.cluster_id(), check)
+        self.progress = StoredProgress(
+            client=process.client,
+            keys=process.keys,
+            run=self.delivery.occurrence,
+            claim=process.keys.active(self.delivery.occurrence),
+            token=claim.token,
+            check=check,
+            lost=claim.opened.record.lost,
+            found=checkpoints.of_run(claim.checkpoint, claim.opened.create_revision),
+            revision=claim.checkpoint.mod_revision if claim.checkpoint else 0,
+            may_resume=not self.in_batch,
+            after_resumable=self._leave_if_shutting_down,
+        )
+        run = self.delivery.as_run(claim.token, process.client.cluster_id(), check, self.progress)
         watched = process.watched(claim.stoppable, claim.lease, may_stop=claim.may_stop)
         with current.within(current.RUN, run), watched:
             return claim.stoppable.call(body)
+
+    def _leave_if_shutting_down(self) -> None:
+        notes = notes_of(self.delivery.request)
+        # The next attempt is the call in the schedule, so it cannot continue a call with other arguments.
+        if self.process.directory.is_shutting_down() and not (
+            self.delivery.header.own_call or notes.retry_at
+        ):
+            notes.told_to_leave = True
+            raise current.HandedOver(_LEAVING)
 
     # --- outcomes ---
 
@@ -209,6 +236,10 @@ class ClaimedRun:
                 raise self.abandon(self.claim.stoppable.flagged)
             case _ if notes.retry_at:
                 self._hand_over(notes.retry_at)
+            case How.HANDED_OVER:
+                self._leave_to_next_attempt()
+            case How.RETURNED | How.IGNORED | How.RAISED if notes.told_to_leave and not notes.replaced:
+                self._leave_to_next_attempt()
             case _ if notes.skipped:
                 self._finish(Verdict.SKIPPED, reason=notes.skipped)
             case How.RETURNED:
@@ -236,6 +267,20 @@ class ClaimedRun:
                 # a solo worker would crash. LockLost is an ordinary error.
                 raise self.abandon(f"the body raised {end.error}")
 
+    def _leave_to_next_attempt(self) -> NoReturn:
+        """Open the next attempt, and raise Ignore. That attempt has another task id, and calls the links."""
+        claim, now = self.claim, self.process.client.store_time()
+        step = claim_endings.hand_over(
+            self.process.keys, claim.opened.record, token=claim.token, claimed=claim.attempt, at=now
+        )
+        answer = self._send(step)
+        if isinstance(answer, claim_endings.Gone):
+            raise self.abandon(CLAIM_TAKEN) from None
+        why = f"{_LEAVING}; attempt {claim.attempt.n + 1} continues at its checkpoint"
+        self._log_end(datetime.now(UTC), Outcome.HANDED_OVER, why)
+        resend.carry_out(self.delivery, self.delivery.fate(Event.OVER), why)
+        raise Revoked(why) from None
+
     def _give_back(self) -> None:
         keys, delivery, claim = self.process.keys, self.delivery, self.claim
         step = claim_endings.give_back(
@@ -257,7 +302,13 @@ class ClaimedRun:
         keys, run, claim = self.process.keys, self.delivery.occurrence, self.claim
         done = verdict_of(claim.opened.record, claim.attempt, claim.token, verdict, **how)
         step = claim_endings.finish(
-            keys, run, token=claim.token, done=done, attempt=claim.attempt, traceback=traceback
+            keys,
+            run,
+            token=claim.token,
+            done=done,
+            attempt=claim.attempt,
+            traceback=traceback,
+            has_checkpoint=bool(self.progress and self.progress.revision),
         )
         answer = self._send(step)
         if isinstance(answer, Written):

@@ -44,7 +44,7 @@ class Event(Enum):
     MUST_WAIT = auto()  # another run of the job is running, and the policy `overlap` says to wait
     ANSWERED = auto()  # a copy has run, and Celery has its result, or a retry of it follows
     RESULT_MISSING = auto()  # a copy has run, and only our store has its result
-    OVER = auto()  # no delivery will give this task id a result: skipped, late, lost, released, superseded
+    OVER = auto()  # no delivery will give this task id a result: skipped, late, lost, released, handed over
     # The body has begun.
     HANDED_BACK = auto()  # it raised `Reject(requeue=True)`
 

@@ -19,6 +19,7 @@ class Notes:
     skipped: str = ""  # why it did not get that key
     retry_at: datetime | None = None  # Celery has published a retry, so the run does not end with this body
     retry_header: object = None  # our header for that retry
+    told_to_leave: bool = False  # `checkpoint` has raised HandedOver, so the body's work is not done
     failure: str = ""  # the error, if FAILURE is the last state that the body stored with `update_state`
     replaced: bool = False  # another task continues the run
     own_call: bool = False  # the retry or replacement is another call than the schedule has

@@ -43,6 +43,7 @@ _BY_OUTCOME: dict[str, Event] = {
     Outcome.RETRY: Event.ANSWERED,  # the same task id comes again
     Outcome.LOST: Event.OVER,
     Outcome.RELEASED: Event.OVER,
+    Outcome.HANDED_OVER: Event.OVER,
 }
 
 

@@ -6,6 +6,7 @@ delivered twice, the body may run twice. Once the store answers again, the main 
 
 import secrets
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
@@ -19,11 +20,32 @@ from jobguard.celery.task.message_fate import Event
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.worker_directory import Activity
+from jobguard.errors import Unavailable
+from jobguard.progress import last_success
+from jobguard.runs.checkpoints import Position
 from jobguard.runs.records.run import Verdict
 
 logger = get_logger(__name__)
 
 UNGUARDED = "unguarded, as the store was away"
+
+
+@dataclass(frozen=True, slots=True)
+class _UnstoredProgress:
+    """Lets a body that stores checkpoints do its work without them."""
+
+    process: PoolProcess
+    delivery: Delivery
+
+    def checkpoint(self, value: object, done: int | None, total: int | None) -> None:
+        Position.of(value, done, total)
+
+    def last_checkpoint(self) -> None:
+        if (self.delivery.header.n, self.delivery.r) != (1, 0):  # with None, it would repeat all its work
+            raise Unavailable(f"{self.delivery} runs without the store, which has its last checkpoint")
+
+    def last_success(self) -> datetime | None:
+        return last_success(self.process.client, self.process.keys, self.delivery.occurrence)
 
 
 class UnguardedRun:
@@ -37,7 +59,8 @@ class UnguardedRun:
     def call(self, body: Callable[[], Any]) -> Any:
         # If the process dies now, the main process knows that the body had begun.
         self._process.report(Activity.UNSTOPPABLE, self._delivery.nonce, 0)
-        with current.within(current.RUN, self._delivery.as_run(0, 0, lambda: None)):
+        run = self._delivery.as_run(0, 0, lambda: None, _UnstoredProgress(self._process, self._delivery))
+        with current.within(current.RUN, run):
             return body()
 
     def record(self, end: BodyEnd) -> None:

@@ -156,6 +156,7 @@ class WorkerDirectory:
     guards-<pid>-<task>    the process claims the runs of the task
     unsent-<nonce>         a transaction that a pool process leaves to the main process to send
     stop-<nonce>           a claim that is gone, so its body shall stop
+    leaving                the worker is shutting down, so resumable bodies end at their next checkpoint
     refusal-<slot>         a rejected delivery, for operators to see
     """
 
@@ -273,6 +274,13 @@ class WorkerDirectory:
 
     def forget_stop(self, nonce: str) -> None:
         (self.path / f"stop-{nonce}").unlink(missing_ok=True)
+
+    def announce_shutdown(self) -> None:
+        with suppress(FileNotFoundError):  # the worker has stopped already
+            (self.path / "leaving").touch()
+
+    def is_shutting_down(self) -> bool:
+        return os.path.exists(f"{self.path}/leaving")
 
     def leave_rejected(self, nonce: str, record: bytes) -> None:
         """Leave the record of a rejected delivery to the main process, or drop it if there is no room."""

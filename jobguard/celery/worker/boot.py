@@ -80,7 +80,12 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         main.entry.report_routes_of(worker)
         remote_control.tell_serves(app, main.entry.serves)
         signals.task_revoked.connect(partial(on_revoked, main.shared), weak=False, dispatch_uid=__name__)
-        signals.worker_shutting_down.connect(main.entry.takes_no_more, weak=False, dispatch_uid=__name__)
+
+        def shutting_down(**_: object) -> None:
+            main.entry.takes_no_more()
+            directory.announce_shutdown()
+
+        signals.worker_shutting_down.connect(shutting_down, weak=False, dispatch_uid=__name__)
 
     def include(self, worker: Any) -> bool:
         worker.steps.insert(0, self)
@@ -99,6 +104,10 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
             look_at_tasks()
 
         worker.consumer.update_strategies = guard_them_first
+
+    def close(self, worker: Any) -> None:
+        """Let resumable bodies end. Celery sends no `worker_shutting_down` for `control shutdown`."""
+        getattr(worker, _MAIN).shared.directory.announce_shutdown()
 
     def stop(self, worker: Any) -> None:
         signals.task_revoked.disconnect(dispatch_uid=__name__)

@@ -26,9 +26,10 @@ from jobguard.observe.facts.due_runs import EARLIEST, DueRuns, in_reach, names_i
 from jobguard.observe.facts.locks import lock_id
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.runs.keys import Keys, Occurrence, moment
+from jobguard.runs.masking import masked
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
-from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import FINE, NOT_STARTED, Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.encoding import decode, decode_known
+from jobguard.runs.records.run import FINE, NOT_STARTED, Active, Attempt, Checkpoint, Done, Open, Verdict
 from jobguard.runs.state import Phase, RunState, states_of
 from jobguard.runs.transaction_parts import TOGETHER
 
@@ -59,6 +60,32 @@ class RunAttempt(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def where(self) -> str:
         return f"{self.host} pid {self.pid}"
+
+
+class RunProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """The last checkpoint of a run. `checkpoint` is its value as JSON, and `at` when it last moved.
+
+    If the run is `resumable`, its next attempt continues there.
+    """
+
+    checkpoint: str
+    at: datetime
+    done: int | None = None
+    total: int | None = None
+    resumable: bool = False
+
+    @property
+    def percent(self) -> int | None:
+        return min(100 * self.done // self.total, 100) if self.done is not None and self.total else None
+
+    @property
+    def text(self) -> str:
+        """Say in a few words how far the run has come: "412 of 1,000 (41%)", "412 done" or "at 4711"."""
+        if self.percent is not None:
+            return f"{self.done:,} of {self.total:,} ({self.percent}%)"
+        if self.done is not None:
+            return f"{self.done:,} done"
+        return f"at {self.checkpoint[:40]}{'…' * (len(self.checkpoint) > 40)}"
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,6 +124,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     lock_id: str | None = None
     blocked_by: str | None = None
     queue: str = ""
+    progress: RunProgress | None = None
     history: list[RunAttempt] | msgspec.UnsetType = msgspec.UNSET
     refusals: list[Refusal] | msgspec.UnsetType = msgspec.UNSET
 
@@ -178,8 +206,9 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
         RangeRequest(key=keys.done(occurrence)),
         under(keys.attempts(occurrence)),
         latest_refusals(keys),
+        RangeRequest(key=keys.checkpoint(occurrence)),
     ]
-    *unended, done, attempts, refused = read(client, asked, stale=stale).ranges
+    *unended, done, attempts, refused, checkpoint = read(client, asked, stale=stale).ranges
     known = [
         *(
             each
@@ -192,6 +221,7 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
         raise NotFound(f"no run of {occurrence.job} is known for {occurrence.stamp}")
     return msgspec.structs.replace(
         known[0],
+        progress=_progress(known[0], checkpoint),
         history=[read_attempt(kv) for kv in attempts],
         refusals=[each for each in read_refusals(refused) if each.run_id == known[0].id],
     )
@@ -250,7 +280,33 @@ def open_runs(client: Client, keys: Keys, ranges: Sequence[Iterable[KeyValue]], 
         *(open_run(keys, state, state.open.record) for state in states.values() if state.open),
         *_runs_of_hosts(keys, hosts, once),
     ]
+    found = with_progress(client, found, stale=stale)
     return sorted(found, key=lambda run: (run.nominal_time, run.job), reverse=True)
+
+
+def with_progress(client: Client, runs: Sequence[Run], *, stale: bool = False) -> list[Run]:
+    """Return the runs with their last checkpoints. The store is asked only about those that have begun."""
+    keys = Keys(client.namespace)
+    begun = [run for run in runs if run.started_at or run.attempts > 1]
+    found: dict[str, RunProgress | None] = {}
+    for position in range(0, len(begun), TOGETHER):
+        part = begun[position : position + TOGETHER]
+        asked = [RangeRequest(key=keys.checkpoint(Occurrence(run.job, run.nominal_time))) for run in part]
+        answers = read(client, asked, stale=stale).ranges
+        found |= {run.id: _progress(run, kvs) for run, kvs in zip(part, answers, strict=True)}
+    return [
+        msgspec.structs.replace(run, progress=found[run.id]) if found.get(run.id) else run for run in runs
+    ]
+
+
+def _progress(run: Run, kvs: Iterable[KeyValue]) -> RunProgress | None:
+    last = next(decode_known((kv.value for kv in kvs), Checkpoint), None)
+    if last is None or run.verdict == Verdict.RAN:  # an older worker leaves the checkpoint of a run that ran
+        return None
+    value = msgspec.json.encode(masked(msgspec.json.decode(last.value))).decode()
+    return RunProgress(
+        checkpoint=value, at=last.at, done=last.done, total=last.total, resumable=last.resumable
+    )
 
 
 def open_run(keys: Keys, state: RunState, record: Open) -> Run:

@@ -45,6 +45,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     version: int
     since: datetime
     policy: dict[str, Any]
+    fail_chosen: bool = False  # `on_lost` was set to "fail", so a resumable run is not started again either
     due_next: datetime | None
     until: datetime | None = None
     ended: bool = False
@@ -169,6 +170,7 @@ def _schedule(kv: KeyValue, said: KeyValue | None) -> Schedule:
         version=definition.version,
         since=definition.since,
         policy=definition.policy,
+        fail_chosen=definition.fail_chosen,
         due_next=_due_next(definition, control.until and control.until - _JUST_BEFORE if paused else now),
         until=until,
         # Without words, only the beat knows whether another run comes before the end date.

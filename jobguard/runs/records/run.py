@@ -95,6 +95,7 @@ class Outcome(StrEnum):
     LOST = "lost"  # its process died, or its lease expired; the leading beat decides what follows
     RETRY = "retry"  # the task asked for a retry; this is no loss, and no verdict either
     RELEASED = "released"  # an operator took the run from its worker
+    HANDED_OVER = "handed over"  # at a checkpoint, because its worker was shutting down; this is no loss
 
 
 class Attempt(Active, frozen=True, kw_only=True):
@@ -110,6 +111,17 @@ class Attempt(Active, frozen=True, kw_only=True):
 
     def as_active(self) -> Active:
         return Active(**{name: getattr(self, name) for name in Active.__struct_fields__})
+
+
+class Checkpoint(Record, frozen=True, kw_only=True):
+    """How far a run has come, stored under checkpoints/<job>/<nominal>."""
+
+    value: str  # JSON
+    at: datetime  # when `value` or `done` last changed
+    done: int | None = None
+    total: int | None = None
+    resumable: bool = False  # the body has read `last_checkpoint`, so another attempt would continue here
+    lost: int = 0  # how many attempts of the run had been lost when `value` last changed
 
 
 class Unanswered(Record, frozen=True, kw_only=True):

@@ -37,6 +37,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     zone: str = "UTC"
     since: datetime  # no run is owed for the time before
     policy: dict[str, Any] = {}  # see Policy.stored
+    fail_chosen: bool = False  # the user has set `on_lost` to "fail"; in `policy` the default looks the same
     source: str = CODE
     by: str = ""  # who made or changed it last: an operator, or the host of the beat that installed it
     args: list[Any] = []
@@ -67,6 +68,8 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
             f"{fact} from {old.get(fact)} to {value}" for fact, value in new.items() if old.get(fact) != value
         ]
         said = [name for name in MESSAGE_FIELDS if getattr(before, name) != getattr(self, name)]
+        if self.fail_chosen != before.fail_chosen and old.get("on_lost") == new.get("on_lost"):
+            facts.append("on_lost set to fail" if self.fail_chosen else "on_lost back to its default")
         return ", ".join([*facts, *(f"other {name}" for name in said)])
 
 

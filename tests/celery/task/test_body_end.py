@@ -13,8 +13,10 @@ from celery import Celery
 from celery.exceptions import Ignore, Reject, WorkerShutdown
 from celery.states import RETRY
 
+from jobguard.celery.current import HandedOver
 from jobguard.celery.task import body_end, guard
 from jobguard.celery.task.body_end import How
+from jobguard.celery.task.dropped import Revoked
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.stopping import RunAborted
@@ -34,6 +36,7 @@ ENDINGS: dict[How, BaseException | None] = {
     How.RAISED: Timeout("slow"),
     How.REJECTED: Reject("no", requeue=False),
     How.HANDED_BACK: Reject("not now", requeue=True),
+    How.HANDED_OVER: HandedOver(),
     How.STOPPED: RunAborted("told to"),
     How.TIMED_OUT: gevent.Timeout(5),
     How.KILLED: gevent.GreenletExit(),
@@ -87,7 +90,7 @@ def ending(bench: Bench, task: Any, how: How, fact: str) -> tuple[str, bool]:
     try:
         task.ours.run(task, task.request, header(bench.namespace, occurrence, 1), body)
     except BaseException as raised:  # noqa: BLE001 - each is compared
-        lock_lost = raised is not error
+        lock_lost = raised is not error and not isinstance(raised, Revoked)
         assert isinstance(raised, LockLost) == lock_lost  # noqa: PT017
     guard.after_delivery(task, RETRY)
     task.pop_request()
@@ -102,6 +105,7 @@ PLAIN = {
     How.RAISED: ("failed", False),
     How.REJECTED: ("failed", False),
     How.HANDED_BACK: ("given back", False),
+    How.HANDED_OVER: ("handed over", False),
     How.STOPPED: ("lost", True),
     How.TIMED_OUT: ("failed", False),
     How.KILLED: ("lost", False),
@@ -113,7 +117,7 @@ TABLE = {
     "plain": PLAIN,
     "revoked": PLAIN | {How.KILLED: ("failed", False)},
     "replaced": PLAIN | {How.IGNORED: ("retry", False)},
-    "skipped": dict.fromkeys(How, ("skipped", False)) | STOPPED,
+    "skipped": dict.fromkeys(How, ("skipped", False)) | STOPPED | {How.HANDED_OVER: PLAIN[How.HANDED_OVER]},
     "retried": dict.fromkeys(How, ("retry", False)) | STOPPED,
     "flagged": dict.fromkeys(How, ("lost", True)),
 }

@@ -330,7 +330,7 @@ _BUGS = [
         "The beat notes in a run's record that it was published. After that, the run's retry cannot open.",
         "",
         "jobguard.runs.claim_endings",
-        "retry",
+        "_continue_as",
         r"""
 -    still_open = open_at(keys, occurrence, ended.n, ended.r)
 +    still_open = (compare_value(keys.open(occurrence), encode(record)),)

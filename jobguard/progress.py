@@ -1,0 +1,104 @@
+"""Keep the checkpoints of a running body in the store, and find its job's last success there."""
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cached_property
+from time import sleep
+from typing import Any
+
+from jobguard.errors import LockLost, OutcomeUnknown, Unavailable
+from jobguard.etcd.client import EtcdClient
+from jobguard.runs import checkpoints
+from jobguard.runs.checkpoints import Position, Refused
+from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.run import Checkpoint, Done, Verdict
+
+_ASK_S = 1.0  # then look at the lease again
+_PAUSE_S = 0.05
+_PAGE_FIRST, _PAGE = 4, 200  # verdicts; the run before has usually succeeded
+_REPEATS = timedelta(milliseconds=1)
+"""A run that an operator starts again is planned a microsecond later. It is the same work, not later work."""
+
+
+@dataclass(kw_only=True)
+class StoredProgress:
+    """The progress of an attempt that holds the key `claim` with this fencing `token`."""
+
+    client: EtcdClient
+    keys: Keys
+    run: Occurrence
+    claim: bytes
+    token: int
+    check: Callable[[], None]  # raises LockLost if the claim may be gone
+    lost: int  # attempts of this run, before this one
+    found: Checkpoint | None = None  # what earlier attempts have stored
+    revision: int = 0  # of the checkpoint's key; 0 if there is none
+    after_resumable: Callable[[], None] = lambda: None  # called whenever another attempt could continue
+    may_resume: bool = True
+    was_read: bool = False
+
+    def __post_init__(self) -> None:
+        self._latest = self.found
+
+    def last_checkpoint(self) -> Any:
+        self.was_read = self.may_resume
+        return json.loads(self.found.value) if self.found and self.may_resume else None
+
+    def checkpoint(self, value: object, done: int | None, total: int | None) -> None:
+        position, now = Position.of(value, done, total), self.client.store_time()
+        new = checkpoints.following(self._latest, position, resumable=self.was_read, lost=self.lost, now=now)
+        while not self._store(new):
+            sleep(_PAUSE_S)
+        if new.resumable:
+            self.after_resumable()
+
+    def _store(self, new: Checkpoint) -> bool:
+        """Try to write a checkpoint. While the store is unreachable, the lease limits how often."""
+        self.check()
+        step = checkpoints.store(
+            self.keys, self.run, new, claim=self.claim, token=self.token, revision=self.revision
+        )
+        try:
+            answer = step.send(self.client, _ASK_S)
+        except (Unavailable, OutcomeUnknown):
+            return False
+        if not isinstance(answer, Refused):
+            self._latest, self.revision = new, answer.mod_revision
+            return True
+        if not answer.holds:
+            raise LockLost(f"{self.run.job} {self.run.stamp}: its claim is gone, so no checkpoint was stored")
+        self.revision = answer.there.mod_revision if answer.there else 0
+        return False
+
+    def last_success(self) -> datetime | None:
+        return self._last_success
+
+    @cached_property
+    def _last_success(self) -> datetime | None:
+        return last_success(self.client, self.keys, self.run)
+
+
+def last_success(client: EtcdClient, keys: Keys, run: Occurrence) -> datetime | None:
+    """Return the latest planned time before that of `run` at which its job has succeeded."""
+    before = run.nominal - _REPEATS
+    # Within a second, keys are not in the order of their times: "00Z" follows "00.000001Z".
+    end = keys.done(Occurrence(run.job, before.replace(microsecond=0))) + b"\0"
+    prefix, limit = keys.prefix("done", run.job), _PAGE_FIRST
+    found: list[datetime] = []
+    while page := client.range(prefix, end, limit=limit, sort_order="DESCEND").kvs:
+        verdicts = decode_known((kv.value for kv in page), Done)
+        found += (done.nominal for done in verdicts if done.verdict is Verdict.RAN and done.nominal < before)
+        end = page[-1].key
+        if len(page) < limit or (found and keys.occurrence(end).nominal < max(found).replace(microsecond=0)):
+            break
+        limit = _PAGE
+    if found:
+        return max(found)
+    # The verdict may have been trimmed, if the job has been failing for long.
+    kv = client.get(keys.summary(run.job))
+    summary = next(decode_known([kv.value] if kv else [], JobSummary), JobSummary())
+    return summary.succeeded_for if summary.succeeded_for and summary.succeeded_for < before else None

@@ -1,0 +1,123 @@
+"""Store how far a run has come, so that its next attempt can continue there.
+
+A run has one checkpoint, under checkpoints/<job>/<nominal>. It is not a part of another record, because older
+beats rewrite those, and would drop it. It is deleted when the run succeeds. Otherwise it stays for as long as
+the verdict, so that an operator can resume the run.
+
+Invariant: only the process that has the run's claim writes its checkpoint.
+"""
+
+import json
+from dataclasses import dataclass
+from datetime import datetime
+
+from jobguard.errors import ConfigurationError
+from jobguard.etcd.txn import compare_absent, compare_created, compare_mod, delete_op, get_op, put_op
+from jobguard.etcd.wire import KeyValue, TxnResponse
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.run import Checkpoint
+from jobguard.runs.transaction_parts import Fence, Seen, Transaction, first, nested, only_if, see
+
+VALUE_MAX = 4096
+"""How many bytes a checkpoint may have as JSON."""
+
+_COUNT_MAX = 2**63 - 1
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """What a body passes to `checkpoint`. `value` is JSON."""
+
+    value: str
+    done: int | None = None
+    total: int | None = None
+
+    @classmethod
+    def of(cls, value: object, done: int | None, total: int | None) -> "Position":
+        """Raises ConfigurationError if the next attempt would not get the same value back."""
+        try:
+            text = json.dumps(value, allow_nan=False, separators=(",", ":"), ensure_ascii=False)
+            size, is_same = len(text.encode()), json.loads(text) == value
+        except (TypeError, ValueError, RecursionError) as error:
+            raise ConfigurationError(f"a checkpoint must be JSON, such as an id or a text: {error}") from None
+        if size > VALUE_MAX:
+            raise ConfigurationError(
+                f"a checkpoint may have {VALUE_MAX} bytes as JSON, and this one has {size}: store a "
+                "position, such as the last id, and keep the data in your own database"
+            )
+        if not is_same:
+            raise ConfigurationError(
+                f"the checkpoint {value!r} would come back as {json.loads(text)!r}: use lists instead of "
+                "tuples, and texts as keys"
+            )
+        for name, count in (("done", done), ("total", total)):
+            if count is not None and (type(count) is not int or not 0 <= count <= _COUNT_MAX):
+                raise ConfigurationError(f"{name} must be a whole number, 0 or more, not {count!r}")
+        return cls(text, done, total)
+
+
+def following(
+    before: Checkpoint | None, position: Position, *, resumable: bool, lost: int, now: datetime
+) -> Checkpoint:
+    """Return the checkpoint after `before`. `lost` is how many attempts of the run were lost so far."""
+    if before and before.value == position.value:
+        # Otherwise a body that dies at the same step each time would seem to make progress.
+        lost, now = before.lost, before.at if before.done == position.done else now
+    return Checkpoint(
+        value=position.value, at=now, done=position.done, total=position.total, resumable=resumable, lost=lost
+    )
+
+
+def of_run(kv: KeyValue | None, opened_at: int) -> Checkpoint | None:
+    """Return the checkpoint of a run that was opened at revision `opened_at`, if `kv` is one."""
+    # An older beat may have trimmed the verdict of a run with the same planned time, but not its checkpoint.
+    return see(kv, Checkpoint).record if kv and kv.mod_revision >= opened_at else None
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """Nothing was written. If the claim `holds`, an earlier write has arrived, and left `there`."""
+
+    holds: bool
+    there: Seen[Checkpoint] | None
+
+
+def store(
+    keys: Keys, run: Occurrence, checkpoint: Checkpoint, *, claim: bytes, token: int, revision: int
+) -> Transaction[Seen[Checkpoint] | Refused]:
+    """Replace the checkpoint that was written at `revision`, if the key `claim` still has this `token`.
+
+    The revision keeps a sending that was delayed from moving the checkpoint back.
+    """
+    key = keys.checkpoint(run)
+
+    def read(answer: TxnResponse) -> Seen[Checkpoint] | Refused:
+        if answer.succeeded:
+            return Seen(checkpoint, answer.revision)
+        held, there = first(answer, 0), see(first(answer, 1), Checkpoint)
+        holds = held is not None and held.create_revision == token
+        return there if holds and there and there.record == checkpoint else Refused(holds, there)
+
+    return Transaction(
+        compare=(compare_created(claim, token), compare_mod(key, revision)),
+        success=(put_op(key, encode(checkpoint)),),
+        failure=(get_op(claim), get_op(key)),
+        read=read,
+    )
+
+
+def forget_orphans(keys: Keys, fence: Fence, runs: list[Occurrence]) -> Transaction[bool]:
+    """Delete the checkpoints of those `runs`, up to 60, that are not open and have no verdict any more.
+
+    Hosts delete the checkpoints of the jobs that they start themselves.
+    """
+
+    def reasons_to_keep(run: Occurrence) -> tuple[bytes, ...]:
+        return keys.open(run), keys.done(run), keys.once(run.job)
+
+    deletes = (
+        nested(tuple(map(compare_absent, reasons_to_keep(run))), (delete_op(keys.checkpoint(run)),))
+        for run in runs
+    )
+    return only_if((fence.holds(),), *deletes)
