@@ -48,8 +48,9 @@ def effect_on_process(lock: observe.Lock) -> str:
     # `jobguard run` looks for its lock after each third of its lease's TTL. So does a worker for its tasks.
     notices = f"about {max(lock.ttl_seconds // 3, 1)} s" if lock.ttl_seconds else "seconds"
     if lock.pool == HOSTS:
-        return f"A command of jobguard run is stopped within {notices}. A Python function may go on."
-    may_go_on = "code that does not check its token may go on beside the next holder"
+        return f"A command of jobguard run is stopped within {notices}. A Python function may keep running."
+    code = "it" if lock.limit > 1 else "code that does not check its token"  # a semaphore does not fence
+    may_go_on = f"{code} may keep running alongside the next holder"
     if lock.pool == "prefork":
         return f"The worker stops the task within {notices}, and kills its process if the task does not end."
     if lock.pool:

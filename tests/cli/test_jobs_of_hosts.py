@@ -47,7 +47,7 @@ def test_all_is_well_without_a_beat(client: Client, run: Run, pages: FlaskClient
     told = run("status")
     assert (told.exit_code, told.stdout.splitlines()[0]) == (0, "All is well.")
     assert "none is needed: hosts start all jobs themselves" in run("doctor").stdout
-    assert "none is needed: hosts start all jobs themselves" in pages.get("/").text
+    assert "</strong> beat" not in pages.get("/").text
     assert (
         "\njobguard_beat_has_leader{} 1.0"
         in pages.get("/metrics", headers={"Authorization": "Bearer t"}).text
@@ -65,9 +65,10 @@ def test_a_failed_run_is_started_again_on_a_host(client: Client, run: Run, pages
     for page in ("/", f"/runs/{failed.id}"):
         assert "Run it again" not in pages.get(page).text
     page = pages.get(f"/schedules/{job_id('backup')}").text
-    assert "Start it now" not in page
-    assert "start its command" not in page, "a function has none"
-    assert "another host that stands by takes over" in page
+    assert "Run now" not in page
+    assert "--again" not in page, "a function has no command"
+    assert "job.again = True" in page
+    assert "a standby host takes over" in page
     assert "No worker" not in run("runs", "show", "backup").stdout
 
 

@@ -63,7 +63,7 @@ def test_scripts_and_other_sites_cannot_use_the_cookie(stranger: FlaskClient) ->
 def test_signing_in_with_a_wrong_token_says_so_and_opens_nothing(stranger: FlaskClient) -> None:
     answer = stranger.post("/sign-in", data={"token": "wrong"}, headers=OURS)
     assert answer.status_code == 403
-    assert "not the token" in answer.text
+    assert "This token is not valid" in answer.text
     assert stranger.get("/").status_code == 303
 
 

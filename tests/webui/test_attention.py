@@ -110,7 +110,7 @@ def test_the_headline_says_that_all_is_well(client: Client, pages: FlaskClient) 
     assert "<title>Now" in page
 
 
-def test_the_card_of_a_hanging_job_has_what_mends_it(client: Client, pages: FlaskClient) -> None:
+def test_the_card_of_a_hanging_job_has_what_fixes_it(client: Client, pages: FlaskClient) -> None:
     schedules.add(client, "digest", YEARLY, actor=ANN)
     ended(client, *(done("digest", 86400 * day) for day in range(5, 1, -1)))
     run = run_of(client, "digest", lease=client.grant(600).id)
@@ -123,7 +123,7 @@ def test_the_card_of_a_hanging_job_has_what_mends_it(client: Client, pages: Flas
     ended(client, done("digest", 1, Verdict.SKIPPED))
     card = pages.get("/").text.partition('id="concerns"')[2].partition('id="runs"')[0]
     assert "One later run was <strong>skipped</strong>" in card
-    assert "It usually takes 2 s." in card
+    assert "It usually takes 2.0 s." in card
     (lock,) = observe.locks(client).items
     assert f"/locks/{lock.id}?then=end#release" in card
     assert f"/runs/{lock.run_id}" in card
@@ -206,7 +206,7 @@ def test_changes_are_folded_only_if_they_have_one_reason(client: Client, pages: 
         people.add(client, name, "viewer", actor=ANN)
     people.add(client, "sue", "viewer", actor=Actor(by="ann", via="test", reason="new here"))
     assert [each.count for each in observe.overview(client).past.changes] == [1, 2]
-    assert "admit person joe and 1 more" in pages.get("/").text
+    assert "ann added the user joe and 1 more" in pages.get("/").text
 
 
 def test_each_number_leads_to_what_it_counts(client: Client, pages: FlaskClient) -> None:
@@ -214,14 +214,16 @@ def test_each_number_leads_to_what_it_counts(client: Client, pages: FlaskClient)
         schedules.add(client, job, YEARLY, actor=ANN)
     schedules.pause(client, "report", actor=ANN)
     run_of(client, "digest", lease=client.grant(600).id)
-    numbers = re.findall(r'<li><a href="([^"]+)"><strong>(\d+)</strong> (.*?)</a>', pages.get("/").text)
-    assert [(int(count), text) for _, count, text in numbers] == [
-        (1, "of 2 jobs are well"),
-        (1, "paused"),
-        (1, "running"),
-        (0, "workers"),
+    numbers = re.findall(r'<li><a href="([^"]+)"[^>]*><strong>(.+?)</strong> (.*?)</a>', pages.get("/").text)
+    assert [f"{count} {text}" for _, count, text in numbers] == [
+        "1 of 2 jobs healthy",
+        "1 paused",
+        "1 running",
+        "0 workers",
+        "0 beats",
+        "1 of 1 store nodes up",
     ]
-    _, paused, running, _ = (pages.get(link).text for link, _, _ in numbers)
+    paused, running = (pages.get(link).text for link, _, _ in numbers[1:3])
     assert "digest" in running
     assert "report" in paused
     assert ">digest</a>" not in paused

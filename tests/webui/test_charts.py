@@ -1,16 +1,15 @@
 """A run's page shows its steps, and the charts have round scales."""
 
-from datetime import date, timedelta
+from datetime import timedelta
 
 import pytest
-from flask import Flask
 from flask.testing import FlaskClient
 from msgspec.structs import replace
 
 from jobguard import Client, observe
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Attempt, Outcome
-from jobguard_webui.charts import day, steps, tick, top
+from jobguard_webui.charts import steps, tick, top
 from tests.harness.sample_records import done, ended, occurrence, put
 
 
@@ -67,16 +66,3 @@ def test_a_run_that_started_days_late_leaves_room_for_its_work(client: Client) -
 @pytest.mark.parametrize(("longest", "words"), [(0, "0.2 s"), (7, "10 s"), (100, "2 min"), (9e9, "104166 d")])
 def test_a_scale_ends_with_a_round_number(longest: float, words: str) -> None:
     assert tick(top(longest)).startswith(words)
-
-
-@pytest.mark.parametrize(
-    ("zone", "words"),
-    [
-        ("UTC", "Thu 24 Dec"),
-        ("Europe/Berlin", "Thu 24 Dec, 01:00"),
-        ("America/New_York", "Wed 23 Dec, 19:00"),
-    ],
-)
-def test_a_day_of_the_history_begins_where_the_viewer_is(app: Flask, zone: str, words: str) -> None:
-    with app.test_request_context("/", headers={"Cookie": f"jobguard_zone={zone}"}):
-        assert day(date(2026, 12, 24)) == words

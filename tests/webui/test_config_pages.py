@@ -38,13 +38,12 @@ def field(page: str) -> str:
     return html.unescape(found[1])
 
 
-def test_values_are_listed_with_their_revisions_and_found_by_key(client: Client, pages: FlaskClient) -> None:
+def test_values_are_listed_and_found_by_key(client: Client, pages: FlaskClient) -> None:
     assert "No value is set" in pages.get("/config/").text
-    revision = put(client, "digest/sender", "news@example.org")
+    put(client, "digest/sender", "news@example.org")
     put(client, "smtp/password", "hunter2")
     text = pages.get("/config/").text
     assert "news@example.org" in text
-    assert f">{revision}<" in text
     assert "hunter2" not in text
     assert "news@example.org" not in pages.get("/config/?name=SMTP").text
     assert "No key has" in pages.get("/config/?name=x").text
@@ -119,7 +118,6 @@ def test_the_second_of_two_operators_sees_the_new_value_and_keeps_their_text(
     answer = save(pages, "batch", "500", seen)
     assert answer.status_code == 412
     assert "someone else has changed the value" in answer.text
-    assert f"revision {now}" in answer.text
     assert "<pre>300</pre>" in answer.text
     assert field(answer.text) == "500"
     assert observe.config_value(client, "batch").value == 300

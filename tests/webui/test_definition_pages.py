@@ -236,8 +236,8 @@ def test_a_deploy_is_rolled_back_only_if_it_is_the_one_that_was_shown(
     assert "No beat has led yet" in pages.get("/deploy/").text
     key = Keys(client.namespace).deploy()
     put(client, key, Deploy(version=42, registered=NOW, by="h1"))
-    assert "Version 42 is in force" in pages.get("/deploy/").text
-    for version, told in (("x", "A whole number"), ("42", "in force already"), ("43", "because it is new")):
+    assert "Version 42 is active" in pages.get("/deploy/").text
+    for version, told in (("x", "A whole number"), ("42", "already active"), ("43", "because it is new")):
         assert told in pages.get(f"/deploy/?version={version}").text
     preview = pages.get("/deploy/?version=41").text
     assert "The jobs of version 41 will replace those of version 42" in preview

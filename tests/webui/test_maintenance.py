@@ -90,7 +90,7 @@ def test_a_mistake_ticks_no_job_again(client: Client, pages: FlaskClient) -> Non
     answer = pages.post("/maintenance/pause", data=asked, headers=OURS)
     assert (answer.status_code, ticked(answer.text)) == (422, chosen)
     answer = pages.post("/maintenance/pause", data=asked | {"job": []}, headers=OURS)
-    assert "Nothing was paused: no job is ticked." in answer.text
+    assert "Nothing was paused: no job is selected." in answer.text
 
 
 def test_without_a_reason_nothing_is_paused(client: Client, pages: FlaskClient) -> None:
@@ -136,6 +136,6 @@ def test_ticked_jobs_are_paused_and_resumed_after_a_look(client: Client, pages: 
         asked = pages.post("/maintenance/ticked", data={"job": boxes, "act": act}, headers=OURS).text
         assert ticked(asked) == [observe.job_id(fits)]
         assert f'action="/maintenance/{act}"' in asked
-    assert "No job was ticked" in pages.post("/maintenance/ticked", data={"act": act}, headers=OURS).text
+    assert "No job was selected" in pages.post("/maintenance/ticked", data={"act": act}, headers=OURS).text
     assert pages.post("/maintenance/ticked", data={"job": boxes}, headers=OURS).status_code == 400
     assert paused(client) == {"b"}

@@ -72,7 +72,7 @@ def test_two_of_three_nodes_die_and_come_back(cluster: Cluster, monkeypatch: pyt
         eventually(lambda: store()["health"] == "degraded")
         cluster.nodes[2].kill()
 
-        words = ("nightly", "unreachable", "No leader: 1 of 3")
+        words = ("unreachable", "No leader: 1 of 3")
 
         def told() -> bool:
             page = home()
@@ -129,8 +129,8 @@ def test_without_any_node_each_page_is_one_sentence() -> None:
     for path in ("/", "/locks/", "/runs/", "/schedules/", "/config/", "/cluster/"):
         page = browser.get(path)
         assert page.status_code == 503
-        assert "The store does not answer" in page.text
-        assert '<p class="why">http://127.0.0.1:' in page.text
+        assert "The store is unreachable, so no job can start." in page.text
+        assert f"<pre>http://127.0.0.1:{port}" in page.text
         assert "may be out of date" not in page.text
         assert "Traceback" not in page.text
     answer = Bearer(app, app.response_class).get("/api/v1/locks")

@@ -101,7 +101,7 @@ def test_a_gap_in_the_description_fails_the_other_tests(
 def test_an_unknown_parameter_is_a_bad_request(api: FlaskClient) -> None:
     answer = api.get("/api/v1/locks?nmae=x")
     assert answer.status_code == 400
-    assert answer.json["detail"] == "nmae: no such parameter; known are name, limit, cursor"
+    assert answer.json["detail"] == "nmae: no such parameter; known are name, containing, limit, cursor"
     assert answer.json["title"] == "Bad request"
 
 

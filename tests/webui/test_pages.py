@@ -19,19 +19,23 @@ def test_the_first_page_shows_leaders_runs_and_locks(client: Client, pages: Flas
         value = f'{{"host":"{host}","pid":{number},"since":"2026-11-24T02:00:00Z","kind":"election"}}'
         client.put(client.key("elections", "beat", f"{lease:x}", host), value, lease)
     rejected(client, run_of(client, "digest", lease=lease))
-    with queue(client, "nightly export"):
+    with queue(client, "nightly export", contenders=2), queue(client, "uncontended"):
         page = pages.get("/").text
-    for told in ("beat-1", "beat-2", "Standing by", "celery@w1", "digest", "running", "4242", "host-0"):
+    for told in ("<strong>2</strong> beats", "on celery@w1", "digest", "nightly export", "host-0, 1 waiting"):
         assert told in page
-    assert "nightly export" in page
+    assert "uncontended" not in page
+    leader, standby = pages.get("/workers/").text.partition('id="beats"')[2].split("<li>")[1:]
+    assert all(("beat-1" in leader, "leader" in leader, "beat-2" in standby, "standby" in standby))
     assert "celery@w2 pid 99 rejected attempt 1: already running on worker-1 pid 4242" in page
-    assert "store <strong>1 of 1</strong>" in page
+    assert "<strong>1 of 1</strong> store nodes up" in page
 
 
 def test_an_empty_store_says_what_to_do_next(pages: FlaskClient) -> None:
     page = pages.get("/").text
-    for told in ("No beat leads", "No job runs", "jobguard schedules add"):
+    for told in ("Get started", "No job is running", "jobguard run --once"):
         assert told in page
+    assert "<article" not in page
+    assert "<title>Now" in page
     assert "No value is set" in pages.get("/config/").text
     assert "No lock is held" in pages.get("/locks/").text
     assert "No runs yet" in pages.get("/runs/").text
@@ -43,12 +47,13 @@ def test_locks_show_holder_token_lease_and_waiters(
     with queue(client, "nightly export", contenders=3), queue(client, "other"):
         (lock,) = api.get("/api/v1/locks?name=nightly export").json["items"]
         page = pages.get("/locks/").text
-        for told in ("nightly export", "host-0", "pid 100", str(lock["fencing_token"]), "of 600 s", "alive"):
+        for told in ("nightly export", "host-0", "pid 100", "of 600 s", "alive"):
             assert told in page
         found = pages.get("/locks/?name=NIGHT").text
         assert "nightly export" in found
         assert ">other<" not in found
         detail = pages.get(f"/locks/{lock['id']}").text
+        assert f"<dd>{lock['fencing_token']}</dd>" in detail
         for told in ("host-1", "host-2", "served in this order", "The process is not stopped"):
             assert told in detail
 
@@ -120,7 +125,7 @@ def test_a_skipped_run_names_who_rejected_it_and_the_run_in_its_way(
     assert "Ran on</dt>" not in page
     listed = pages.get("/runs/?verdict=skipped").text
     assert f'href="/runs/{going_id}"' in listed
-    assert "rejected by</span> <span" in listed
+    assert "worker-2" not in listed  # it did not run there
 
 
 def test_a_run_whose_worker_lost_its_lease_is_not_called_running(client: Client, api: FlaskClient) -> None:

@@ -79,16 +79,14 @@ def test_the_audit_log_names_whose_token_it_was(app: Flask, client: Client) -> N
     assert sorted(said) == ["bob", "the boss (shared token)"]
 
 
-def test_a_viewer_sees_forms_that_cannot_be_sent(app: Flask, client: Client) -> None:
+def test_a_viewer_sees_no_forms_and_no_buttons_that_lead_to_them(app: Flask, client: Client) -> None:
     schedules.add(client, "digest", schedules.Definition(task="t", cron="30 2 * * *"), actor=ANN)
     url = f"/schedules/{observe.job_id('digest')}"
     forms = {}
     for role in ("viewer", "operator"):
         page = sign_in(app, people.add(client, role, role, actor=ANN)).get(url).text
-        forms[role] = (page.count("<fieldset"), page.count(" disabled>"), "you may look" in page)
-    count = forms["viewer"][0]
-    assert count > 1
-    assert forms == {"viewer": (count, count, True), "operator": (count, 0, False)}
+        forms[role] = (page.count("<fieldset"), page.count(" disabled>"), "Backfill…" in page)
+    assert forms == {"viewer": (0, 0, False), "operator": (2, 0, True)}
 
 
 def test_a_removed_person_is_signed_out_within_a_minute(

@@ -233,7 +233,7 @@ def test_the_form_releases_and_the_audit_names_who_signed_in(client: Client, pag
         lock = only_lock(client)
         answer = pages.post(f"/locks/{lock.id}", data=form(lock), headers=OURS)
         assert (answer.status_code, answer.headers["Location"]) == (303, "/locks/")
-        assert "nightly was taken from host-0 pid 100" in pages.get("/locks/").text
+        assert "nightly was released. host-0 pid 100 no longer" in pages.get("/locks/").text
         assert only_lock(client).host == "host-1"
     ((_, entry),) = audits(client)
     assert (entry.by, entry.via) == ("ada (shared token)", "web")

@@ -39,7 +39,7 @@ def test_all_jobs_of_one_cause_run_again_after_a_preview(client: Client, pages: 
     assert link
     preview = pages.get(link[1]).text
     assert "no route to &lt;host&gt;" in preview
-    assert "A run may have done a part of its work" in preview
+    assert "A run may have done part of its work" in preview
     runs = re.findall(r'name="run" value="([^"]+)" checked', preview)
     assert len(runs) == 3
     form = {"run": runs, "reason": "the network is back"}
@@ -48,7 +48,7 @@ def test_all_jobs_of_one_cause_run_again_after_a_preview(client: Client, pages: 
     )
     assert [each.job for each in opened(client)] == ["a", "b", "c"]
     said = pages.post("/again/", data=form, headers=OURS, follow_redirects=True).text
-    assert "3 of 3 runs were started again before" in said
+    assert "3 of 3 runs had already been repeated" in said
     assert len(opened(client)) == 3
     audit = [decode(kv.value, Audit) for kv in client.prefix(Keys(client.namespace).prefix("audit")).kvs]
     assert [each.reason for each in audit if each.action == "run again"] == ["the network is back"] * 3
@@ -62,10 +62,10 @@ def test_a_job_that_was_removed_meanwhile_does_not_keep_the_others(
     schedules.remove(client, "a", actor=ANN)
     said = pages.post("/again/", data={"run": runs}, headers=OURS, follow_redirects=True).text
     assert "The run starts again now" in said
-    assert "1 of 2 runs were started again before, or are gone" in said
+    assert "1 of 2 runs had already been repeated, or are gone" in said
     assert [each.job for each in opened(client)] == ["b"]
     said = pages.post("/again/", data={}, headers=OURS, follow_redirects=True).text
-    assert "Nothing was started, because no run was ticked." in said
+    assert "Nothing was started, because no run was selected." in said
 
 
 def test_the_preview_says_that_only_one_run_of_a_job_starts(client: Client, pages: FlaskClient) -> None:
@@ -108,7 +108,7 @@ def test_any_run_that_has_ended_can_start_again_from_its_page(client: Client, pa
     assert link
     preview = pages.get(link[1]).text
     assert "Run a again" in preview
-    assert "The run has done its work." in preview
+    assert "The run has already done its work." in preview
     form = {"run": re.findall(r'name="run" value="([^"]+)" checked', preview)}
     pages.post("/again/", data=form, headers=OURS)
     assert [each.nominal.replace(microsecond=0) for each in opened(client)] == [fine.nominal]

@@ -16,6 +16,7 @@ from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard_webui.pause_form import next_morning
+from jobguard_webui.shared_reading import expire_all
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 from tests.webui.conftest import OURS
 
@@ -57,6 +58,7 @@ def test_the_list_shows_times_in_words_and_the_last_verdicts(client: Client, pag
     planned_by_hand(client, "nightly")
     schedules.pause(client, "nightly", actor=ANN)
     ended(client, *(done("poll", age) for age in (30, 25, 20)), done("poll", 10, Verdict.FAILED))
+    expire_all(pages.application)
     text = pages.get("/schedules/").text
     for words in ("Every 5 seconds", "At 02:30 every day", "30 2 * * * UTC", "by ann", "asked for"):
         assert words in text
@@ -71,12 +73,12 @@ def test_the_list_is_filtered_by_name_and_state(client: Client, pages: FlaskClie
 
     def listed(query: str) -> list[str]:
         page = pages.get(f"/schedules/?{query}").text
-        return [job for job in ("mail/welcome", "mail/digest", "poll") if f">{job}</a><small" in page]
+        return [job for job in ("mail/welcome", "mail/digest", "poll") if f">{job}</a></th>" in page]
 
     assert listed("name=MAIL") == ["mail/welcome", "mail/digest"]
     assert listed("state=paused") == ["mail/digest"]
     assert listed("state=planned&name=mail") == ["mail/welcome"]
-    assert "No schedule matches" in pages.get("/schedules/?name=x").text
+    assert "No job matches" in pages.get("/schedules/?name=x").text
 
 
 def test_the_list_names_the_trouble_of_a_job_and_can_show_such_jobs_alone(
@@ -86,10 +88,10 @@ def test_the_list_names_the_trouble_of_a_job_and_can_show_such_jobs_alone(
         planned_by_hand(client, job)
     ended(client, done("billing", 60, Verdict.FAILED), done("digest", 60))
     page = pages.get("/schedules/?state=in+trouble").text
-    assert ">billing</a><small" in page
-    assert ">digest</a><small" not in page
-    assert ">planned</span>" not in page
-    assert ">digest</a><small" in pages.get("/schedules/").text
+    assert ">billing</a></th>" in page
+    assert ">digest</a></th>" not in page
+    assert ">healthy</span>" not in page
+    assert ">digest</a></th>" in pages.get("/schedules/").text
 
 
 def test_a_long_list_comes_in_pages_that_keep_the_filter(client: Client, pages: FlaskClient) -> None:
@@ -98,7 +100,7 @@ def test_a_long_list_comes_in_pages_that_keep_the_filter(client: Client, pages: 
     first = pages.get("/schedules/?name=job").text
     assert "job 49" in first
     assert "job 50" not in first
-    link = first.split("Pages of schedules")[1].split('href="')[1].split('"')[0].replace("&amp;", "&")
+    link = first.split("Pages of jobs")[1].split('href="')[1].split('"')[0].replace("&amp;", "&")
     second = pages.get(link).text
     assert "name=job" in link
     assert "job 50" in second
@@ -106,12 +108,12 @@ def test_a_long_list_comes_in_pages_that_keep_the_filter(client: Client, pages: 
 
 
 def test_a_page_shows_the_next_times_and_changes_of_the_clocks(client: Client, pages: FlaskClient) -> None:
-    planned_by_hand(client, "sundays", "30 2 * 3,10 0", "Europe/Berlin")
+    planned_by_hand(client, "sundays", "30 2 25-31 3,10 0", "Europe/Berlin")
     text = pages.get(path_of("sundays")).text
     assert text.count("Europe/Berlin") > 1
     assert "does not exist and runs here instead" in text
     assert "comes twice; this is the first" in text
-    assert "made at run time by ann" in text
+    assert "(last changed by ann)" in text
     assert "the next is skipped" in text
 
 
@@ -122,13 +124,13 @@ def test_a_page_shows_the_last_runs_and_the_one_under_way(client: Client, pages:
     text = pages.get(path_of("poll")).text
     assert "The last 30: 29 ran, 1 running" in text
     assert "Usually 2.0 s" in text
-    assert "celery@w1 pid 4242 runs attempt 1" in text
+    assert "on celery@w1 for" in text
     assert "version 7" in text
 
 
 def test_a_job_with_times_from_code_has_a_page(client: Client, pages: FlaskClient) -> None:
     planned_by_code(client, "solar", "asked sunrise")
-    assert "The next times are not known here" in pages.get(path_of("solar")).text
+    assert "The next runs are not known here" in pages.get(path_of("solar")).text
     assert pages.get("/schedules/").status_code == 200
 
 
@@ -236,7 +238,7 @@ def test_starting_a_job_warns_of_a_run_that_goes_on(
     answer = pages.post(f"{path_of('poll')}/trigger", data={"reason": "r"}, headers=OURS)
     assert answer.status_code == 409
     assert f"a new one {told}" in answer.text
-    assert "Stop that one first" in answer.text
+    assert "Stop that run first" in answer.text
     assert audits(client) == []
     answer = pages.post(f"{path_of('poll')}/trigger", data={"warned": "yes"}, headers=OURS)
     assert answer.status_code == 303

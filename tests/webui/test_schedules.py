@@ -139,11 +139,10 @@ def test_without_the_token_nothing_changes(client: Client, stranger: FlaskClient
 
 def test_overdue_runs_are_listed(client: Client, api: FlaskClient, pages: FlaskClient) -> None:
     assert api.get("/api/v1/late").json["items"] == []
-    assert "Overdue" not in pages.get("/schedules/").text
     planned_by_code(client)  # and by no beat
     (late,) = api.get("/api/v1/late").json["items"]
     assert (late["job"], late["state"], late["why"]) == ("poll", "not planned", "no beat leads")
-    assert "not planned, no beat leads" in pages.get("/schedules/").text
+    assert ">overdue</span>" in pages.get("/schedules/").text
 
 
 def test_a_backfill_is_counted_and_then_planned(client: Client, api: FlaskClient) -> None:

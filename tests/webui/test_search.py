@@ -59,9 +59,9 @@ def test_if_only_one_job_is_found_its_page_opens(client: Client, pages: FlaskCli
 
 def test_what_is_not_found_is_repeated_as_text(client: Client, pages: FlaskClient) -> None:
     page = pages.get("/search/?q=<script>").text
-    assert "has “&lt;script&gt;” in its name" in page
+    assert "matches “&lt;script&gt;”" in page
     assert "<script>" not in page
-    assert "Type a part of the name" in pages.get("/search/?q=+").text
+    assert "or part of the name" in pages.get("/search/?q=+").text
 
 
 def test_five_thousand_jobs_are_searched_at_once(client: Client, pages: FlaskClient) -> None:

@@ -12,8 +12,9 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
 from jobguard.operate import people
-from jobguard.runs.records.run import Verdict
-from tests.harness.sample_records import NOW, done, ended, occurrence, queue, run_of
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Open, Verdict
+from tests.harness.sample_records import NOW, done, ended, occurrence, put, queue, run_of
 from tests.harness.stores import Kind
 from tests.webui.conftest import OURS
 from tests.webui.test_schedule_pages import ANN, path_of, planned_by_code, planned_by_hand
@@ -62,14 +63,14 @@ def test_one_choice_holds_on_all_pages(client: Client, pages: FlaskClient) -> No
 def test_two_viewers_see_the_same_first_page_in_their_own_zones(
     client: Client, app: Flask, pages: FlaskClient
 ) -> None:
-    run = run_of(client, "digest", lease=client.grant(600).id)
+    waiting = Open(n=1, r=0, job="digest", nominal=NOW, task="t")
+    put(client, Keys(client.namespace).open(waiting.occurrence), waiting)
     other = app.test_client()
     other.post("/sign-in", data={"token": "a token for tests", "name": "bob"}, headers=OURS)
     choose(pages, "Asia/Kolkata")
     for _ in range(2):
-        assert f"{NOW.astimezone(KOLKATA):%H:%M:%S}." in pages.get("/").text
-        assert f"{NOW:%H:%M:%S}." in other.get("/").text
-    assert run
+        assert f"{NOW.astimezone(KOLKATA):%H:%M}</time>" in pages.get("/").text
+        assert f"{NOW:%H:%M}</time>" in other.get("/").text
 
 
 def test_a_link_to_filtered_runs_means_the_same_for_its_receiver(
@@ -120,7 +121,7 @@ def test_a_schedule_names_its_own_zone_only_where_it_differs(client: Client, pag
     choose(pages, "Europe/Berlin")
     page = pages.get(path_of("nightly")).text
     assert "At 02:30 every day</h2>" in page
-    assert page.count(" 02:30</th>") == 20
+    assert page.count(" 02:30</th>") == 5
 
 
 def test_a_time_in_what_a_task_said_stays_as_it_is(client: Client, pages: FlaskClient) -> None:

@@ -45,7 +45,7 @@ def test_runs_that_wait_are_counted_beside_the_workers(client: Client, pages: Fl
     waits(client, "report", 60)
     shown = pages.get("/workers/").text
     assert "No worker with jobguard is connected" in shown
-    assert "2 runs wait</a>" in shown
+    assert "2 runs are waiting</a>" in shown
     assert "the oldest for" in shown
     assert "2 h" in shown
     assert "and no worker is connected" in shown

@@ -42,6 +42,7 @@ from jobguard_webui.pages import (
 )
 from jobguard_webui.people import People
 from jobguard_webui.proxy_sign_on import ProxySignOn
+from jobguard_webui.shared_reading import expire_after_change
 from jobguard_webui.viewer_zone import viewer_zone
 
 VERSION = version("jobguard")  # which is slow to find
@@ -109,6 +110,7 @@ def build(client: Client | None, token: str | None) -> Flask:
         app.register_blueprint(part.bp)
     compression.install(app)
     app.after_request(_add_headers)
+    app.after_request(expire_after_change)
     app.context_processor(_values_for_every_page)
     return app
 
@@ -143,11 +145,13 @@ def _add_headers(response: Response) -> Response:
 
 def _values_for_every_page() -> dict[str, Any]:
     visitor: Visitor | None = g.get("visitor")
+    may_change = visitor is None or visitor.may_change
     return {
         "version": VERSION,
         "namespace": store().client.namespace,
         "stale_because": stale_because(),
         "visitor": visitor,
         "shown_zone": zone_name(viewer_zone()),
-        "locked": bool(stale_because()) or (visitor is not None and not visitor.may_change),
+        "may_change": may_change,
+        "locked": bool(stale_because()) or not may_change,
     }

@@ -1,18 +1,17 @@
 """Prepare the charts of the pages: their scales, the days of a job's history, and the steps of a run.
 
-The templates draw them as SVG. Each chart stands beside a text or a table with the same numbers.
+The templates draw them as SVG. Each chart comes with a text or a table with the same numbers.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, datetime, timedelta
 
 from flask import Flask
 
 from jobguard import observe
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.runs import RunAttempt
-from jobguard_webui.formats import here
 
 _HOUR = 3600
 _TOPS = (
@@ -38,10 +37,8 @@ def tick(seconds: float) -> str:
 
 
 def day(begins: date) -> str:
-    """Format a day of a job's history, as Thu 24 Dec, 01:00: days in UTC may begin at another hour here."""
-    local = here(datetime(begins.year, begins.month, begins.day, tzinfo=UTC))
-    hour = f"{local:, %H:%M}" if local.hour or local.minute else ""
-    return f"{local:%a} {local.day} {local:%b}{hour}"
+    """Format a day of a job's history, which is a day in UTC, as Thu 24 Dec."""
+    return f"{begins:%a} {begins.day} {begins:%b}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,15 +16,17 @@ from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
 from jobguard.observe import to_json
 from jobguard.operate.audited import begin_request
 from jobguard_webui.auth import OPEN, SAFE, SignedOut, is_api
-from jobguard_webui.freshness import sentence
+from jobguard_webui.freshness import sentence, store
 from jobguard_webui.sent_once import form_key
 
+STORE_IS_DOWN = "The store is unreachable, so no job can start."
 TOO_LARGE = "nothing was changed, because a request may have 64 KiB at most"
 LONG_TEXTS = ("value", "args", "kwargs", "options", "reason")
 """Fields that take long to type. The page shows them, so people can copy them."""
 
 
 def install(app: Flask) -> None:
+    app.jinja_env.globals.update(STORE_IS_DOWN=STORE_IS_DOWN)
     app.before_request(begin_request)
     app.register_error_handler(JobguardError, _library_error)
     app.register_error_handler(HTTPException, _http_error)
@@ -38,6 +40,11 @@ def _library_error(first: JobguardError) -> ResponseReturnValue:
         return _problem(kind, f"{nothing}{error}", current=error_codes.current(error))
     if changes and kind.status >= 500 and request.endpoint not in OPEN:
         return _unsent_form(kind, str(error), unknown=isinstance(error, OutcomeUnknown))
+    if not changes and isinstance(error, Unavailable | OutcomeUnknown):
+        addresses = store().client.urls
+        return render_template(
+            "outage.html", status=kind.status, detail=sentence(str(error)), addresses=addresses
+        ), kind.status
     return _page(kind.status, kind.title, str(error), kind.next_step)
 
 

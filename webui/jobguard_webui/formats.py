@@ -7,8 +7,10 @@ from flask import Flask
 
 from jobguard.config import editable_text
 from jobguard.jobs.time_zones import zone_name
-from jobguard.observe import ConfigEntry, Schedule, job_id, to_json
+from jobguard.observe import ConfigEntry, Run, Schedule, job_id, to_json
 from jobguard.observe.duration_text import duration
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.overdue import LATE
 from jobguard.runs.masking import MASK, masked
 from jobguard_webui.freshness import sentence
 from jobguard_webui.sent_once import form_key
@@ -28,6 +30,9 @@ def install(app: Flask) -> None:
         field,
         shortly,
         roughly,
+        countdown,
+        state_name,
+        seconds_run,
         since,
         ahead,
         lasting,
@@ -40,6 +45,7 @@ def install(app: Flask) -> None:
         unless_secret,
     ):
         app.add_template_filter(each)
+    app.add_template_test(hanging)
     app.jinja_env.globals.update(now=now, MASK=MASK, form_key=form_key)
 
 
@@ -121,8 +127,28 @@ def lasting(moment: datetime) -> str:
 
 
 def roughly(seconds: float) -> str:
-    """Format a duration for a glance: 32 s, 6 min, 2 h 5 min."""
-    return f"{round(seconds / 60)} min" if 90 <= seconds < 3570 else _whole(seconds)
+    """Format a duration for a glance: 0.3 s, 32 s, 6 min, 2 h 5 min."""
+    return f"{round(seconds / 60)} min" if 90 <= seconds < 3570 else duration(seconds)
+
+
+def countdown(seconds: int) -> str:
+    return _whole(seconds) if seconds < 90 else roughly(seconds)
+
+
+def state_name(state: str) -> str:
+    """Return the word that the pages use for a state. A card's text says why a run is overdue."""
+    return "overdue" if state in LATE else "healthy" if state == "well" else state
+
+
+def seconds_run(run: Run) -> float:
+    """Return how long a run took, or how long it has been running."""
+    if run.verdict == "running" and run.started_at:
+        return max((now() - run.started_at).total_seconds(), 0.0)
+    return run.duration_seconds or 0.0
+
+
+def hanging(run: Run, job: JobHealth | None) -> bool:
+    return job is not None and job.state == "hanging" and job.run_id == run.id and not run.ended
 
 
 def _whole(seconds: float) -> str:

@@ -1,6 +1,7 @@
 """Link an attempt of a run to its lines in the place where the operators keep their logs."""
 
 import os
+from datetime import timedelta
 from string import Formatter
 from urllib.parse import quote, urlsplit
 
@@ -9,6 +10,7 @@ from jobguard.observe import Run, RunAttempt
 
 VARIABLE = "JOBGUARD_WEB_LOG_URL"
 _KNOWN = ("job", "task_id", "worker", "host", "started", "ended")
+_ROUND_UP = timedelta(seconds=1)  # so that the link includes the lines of the last second
 
 
 def log_url_from_environment() -> str:
@@ -28,7 +30,7 @@ def log_url_from_environment() -> str:
 
 
 def log_link(url: str, run: Run, attempt: RunAttempt) -> str:
-    """Fill in the address. A run that goes on has no end yet, so `ended` is empty."""
+    """Fill in the address. While the run is running, `ended` is empty."""
     ended = attempt.ended_at or run.finished_at
     facts = {
         "job": run.job,
@@ -36,6 +38,6 @@ def log_link(url: str, run: Run, attempt: RunAttempt) -> str:
         "worker": attempt.worker,
         "host": attempt.host,
         "started": f"{attempt.started_at:%Y-%m-%dT%H:%M:%SZ}",
-        "ended": f"{ended:%Y-%m-%dT%H:%M:%SZ}" if ended else "",
+        "ended": f"{ended + _ROUND_UP:%Y-%m-%dT%H:%M:%SZ}" if ended else "",
     }
     return url.format_map({name: quote(text, safe="") for name, text in facts.items()})

@@ -27,12 +27,15 @@ def end_of_pause(form: Mapping[str, str]) -> datetime | None:
     """Return when a pause ends, or None if it lasts until the job is resumed.
 
     Each button of the form sends another `end`: "2h", a time, "resumed", or "until" for the time in the
-    field of that name. Times are in the `zone` that the page had shown.
+    field of that name. The Enter key sends "enter", which means that time if there is one, and else "2h".
+    Times are in the `zone` that the page had shown.
     """
-    end = form.get("end", "until")
-    if end == "2h":
+    end, typed = form.get("end", ""), form.get("until", "").strip()
+    if end == "2h" or (end == "enter" and not typed):
         return datetime.now(UTC) + timedelta(hours=2)
-    text = form.get("until", "").strip() if end == "until" else end
+    if end == "until" and not typed:
+        raise ConfigurationError("enter the time at which the pause ends")
+    text = typed if end in ("", "until", "enter") else end
     if text in ("", "resumed"):
         return None
     try:

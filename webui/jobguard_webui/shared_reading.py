@@ -1,7 +1,7 @@
 """Read the store once for all who look at the same page.
 
 Each open page asks again every two seconds. So a reading serves all requests of the next second. After that
-second, requests still get the last reading, while a thread reads anew for the next ones. A request waits for
+second, requests still get the last reading, while a thread reads again for the next ones. A request waits for
 a new reading only if the last one is older, as it is when a single page is open.
 """
 
@@ -11,11 +11,13 @@ from contextlib import suppress
 from threading import Lock, Thread
 from typing import Any, Generic, TypeVar
 
-from flask import current_app
+from flask import Flask, current_app
+from werkzeug.wrappers import Response
 
 from jobguard import Client, observe
 from jobguard.errors import JobguardError
 from jobguard.observe.health.overdue import Late, Lateness
+from jobguard.operate.audited import changes_made
 
 T = TypeVar("T")
 
@@ -29,7 +31,8 @@ class SharedReading(Generic[T]):
     def __init__(self, look: Callable[..., T]) -> None:
         self._look = look
         self._reading = Lock()
-        self._last: dict[bool, tuple[float, T]] = {}  # by whether it was stale
+        self._last: dict[bool, tuple[float, float, T]] = {}  # by whether it was stale
+        self._expired_at = float("-inf")
 
     def __call__(self, *, stale: bool = False) -> T:
         age, value = self._known(stale)
@@ -41,13 +44,18 @@ class SharedReading(Generic[T]):
             age, value = self._known(stale)
             return value if value is not None and age < FRESH_S else self._read(stale)
 
+    def expire(self) -> None:
+        """Make the next request wait for a reading that begins after this call."""
+        self._expired_at = time.monotonic()
+
     def _known(self, stale: bool) -> tuple[float, T | None]:
-        at, value = self._last.get(stale, (float("-inf"), None))
-        return time.monotonic() - at, value
+        began, ended, value = self._last.get(stale, (0.0, 0.0, None))
+        return time.monotonic() - ended, value if began > self._expired_at else None
 
     def _read(self, stale: bool) -> T:
+        began = time.monotonic()
         value = self._look(stale=stale)
-        self._last = {stale: (time.monotonic(), value)}
+        self._last = {stale: (began, time.monotonic(), value)}
         return value
 
     def _read_ahead(self, stale: bool) -> None:
@@ -66,6 +74,18 @@ def shared(name: str, make: Callable[[], Callable[..., T]]) -> SharedReading[T]:
         known[name] = SharedReading(make())
     found: SharedReading[T] = known[name]
     return found
+
+
+def expire_all(app: Flask) -> None:
+    for reading in list(app.extensions.get("jobguard_readings", {}).values()):
+        reading.expire()
+
+
+def expire_after_change(response: Response) -> Response:
+    """Let the page that follows a form show what the form has changed."""
+    if changes_made():
+        expire_all(current_app)
+    return response
 
 
 def late_runs(client: Client, **how: Any) -> observe.Page[Late]:

@@ -69,13 +69,16 @@ class Lock(LeaseHolder, frozen=True, kw_only=True):
     """A lock or a run that is held, and the processes that wait for it. A release names its `revision`.
 
     `pool` is that of the worker whose task has the lock, if a release concerns the task. Only a "prefork"
-    worker can stop it. It is "hosts" for a run that a host has started itself.
+    worker can stop it. It is "hosts" for a run that a host has started itself. A semaphore has a `limit`
+    above 1, and each of its `holders` is listed as a lock.
     """
 
     id: str
     name: str
     kind: Literal["lock", "run"]
     revision: int
+    limit: int = 1
+    holders: int = 1
     waiters: int = 0
     waiting: list[Holder] = []
     nominal_time: datetime | None = None
@@ -231,6 +234,8 @@ def named_locks(keys: Keys, key: bytes, queue: Sequence[KeyValue], pools: Mappin
             name=keys.parts(key)[1],
             kind="lock",
             revision=held.fencing_token,
+            limit=most,
+            holders=min(len(queue), most),
             waiters=len(waiting),
             waiting=waiting,
             # A worker does not stop a scheduled run that has lost only its task's lock.

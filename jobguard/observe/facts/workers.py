@@ -16,7 +16,8 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     """A Celery worker that guards its tasks, and the runs and locks that its tasks hold.
 
     `since` is when it last connected to the store. `concurrency` is how many tasks it runs at a time, or 0 if
-    that is not known. `escaping` names tasks that were seen to run past the guard there.
+    that is not known. `escaping` names tasks that were seen to run past the guard there. `queues` is null
+    if the worker is too old to report which it consumes.
     """
 
     worker: str
@@ -28,6 +29,7 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     concurrency: int = 0
     escaping: list[str] = []
     holds: list[Lock] = []
+    queues: list[str] | None = None
 
 
 def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
@@ -49,6 +51,7 @@ def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
             version=each.version,
             pool=each.pool,
             concurrency=each.concurrency,
+            queues=None if each.queues is None else list(each.queues),
             escaping=list(each.escaping),
             holds=held.get(each.worker, []),
         )

@@ -104,6 +104,9 @@ class HealthCheck:
         """Where the leading beat was at the last look, or an empty text if none led."""
         return self._lateness.leader
 
+    def definition(self, job: str) -> StoredSchedule | None:
+        return self._lateness.definition(job)
+
     def look(self, *, stale: bool = False) -> Page[JobHealth]:
         """Return how all planned jobs stand: the urgent ones first, then other troubled ones, by name."""
         lateness, summaries = self._lateness, self._summaries

@@ -16,7 +16,7 @@ from jobguard.observe.views.job_days import LastDays, last_days
 from jobguard.runs.keys import Keys
 
 LAST_RUNS = 30
-NEXT_TIMES = 20
+NEXT_TIMES = 5
 JOBS_MAX = 50  # each is a range in one transaction, which may have 128 operations
 
 

@@ -2,13 +2,15 @@
 
 import time
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
-from heapq import nsmallest
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from heapq import heapify, heappop, nsmallest
 from typing import Generic, TypeVar
 
 import msgspec
 
 from jobguard.client import Client
+from jobguard.jobs.times import times_of, upcoming
 from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.cluster import Cluster, cluster
 from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_locks, with_leases
@@ -28,6 +30,7 @@ REFUSALS_READ = 100
 SHOWN = 6
 _KEPT_S_MAX = 5.0
 NEXT = 8
+_FREQUENT_MAX = 500  # how many frequent jobs are passed over in search of others
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,6 +51,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     leaders: list[Leader]
     running: list[Run]
     next: list[JobHealth]  # whose next runs are due first
+    frequent_left_out: bool = False  # of `next`
     rejected: list[Refusal]
     locks: list[Lock]
     cluster: Cluster
@@ -121,6 +125,7 @@ class FirstPage:
             lambda: last_hours(client, concerns, runs, due, now, stale=stale),
             about=(stale, [each.jobs for each in concerns]),
         )
+        up_next, frequent_left_out = _next(self._health, health, now)
         return Overview(
             headline=headline(concerns, len(health)),
             attention=concerns,
@@ -136,7 +141,8 @@ class FirstPage:
             workers=snapshot.counts[-1],
             leaders=with_leases(client, leaders, stale),
             running=_longest(runs),
-            next=_next(health, now),
+            next=up_next,
+            frequent_left_out=frequent_left_out,
             rejected=read_refusals(refused)[:SHOWN],
             locks=with_leases(client, [each for each in locks if each.kind == "lock"][:SHOWN], stale),
             cluster=store,
@@ -147,9 +153,25 @@ class FirstPage:
         )
 
 
-def _next(jobs: Sequence[JobHealth], now: datetime) -> list[JobHealth]:
+def _next(check: HealthCheck, jobs: Sequence[JobHealth], now: datetime) -> tuple[list[JobHealth], bool]:
+    """Return the jobs that are due next, and whether frequent ones were left out to make room for others."""
     due = [(each.due_next, each.job, each) for each in jobs if each.due_next and each.due_next > now]
-    return [each for _, _, each in nsmallest(NEXT, due)]
+    heapify(due)
+    rare: list[tuple[datetime, str, JobHealth]] = []
+    frequent: list[tuple[datetime, str, JobHealth]] = []
+    while due and len(rare) < NEXT and len(frequent) < _FREQUENT_MAX:
+        first = heappop(due)
+        schedule = check.definition(first[1])
+        (frequent if schedule and _is_frequent(schedule.fingerprint) else rare).append(first)
+    room = NEXT - len(rare)
+    return [each for _, _, each in sorted(rare + frequent[:room])], bool(rare and frequent[room:])
+
+
+@lru_cache(maxsize=1024)
+def _is_frequent(fingerprint: str) -> bool:
+    """Return whether a job runs several times an hour."""
+    times = upcoming(times_of(fingerprint), datetime.now(UTC), 3)
+    return len(times) == 3 and times[2] - times[0] <= timedelta(hours=1)
 
 
 def _longest(runs: Sequence[Run]) -> list[Run]:

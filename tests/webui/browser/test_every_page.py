@@ -65,10 +65,10 @@ def test_ticked_jobs_stay_ticked_while_the_page_updates_itself(client: Client, t
         schedules.add(client, job, schedules.Definition(task="t", cron=NOT_SOON), actor=ANN)
     tab.goto("/schedules/")
     expect(tab.get_by_role("button", name="Pause…")).to_be_hidden()
-    tab.get_by_label("Tick digest").check()
-    tab.get_by_role("heading", name="Schedules").click()  # takes the focus from the box
+    tab.get_by_label("Select digest").check()
+    tab.get_by_role("heading", name="Jobs").click()  # takes the focus from the box
     for _ in range(2):  # the second one is sent after the first was shown
         tab.wait_for_event("response", lambda answer: answer.url.endswith("/schedules/"))
-    expect(tab.get_by_label("Tick digest")).to_be_checked()
+    expect(tab.get_by_label("Select digest")).to_be_checked()
     tab.get_by_role("button", name="Run now…").click()
     expect(tab.get_by_role("heading", name="Start digest")).to_be_visible()

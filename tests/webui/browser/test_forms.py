@@ -37,7 +37,7 @@ def test_a_pause_of_two_hours_takes_three_clicks(
 ) -> None:
     planned(client, "digest")
     with signed_in(app, browser, java_script_enabled=scripts) as tab:
-        tab.get_by_role("link", name="Schedules", exact=True).click()
+        tab.get_by_role("link", name="Jobs", exact=True).click()
         tab.get_by_role("rowheader").get_by_role("link", name="digest").click()
         tab.get_by_label("Reason to pause").fill("mail server moves")
         tab.get_by_role("button", name="Pause for 2 hours").click()
@@ -51,11 +51,11 @@ def test_a_pause_of_two_hours_takes_three_clicks(
 def test_until_eight_means_eight_where_the_viewer_is(client: Client, app: Flask, browser: Browser) -> None:
     planned(client, "digest")
     with signed_in(app, browser, timezone_id="Pacific/Auckland") as tab:
-        tab.get_by_role("link", name="Schedules", exact=True).click()
+        tab.get_by_role("link", name="Jobs", exact=True).click()
         tab.get_by_role("rowheader").get_by_role("link", name="digest").click()
         tab.get_by_label("Reason to pause").fill("mail server moves")
         tab.get_by_role("button", name="Until 08:00").click()
-        expect(tab.get_by_text("08:00. What runs already goes on")).to_be_visible()
+        expect(tab.get_by_text("08:00. A run that has started continues")).to_be_visible()
     until = observe.schedule(client, "digest").paused_until
     assert until is not None
     assert f"{until.astimezone(AUCKLAND):%H:%M}" == "08:00"
@@ -77,16 +77,16 @@ def test_a_pause_works_by_keyboard_alone(client: Client, tab: Page) -> None:
 def test_a_run_that_begins_meanwhile_is_named_before_the_job_is_started(client: Client, tab: Page) -> None:
     planned(client, "digest")
     tab.goto(f"/schedules/{observe.job_id('digest')}")
-    expect(tab.get_by_text("What runs now")).to_be_hidden()
+    expect(tab.get_by_role("heading", name="Running")).to_be_hidden()
     run_of(client, "digest", lease=client.grant(600).id)
     expect(tab.get_by_text("by the job's policy a new one is skipped")).to_be_visible()
-    expect(tab.get_by_text("What runs now")).to_be_visible()
-    tab.get_by_role("link", name="Stop that one first").click()
+    expect(tab.get_by_role("heading", name="Running")).to_be_visible()
+    tab.get_by_role("link", name="Stop that run first").click()
     expect(tab.get_by_label("Run it again as attempt 2")).to_be_checked()
     tab.get_by_label("Reason").fill("it hangs")
     tab.get_by_label("Type the name to confirm").fill("digest")
-    tab.get_by_role("button", name="Release digest").click()
-    expect(tab.get_by_text("digest was taken from worker-1 pid 4242")).to_be_visible()
+    tab.get_by_role("button", name="Stop digest").click()
+    expect(tab.get_by_text("The run was taken from worker-1 pid 4242")).to_be_visible()
 
 
 def test_a_release_works_again_by_itself_once_the_store_does(browser: Browser, tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ def test_a_release_works_again_by_itself_once_the_store_does(browser: Browser, t
             tab.get_by_label("Reason").fill("stuck")
             tab.get_by_label("Type the name to confirm").fill("nightly")
             tab.get_by_role("button", name="Release nightly").click()
-            expect(tab.get_by_text("nightly was taken from host-0 pid 100")).to_be_visible()
+            expect(tab.get_by_text("nightly was released")).to_be_visible()
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
@@ -140,3 +140,46 @@ def test_dates_with_seconds_can_be_changed_to_full_minutes(client: Client, tab: 
     tab.get_by_label("End date").fill("2199-03-01T06:00")
     tab.get_by_role("button", name="See what changes").click()
     expect(tab.get_by_text("until Fri 2199-03-01 06:00")).to_be_visible()
+
+
+def test_enter_in_the_field_for_another_time_pauses_until_then(client: Client, tab: Page) -> None:
+    planned(client, "digest")
+    tab.goto(f"/schedules/{observe.job_id('digest')}")
+    tab.get_by_role("link", name="Pause…").click()
+    expect(tab.get_by_label("Reason to pause")).to_be_focused()
+    tab.keyboard.type("mail server moves")
+    tab.get_by_text("Until another time").click()
+    tab.get_by_label("Until", exact=True).fill("2199-01-02T09:00")
+    tab.get_by_label("Until", exact=True).press("Enter")
+    expect(tab.get_by_text("digest is paused until Wed 2199-01-02 09:00")).to_be_visible()
+
+
+def test_one_box_selects_all_jobs(client: Client, tab: Page) -> None:
+    for job in ("billing", "digest"):
+        planned(client, job)
+    tab.goto("/schedules/")
+    expect(tab.get_by_label("Select digest")).to_be_visible(timeout=30_000)
+    tab.get_by_label("Select all jobs").check()
+    tab.get_by_role("button", name="Pause…").click()
+    expect(tab.get_by_role("heading", name="Pause 2 jobs")).to_be_visible()
+
+
+def test_open_pages_say_that_the_store_is_down_and_recover(browser: Browser, tmp_path: Path) -> None:
+    with running("jobguard", tmp_path, 1, SURVIVES_KILLS["jobguard"]) as cluster:
+        app = create_app(Client(cluster.endpoints, timeout=STORE_TIMEOUT_S), token=TOKEN)
+        with signed_in(app, browser) as tab:
+            said = "The store is unreachable, so no job can start."
+            expect(tab.get_by_role("heading", name="No jobs yet")).to_be_visible(timeout=60_000)
+            cluster.nodes[0].kill()
+            expect(tab.get_by_text(said)).to_be_visible(timeout=60_000)
+            expect(tab).to_have_title("Store unreachable · jobguard")
+            expect(tab.get_by_text("store nodes up")).to_be_hidden()
+            assert violations(tab) == []
+            other = tab.context.new_page()
+            other.goto("/cluster/")
+            expect(other.get_by_role("heading", name=said)).to_be_visible()
+            assert violations(other) == []
+            cluster.nodes[0].start()
+            expect(other.get_by_role("heading", name="Members")).to_be_visible(timeout=60_000)
+            expect(tab.get_by_text("store nodes up")).to_be_visible(timeout=60_000)
+            expect(tab).to_have_title("Now · jobguard")

@@ -1,4 +1,4 @@
-"""The first page in a real browser: few clicks mend what is wrong, also by keyboard and on a phone."""
+"""The first page in a real browser: few clicks fix what is wrong, also by keyboard and on a phone."""
 
 from datetime import timedelta
 
@@ -46,7 +46,7 @@ def test_sixty_failed_jobs_run_again_with_two_clicks(client: Client, tab: Page, 
     tab.reload()
     tab.get_by_role("link", name="Run all 60 again…").click()
     expect(tab.get_by_role("checkbox", checked=True)).to_have_count(60)
-    tab.get_by_role("button", name="Run the ticked jobs again").click()
+    tab.get_by_role("button", name="Run the selected jobs again").click()
     expect(tab.get_by_role("status").filter(has_text="60 runs start again now")).to_be_visible()
     opened = client.prefix(Keys(client.namespace).prefix("open")).kvs
     assert len({decode(kv.value, Open).job for kv in opened}) == 60
@@ -59,15 +59,15 @@ def test_a_hanging_job_is_one_click_from_its_release(client: Client, tab: Page) 
         "No beat leads, so no job is planned. 2 problems need attention."
     )
     card = tab.get_by_role("article", name="digest")
-    expect(card).to_contain_text("One later run was skipped, because the run due")
-    expect(card).to_contain_text("It usually takes 2 s.")
-    card.get_by_role("link", name="Only stop it…").focus()
+    expect(card).to_contain_text("One later run was skipped.")
+    expect(card).to_contain_text("It usually takes 2.0 s.")
+    card.get_by_role("link", name="Stop…").focus()
     tab.keyboard.press("Enter")
-    expect(tab.get_by_role("button", name="Release digest")).to_be_visible()
+    expect(tab.get_by_role("button", name="Stop digest")).to_be_visible()
 
 
 def test_the_page_updates_itself_and_counts_in_the_title(client: Client, tab: Page) -> None:
-    expect(tab).to_have_title("(1) Now · jobguard")
+    expect(tab).to_have_title("Now · jobguard")
     fail(client, "digest", error="no route to host")
     expect(tab).to_have_title("(2) Now · jobguard")
     expect(tab.get_by_role("article", name="digest")).to_be_visible()

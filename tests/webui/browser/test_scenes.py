@@ -16,6 +16,7 @@ from jobguard.runs.job_summary import Day, JobDays
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Open, Verdict
+from jobguard.runs.records.worker import Worker, task_digests
 from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
 from tests.webui.browser.conftest import signed_in
@@ -87,7 +88,7 @@ def operator(
 
 @pytest.fixture
 def night(client: Client) -> None:
-    """The digest hangs, three jobs failed for one reason, and a run waits for a worker."""
+    """The digest hangs, three jobs failed for one reason, and no worker consumes the queue of a run."""
     keys = Keys(client.namespace)
     for job in ("digest", "billing.a", "billing.b", "billing.c", "report"):
         schedules.add(client, job, NIGHTLY, actor=ANN)
@@ -103,6 +104,11 @@ def night(client: Client) -> None:
     hangs = encode(msgspec.structs.replace(decode(kv.value, Active), since=NOW - timedelta(hours=24)))
     client.txn(success=[put_op(keys.active(run), hangs, kv.lease), put_op(keys.running(run), hangs)])
     waiting = Open(n=1, r=0, job="report", nominal=NOW - timedelta(hours=2), task="t", published=1)
+    waiting = msgspec.structs.replace(waiting, queue="reports")
+    idle = Worker(
+        worker="celery@w1", host="w1", pid=1, since=NOW, queues=("celery",), tasks=task_digests(["t"])
+    )
+    put(client, keys.worker(idle.worker), idle)
     put(client, keys.open(waiting.occurrence), waiting)
     today = datetime.now(UTC).date()
     days = [
@@ -118,29 +124,29 @@ def why_did_it_fail(operator: Operator, client: Client) -> int:
 
 
 def stop_what_hangs(operator: Operator, client: Client) -> int:
-    operator.sees("is still running on")
-    operator.press(operator.link("Stop it, and run it again"))
+    operator.sees("has been running on")
+    operator.press(operator.link("Stop and rerun"))
     operator.write("Reason", "it hangs")
     operator.write("Type the name to confirm", "digest")
-    operator.press(operator.button("Release digest"))
-    operator.sees("digest was taken from")
+    operator.press(operator.button("Stop digest"))
+    operator.sees("The run was taken from")
     assert [each.verdict for each in observe.runs(client, job="digest", limit=1).items][:1] == ["waiting"]
     return 2
 
 
 def run_all_again_that_failed_for_one_reason(operator: Operator, client: Client) -> int:
     operator.press(operator.link("Run all 3 again"))
-    operator.press(operator.button("Run the ticked jobs again"))
+    operator.press(operator.button("Run the selected jobs again"))
     operator.sees("3 runs start again now")
     return 2
 
 
 def pause_for_two_hours(operator: Operator, client: Client) -> int:
-    operator.press(operator.link("Pause the job"))
+    operator.press(operator.link("Pause…"))
     operator.write("Reason to pause", "mail moves")
     operator.press(operator.button("Pause for 2 hours"))
     operator.sees("is paused until")
-    return 3
+    return 2
 
 
 def see_what_failed_last_night(operator: Operator, client: Client) -> int:
@@ -161,20 +167,21 @@ def see_whether_a_job_gets_slower(operator: Operator, client: Client) -> int:
 
 
 def see_why_nothing_runs(operator: Operator, client: Client) -> int:
-    operator.press(operator.link("0 workers"))
-    operator.sees("for a worker, the oldest for 2 h")
+    operator.press(operator.link("Why does it not start?"))
+    operator.sees("No worker consumes queue 'reports'.")
+    operator.sees("known to celery@w1")
     return 1
 
 
-def stop_everything_and_go_on(operator: Operator, client: Client) -> int:
-    operator.press(operator.link("Schedules"))
+def pause_everything_and_resume(operator: Operator, client: Client) -> int:
+    operator.press(operator.tab.get_by_role("link", name="Jobs", exact=True))
     operator.press(operator.link("Pause many"))
     operator.write("Reason", "new database")
     operator.press(operator.button("Until resumed"))
     operator.sees("5 jobs are paused until you resume it")
     assert len(observe.schedules(client, paused=True).items) == 5
     operator.press(operator.button("Resume these 5"))
-    operator.sees("5 jobs are planned again")
+    operator.sees("5 jobs are resumed")
     assert observe.schedules(client, paused=True).items == []
     return 4
 
@@ -209,7 +216,7 @@ SCENES: list[Callable[[Operator, Client], int]] = [
     see_what_runs_next,
     see_whether_a_job_gets_slower,
     see_why_nothing_runs,
-    stop_everything_and_go_on,
+    pause_everything_and_resume,
     move_a_job_by_two_hours_and_take_it_back,
 ]
 

@@ -33,11 +33,13 @@ class Released(msgspec.Struct, frozen=True, kw_only=True):
 @operation()
 def index(
     name: Annotated[str, msgspec.Meta(description="Only the locks of exactly this name.")] | None = None,
+    containing: Annotated[str, msgspec.Meta(description="Only the locks with this in their name.")]
+    | None = None,
     limit: Limit = 50,
     cursor: Cursor | None = None,
 ) -> observe.Page[observe.Lock]:
     """List held locks and running jobs, by name."""
-    return read(observe.locks, name=name, limit=limit, cursor=cursor)
+    return read(observe.locks, name=name, containing=containing, limit=limit, cursor=cursor)
 
 
 @bp.get("/<id>")

@@ -1,4 +1,4 @@
-"""The page that starts runs again which ended badly for one reason. It first shows what will run."""
+"""The page that repeats runs that went wrong for one reason. It first shows what will run."""
 
 from contextlib import suppress
 
@@ -17,7 +17,7 @@ bp = Blueprint("again", __name__, url_prefix="/again")
 
 @bp.get("/")
 def preview() -> ResponseReturnValue:
-    """Show one run that has ended, or all jobs that are in trouble for the same reason as one job."""
+    """Show one run that has ended, or all jobs that have the same problem as one job."""
     if id := request.args.get("run"):
         return _preview_one(read(observe.run, id))
     job, view = observe.job_of(request.args.get("job", "")), read(first_page)
@@ -48,9 +48,9 @@ def start() -> ResponseReturnValue:
         with suppress(observe.NotFound):  # the job was removed meanwhile
             started += run_again(store().client, run, actor=by_form()) is not None
     if not asked:
-        flash("Nothing was started, because no run was ticked.", "warn")
+        flash("Nothing was started, because no run was selected.", "warn")
     if left := len(asked) - started:
-        flash(f"{left} of {len(asked)} runs were started again before, or are gone.", "warn")
+        flash(f"{left} of {len(asked)} runs had already been repeated, or are gone.", "warn")
     if started:
         many = f"{started} runs start" if started > 1 else "The run starts"
         flash(f"{many} again now. Each job leaves this page when its run has succeeded.", "good")

@@ -1,5 +1,7 @@
 """The page Audit: who changed what, when and why."""
 
+from itertools import groupby
+
 from flask import Blueprint, render_template, request
 from flask.typing import ResponseReturnValue
 
@@ -14,4 +16,12 @@ def index() -> ResponseReturnValue:
     about, by = request.args.get("about", "").strip(), request.args.get("by", "").strip()
     cursor = request.args.get("cursor")
     page = read(observe.audit, about=about or None, by=by or None, cursor=cursor)
-    return render_template("audit/index.html", page=page, about=about, by=by, cursor=cursor)
+    rows = [list(together) for _, together in groupby(page.items, _row)]
+    return render_template("audit/index.html", page=page, rows=rows, about=about, by=by, cursor=cursor)
+
+
+def _row(entry: observe.Entry) -> object:
+    """Return what is equal for entries that share a row, as the jobs of one deploy do."""
+    if entry.action in ("install", "withdraw"):
+        return entry.action, entry.by, entry.reason, entry.at.replace(second=0, microsecond=0)
+    return entry

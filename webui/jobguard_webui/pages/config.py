@@ -15,6 +15,7 @@ from jobguard_webui.hidden_numbers import hidden_number
 bp = Blueprint("config", __name__, url_prefix="/config")
 
 PAGE = 100
+HISTORY = 20
 
 
 @bp.get("/")
@@ -67,6 +68,14 @@ def _page(key: str, text: str | None = None, *, changed: bool = False, refused: 
         if not key:
             raise BadRequest("a value needs a key, such as digest/sender") from None
         entry = None
+    changes = read(observe.config_history, key, limit=HISTORY).items
     return render_template(
-        "config/show.html", key=key, entry=entry, text=text, changed=changed, refused=refused, actor=actor()
+        "config/show.html",
+        key=key,
+        entry=entry,
+        history=[each for each in changes if each.key == key],
+        text=text,
+        changed=changed,
+        refused=refused,
+        actor=actor(),
     )

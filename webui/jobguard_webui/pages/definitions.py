@@ -1,4 +1,4 @@
-"""The pages that make, change and remove a schedule. They show what would change before anything does."""
+"""The pages that add, change and remove a job. They show what would change before anything does."""
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -71,7 +71,7 @@ def change(id: str) -> ResponseReturnValue:
     try:
         plan = observe.schedule(store().client, job)
     except observe.NotFound:
-        gone = WrongField("job", f"{job} was removed meanwhile; if you go on, you make it again")
+        gone = WrongField("job", f"{job} was removed meanwhile; if you continue, you add it again")
         return _form(None, MultiDict([*form.items(multi=True), ("job", job)]), wrong=gone), 412
     return _answer(plan, form)
 
@@ -147,7 +147,7 @@ def _save(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
         job, wanted = _wanted(plan, form)
         if plan is None:
             now = schedules.add(client, job, wanted, actor=who)
-            flash(f"{job} is planned. No deploy removes it.", "good")
+            flash(f"{job} was added. A deploy does not remove it.", "good")
         else:
             now = schedules.change(client, job, wanted, actor=who, revision=_revision(plan, form))
             back = url_for("definitions.edit", id=now.id, back=now.revision - 1)

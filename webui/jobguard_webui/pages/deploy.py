@@ -29,7 +29,7 @@ def roll_back() -> ResponseReturnValue:
     except DeployChanged as changed:
         return _page(str(version), changed=str(changed)), 412
     if done:
-        flash(f"The schedule of version {version} comes into force once one of its beats leads.", "good")
+        flash(f"The schedule of version {version} becomes active once one of its beats leads.", "good")
     else:
         flash(f"Nothing had to be changed for version {version}.", "warn")
     return redirect(url_for("deploy.show"), code=303)
@@ -58,5 +58,5 @@ def _objection(asked: str, now: observe.Deploy, newest: int) -> str:
     if not asked.isdecimal() or len(asked) > VERSION_DIGITS:
         return "a whole number is needed"
     if int(asked) == now.version:
-        return f"version {now.version} is in force already"
-    return f"version {asked} comes into force by itself, because it is new" if int(asked) > newest else ""
+        return f"version {now.version} is already active"
+    return f"version {asked} becomes active by itself, because it is new" if int(asked) > newest else ""

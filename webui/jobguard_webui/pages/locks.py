@@ -10,6 +10,7 @@ from jobguard.operate import release_holders
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.freshness import read, stale_because, store
 from jobguard_webui.hidden_numbers import hidden_number
+from jobguard_webui.shared_reading import first_page
 
 bp = Blueprint("locks", __name__, url_prefix="/locks")
 
@@ -21,7 +22,12 @@ IDLE = ("gone", "waiting")
 def index() -> ResponseReturnValue:
     name, cursor = request.args.get("name", "").strip(), request.args.get("cursor")
     page = read(observe.locks, containing=name or None, cursor=cursor)
-    return render_template("locks/index.html", page=page, filter=name, cursor=cursor)
+    elections = [
+        each
+        for each in read(observe.leaders).items
+        if each.election != "beat" and name.casefold() in each.election.casefold()
+    ]
+    return render_template("locks/index.html", page=page, elections=elections, filter=name, cursor=cursor)
 
 
 @bp.get("/<id>")
@@ -46,30 +52,34 @@ def release(id: str) -> ResponseReturnValue:
         )
     except release_holders.HolderChanged as changed:
         return _page(changed.now, form, changed=True), 412
-    flash(f"{lock.name} was taken from {lock.where}. The audit log has your reason.", "good")
     if lock.run_id:
+        flash(f"The run was taken from {lock.where}. {release_holders.effect_on_process(lock)}", "good")
         return redirect(url_for("runs.show", id=lock.run_id), code=303)
+    flash(f"{lock.name} was released. {lock.where} no longer holds it.", "good")
     return redirect(url_for("locks.index"), code=303)
 
 
 def _objection(lock: observe.Lock, form: Mapping[str, str]) -> str:
+    nothing, noun = ("Nothing was stopped", "job") if lock.kind == "run" else ("Nothing was released", "lock")
     if stale_because():
-        return "Nothing was released: the store has no leader, so it is not known who holds this lock."
+        return f"{nothing}: the store has no leader, so the holder is not known."
     if not form.get("reason", "").strip():
-        return "Nothing was released: a reason is needed."
+        return f"{nothing}: a reason is needed."
     if lock.kind == "run" and form.get("then") not in ("end", "rerun"):
-        return "Nothing was released: choose whether the run ends or runs again."
+        return f"{nothing}: choose whether the run ends or runs again."
     if lock.liveness not in IDLE and form.get("confirmation", "").strip() != lock.name.strip():
-        return "Nothing was released: the name typed to confirm is not the lock's name."
+        return f"{nothing}: the name typed to confirm is not the {noun}'s name."
     return ""
 
 
 def _page(
     lock: observe.Lock, given: Mapping[str, str] | None = None, *, refused: str = "", changed: bool = False
 ) -> str:
+    health = read(first_page).troubled.get(lock.name) if lock.run_id else None
     return render_template(
         "locks/show.html",
         lock=lock,
+        hanging=health if health and (health.state, health.run_id) == ("hanging", lock.run_id) else None,
         assessment=_assessment(lock),
         effect=release_holders.effect_on_process(lock),
         given={} if changed else given or {},
@@ -90,6 +100,6 @@ def _assessment(lock: observe.Lock) -> str:
         case "gone":
             return "The lease has expired. The lock is about to be free by itself."
         case "waiting":
-            return "No process runs it now. Until it ends, other runs of its job are skipped or wait."
+            return "No process is running it. Until it ends, other runs of its job are skipped or wait."
         case "unknown":
             return "It is not known whether the holder is alive: its lease cannot be read now."

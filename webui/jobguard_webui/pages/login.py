@@ -3,8 +3,10 @@
 from flask import Blueprint, redirect, render_template, request, session, url_for
 from flask.typing import ResponseReturnValue
 
+from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard_webui import auth
 from jobguard_webui.auth import safe_target
+from jobguard_webui.errors import STORE_IS_DOWN
 
 bp = Blueprint("session", __name__)
 
@@ -17,17 +19,19 @@ def sign_in() -> ResponseReturnValue:
 @bp.post("/sign-in")
 def open_session() -> ResponseReturnValue:
     form = request.form
-    if not auth.sign_in(form.get("token", ""), form.get("name", "")):
-        return (
-            render_template(
-                "session/sign_in.html",
-                next=form.get("next", ""),
-                name=form.get("name", ""),
-                refused="This is not the token of this server, and no person has it.",
-            ),
-            403,
-        )
+    try:
+        if not auth.sign_in(form.get("token", ""), form.get("name", "")):
+            return _refuse("This token is not valid here."), 403
+    except (Unavailable, OutcomeUnknown):
+        return _refuse(f"{STORE_IS_DOWN} Personal tokens cannot be checked until it is back."), 503
     return redirect(safe_target(form.get("next")), code=303)
+
+
+def _refuse(why: str) -> str:
+    form = request.form
+    return render_template(
+        "session/sign_in.html", next=form.get("next", ""), name=form.get("name", ""), refused=why
+    )
 
 
 @bp.post("/sign-out")

@@ -1,4 +1,4 @@
-"""The pages that pause, resume or start many jobs at once, for example for a maintenance."""
+"""The pages that pause, resume or start many jobs at once, for example for maintenance."""
 
 from collections.abc import Callable, Mapping
 
@@ -26,7 +26,7 @@ def show() -> ResponseReturnValue:
 
 @bp.post("/ticked")
 def ask() -> ResponseReturnValue:
-    """Say what happens to the jobs that were ticked on the page Schedules. This changes nothing yet."""
+    """Say what happens to the jobs that were selected in the list of jobs. This changes nothing yet."""
     act = request.form.get("act")
     if act not in ("pause", "resume", "start"):
         raise BadRequest("the form does not say what to do with the jobs")
@@ -52,13 +52,13 @@ def pause() -> ResponseReturnValue:
     form, who, seen = request.form, by_form(), seen_revision(request.form)
     try:
         if "job" not in form:
-            raise ConfigurationError("no job is ticked")
+            raise ConfigurationError("no job is selected")
         until = end_of_pause(form)
         done = _each(lambda job: schedules.pause(store().client, job, actor=who, until=until, revision=seen))
     except ConfigurationError as wrong:
         return _page(form, refused=sentence(f"Nothing was paused: {wrong}")), 422
     if done:
-        flash(f"{_jobs(done)} paused {in_words(until)}. What runs already goes on.", "good")
+        flash(f"{_jobs(done)} paused {in_words(until)}. Runs that have started continue.", "good")
     return redirect(url_for("maintenance.show", name=request.args.get("name")), code=303)
 
 
@@ -66,12 +66,12 @@ def pause() -> ResponseReturnValue:
 def resume() -> ResponseReturnValue:
     who, seen = by_form(), seen_revision(request.form)
     if done := _each(lambda job: schedules.resume(store().client, job, actor=who, revision=seen)):
-        flash(f"{_jobs(done)} planned again, from the next time on.", "good")
+        flash(f"{_jobs(done)} resumed.", "good")
     return redirect(url_for("maintenance.show"), code=303)
 
 
 def _each(act: Callable[[str], object]) -> int:
-    """Call `act` for each job that was ticked, and return how many it has changed.
+    """Call `act` for each job that was selected, and return how many it has changed.
 
     Say how many jobs were left alone, because they were removed or paused after the page was read.
     """
@@ -87,7 +87,7 @@ def _each(act: Callable[[str], object]) -> int:
         except KeyReused:  # the form was sent before with another reason, and then this job was started
             done += 1
     if gone:
-        flash(f"{_jobs(gone)} not planned any more.", "warn")
+        flash(f"{_jobs(gone)} no longer there.", "warn")
     if newer:
         keep = "One job keeps" if newer == 1 else f"{newer} jobs keep"
         flash(f"{keep} a newer pause, which this page had not shown.", "warn")

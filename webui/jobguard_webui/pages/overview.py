@@ -1,6 +1,6 @@
-"""The first page, Now: what is wrong and what mends it, what runs, and what is due next."""
+"""The first page, Now: what is wrong and what fixes it, what is running, and what is due next."""
 
-from flask import Blueprint, current_app, render_template, request
+from flask import Blueprint, current_app, g, render_template, request
 from flask.typing import ResponseReturnValue
 from markupsafe import Markup
 
@@ -15,16 +15,21 @@ bp = Blueprint("overview", __name__)
 @bp.get("/")
 def show() -> ResponseReturnValue:
     view = read(first_page)
-    return render_template("overview.html", view=view, content=_content(view))
+    return render_template("overview.html", view=view, is_new=_is_new(view), content=_content(view))
+
+
+def _is_new(view: observe.Overview) -> bool:
+    """Return whether no app uses this namespace yet. Then it is no problem that no beat leads."""
+    return not view.jobs and [each.state for each in view.attention] == ["no leader"]
 
 
 def _content(view: observe.Overview) -> Markup:
-    """Return what is the same for all who look at this reading in one time zone, and render it only once."""
-    about = (request.script_root, stale_because(), viewer_zone())
+    """Render once what is the same for all visitors with one time zone and the same rights."""
+    about = (request.script_root, stale_because(), viewer_zone(), g.visitor.may_change)
     last, rendered = current_app.extensions.get("jobguard_first_page", (None, {}))
     if last is not view:
         rendered = {}
         current_app.extensions["jobguard_first_page"] = (view, rendered)
     if about not in rendered:
-        rendered[about] = Markup(render_template("overview_content.html", view=view))
+        rendered[about] = Markup(render_template("overview_content.html", view=view, is_new=_is_new(view)))
     return Markup(rendered[about])

@@ -8,9 +8,11 @@ from werkzeug.exceptions import BadRequest
 
 from jobguard import observe
 from jobguard.jobs.time_zones import zone_called
+from jobguard.observe.views.repeats import successful_repeats
 from jobguard_webui.charts import steps
 from jobguard_webui.freshness import read
 from jobguard_webui.log_links import log_link
+from jobguard_webui.shared_reading import first_page
 
 bp = Blueprint("runs", __name__, url_prefix="/runs")
 
@@ -43,6 +45,8 @@ def index() -> ResponseReturnValue:
         | ({"verdict": verdicts} if verdicts else {}),
         since=since,
         until=until,
+        repeats=read(successful_repeats, page.items),
+        troubled=read(first_page).troubled,
         jobs=read(observe.job_names, limit=SUGGESTED_MAX),
         verdicts=observe.VERDICTS,
     )

@@ -1,4 +1,4 @@
-"""The pages of the schedules, with forms to pause, resume and start a job.
+"""The list of jobs, and the page of one job, with forms to pause, resume and start a job.
 
 Pause and resume are two forms and not one switch. So if two operators pause a job at once, it stays paused.
 """
@@ -10,35 +10,37 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
+from jobguard.observe.views.repeats import successful_repeats
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.freshness import read, sentence, store
 from jobguard_webui.hidden_numbers import seen_revision
+from jobguard_webui.job_list import ORDERS, STATES, page_of
 from jobguard_webui.pause_form import end_of_pause, in_words, pause_ends
 from jobguard_webui.sent_once import SENT_BEFORE, is_sent_first
 from jobguard_webui.shared_reading import first_page
 
 bp = Blueprint("schedules", __name__, url_prefix="/schedules")
 
-TROUBLED = "in trouble"
-STATES = {TROUBLED: None, "planned": False, "paused": True}
-
 
 @bp.get("/")
 def index() -> ResponseReturnValue:
     name, state = request.args.get("name", "").strip(), request.args.get("state", "")
-    cursor = request.args.get("cursor")
-    troubled, late = read(first_page).troubled, read(observe.late)
-    among = troubled if state == TROUBLED else None
-    page = read(observe.jobs, containing=name or None, paused=STATES.get(state), among=among, cursor=cursor)
+    cursor, sort = request.args.get("cursor"), request.args.get("sort", "")
+    sort = sort if sort in ORDERS else "state"
+    named = [each for each in read(first_page).health if name.casefold() in each.job.casefold()]
+    shown, next_cursor = page_of(named, state=state, sort=sort, cursor=cursor)
+    details = {
+        each.schedule.job: each for each in read(observe.jobs, among={each.job for each in shown}).items
+    }
     return render_template(
         "schedules/index.html",
-        page=page,
-        troubled=troubled,
-        late=late,
+        jobs=[(details[each.job], each) for each in shown if each.job in details],
+        counts={each: sum(map(has, named)) for each, has in STATES.items()},
         name=name,
         state=state,
-        states=STATES,
+        sort=sort,
         cursor=cursor,
+        next_cursor=next_cursor,
     )
 
 
@@ -57,7 +59,7 @@ def pause(id: str) -> ResponseReturnValue:
         return _page(id, form, refused=f"Nothing was paused: {changed}."), 412
     except ConfigurationError as wrong:
         return _page(id, form, refused=sentence(f"Nothing was paused: {wrong}")), 422
-    flash(f"{job} is paused {in_words(until)}. What runs already goes on.", "good")
+    flash(f"{job} is paused {in_words(until)}. A run that has started continues.", "good")
     return redirect(url_for("schedules.show", id=id), code=303)
 
 
@@ -68,7 +70,7 @@ def resume(id: str) -> ResponseReturnValue:
         schedules.resume(store().client, job, actor=by_form(), revision=seen_revision(form))
     except schedules.PauseChanged as changed:
         return _page(id, refused=f"Nothing was resumed: {changed}."), 412
-    flash(f"{job} is planned again, from its next time on.", "good")
+    flash(f"{job} is resumed, and runs again when it is next due.", "good")
     return redirect(url_for("schedules.show", id=id), code=303)
 
 
@@ -86,7 +88,19 @@ def trigger(id: str) -> ResponseReturnValue:
 
 
 def _page(id: str, given: Mapping[str, str] | None = None, *, refused: str = "") -> str:
-    job = read(observe.job, observe.job_of(id))
+    name = observe.job_of(id)
+    job, view = read(observe.job, name), read(first_page)
+    health = next((each for each in view.health if each.job == name), None)
+    concern = next((each for each in view.attention if name in each.jobs), None)
     return render_template(
-        "schedules/show.html", job=job, given=given or {}, refused=refused, actor=actor(), **pause_ends()
+        "schedules/show.html",
+        job=job,
+        health=health,
+        concern=concern,
+        concerned=view.jobs_of(concern) if concern else [],
+        repeats=read(successful_repeats, job.runs),
+        given=given or {},
+        refused=refused,
+        actor=actor(),
+        **pause_ends(),
     )

@@ -1,7 +1,4 @@
-"""The page that finds jobs, runs that go on, held locks and configuration keys by a part of their names.
-
-It looks through what the first page has read, so it asks the store for nothing but the configuration.
-"""
+"""The page that finds jobs, runs, locks, elections and configuration keys by name, and runs by task id."""
 
 from collections.abc import Callable, Iterable
 from typing import TypeVar
@@ -10,6 +7,7 @@ from flask import Blueprint, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
+from jobguard.observe.views.search import jobs_with_task, run_with_task_id
 from jobguard_webui.freshness import read
 from jobguard_webui.shared_reading import first_page
 
@@ -25,19 +23,24 @@ def show() -> ResponseReturnValue:
     text = request.args.get("q", "").strip()
     if not text:
         return render_template("search.html", text="", found={})
-    view = read(first_page)
-    jobs = _matches(text, view.health, lambda job: (job.job, job.error))
+    if run_id := read(run_with_task_id, text):
+        return redirect(url_for("runs.show", id=run_id))
+    view, tasks = read(first_page), read(jobs_with_task, text)
+    jobs = _matches(text, view.health, lambda job: (job.job, job.error, tasks.get(job.job, "")))
     runs = _matches(text, view.going, lambda run: (run.job, run.worker, run.host))
     locks = _matches(
         text,
         (each for each in view.held if each.kind == "lock"),
         lambda lock: (lock.name, lock.worker, lock.host),
     )
+    elections = _matches(text, view.leaders, lambda leader: (leader.election,))
     keys = read(observe.config, containing=text).items
-    if len(jobs) == 1 and not (runs or locks or keys):
+    if len(jobs) == 1 and not (runs or locks or elections or keys):
         return redirect(url_for("schedules.show", id=observe.job_id(jobs[0].job)))
-    found = {"jobs": jobs, "runs": runs, "locks": locks, "keys": keys}
-    return render_template("search.html", text=text, found=found, shown=SHOWN)
+    found = {"jobs": jobs, "runs": runs, "locks": locks, "elections": elections, "keys": keys}
+    return render_template(
+        "search.html", text=text, found=found, tasks=tasks, troubled=view.troubled, shown=SHOWN
+    )
 
 
 def _matches(text: str, items: Iterable[T], texts: Callable[[T], tuple[str, ...]]) -> list[T]:

@@ -1,11 +1,11 @@
-"""The page of the workers: which are there, what each of them does, and which runs wait for one."""
+"""The page of the workers and beats: which are connected, what they do, and which runs wait for one."""
 
 from flask import Blueprint, render_template
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard_webui.freshness import read
-from jobguard_webui.shared_reading import late_runs
+from jobguard_webui.shared_reading import first_page, late_runs
 
 bp = Blueprint("workers", __name__, url_prefix="/workers")
 
@@ -14,4 +14,12 @@ bp = Blueprint("workers", __name__, url_prefix="/workers")
 def index() -> ResponseReturnValue:
     # Other runs wait for their turn, or until the time that their job names.
     waiting = [each for each in read(late_runs).items if each.state == "not started"]
-    return render_template("workers/index.html", page=read(observe.workers), waiting=waiting)
+    beat = next((each for each in read(observe.leaders).items if each.election == "beat"), None)
+    stuck = [
+        each
+        for each in observe.status_of(read(first_page)).attention
+        if each.route and (each.route.problem or each.state == "not started")
+    ]
+    return render_template(
+        "workers/index.html", page=read(observe.workers), waiting=waiting, stuck=stuck, beat=beat
+    )

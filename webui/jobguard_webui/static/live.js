@@ -1,11 +1,14 @@
 // Updates the parts of a page that have the attribute data-live. Pages also work without this module.
 //
 // The page is fetched again every 2 s while it is in use, more slowly when it is idle, and never in a hidden tab.
-// A part is left as it is while it has the focus, a ticked box, an open <details> or selected text, so that it does
+// A part is left as it is while it has the focus, a checked box, an open <details> or selected text, so that it does
 // not change under the user's hands. Then "As of" keeps its old time too.
+//
+// While the store is unreachable, the page says so and greys out what it showed. It recovers when the store does.
 
 const FAST_MS = 2000;
 const SLOW_MS = 15000;
+const RETRY_MS = 5000;
 const IDLE_AFTER_MS = 120000;
 const STORED = "jobguard.paused";
 
@@ -13,11 +16,12 @@ const STORED = "jobguard.paused";
 const address = document.querySelector("link[rel=canonical]")?.href ?? location.href;
 const control = document.querySelector("[data-live-control]");
 const notice = document.querySelector("[data-live-notice]");
+const outage = document.querySelector("[data-outage]");   // the server could show nothing else
 
-let paused = read(STORED) === "yes";
+let paused = !outage && read(STORED) === "yes";
 let activeAt = Date.now();
 let timer = 0;
-let failures = 0;
+let failed = false;
 
 function read(key) {
   try { return localStorage.getItem(key); } catch { return null; }
@@ -33,8 +37,8 @@ function schedule(delay) {
 }
 
 function interval() {
-  const calm = Date.now() - activeAt > IDLE_AFTER_MS ? SLOW_MS : FAST_MS;
-  return Math.min(calm * 2 ** failures, 30000);
+  if (failed) return RETRY_MS;
+  return Date.now() - activeAt > IDLE_AFTER_MS ? SLOW_MS : FAST_MS;
 }
 
 async function refresh() {
@@ -43,9 +47,12 @@ async function refresh() {
     if (answer.type === "opaqueredirect") {   // signed out meanwhile
       return typed() ? fail("You are signed out") : location.reload();
     }
+    const fresh = new DOMParser().parseFromString(await answer.text(), "text/html");
+    if (fresh.querySelector("[data-outage]")) return storeIsDown(fresh);
+    if (outage && answer.status < 500) return location.reload();
     if (!answer.ok) return fail(answer.status === 404 ? "This no longer exists" : `The server answers with an error (${answer.status})`);
-    swap(await answer.text());
-    failures = 0;
+    swap(fresh);
+    failed = false;
     tell("");
     schedule(interval());
   } catch {
@@ -54,13 +61,20 @@ async function refresh() {
 }
 
 function fail(why) {
-  failures = Math.min(failures + 1, 4);
-  tell(`${why}. The page shows the state of the time below.`);
+  failed = true;
+  tell(`${why}. What you see below is out of date.`);
   schedule(interval());
 }
 
-function swap(html) {
-  const fresh = new DOMParser().parseFromString(html, "text/html");
+function storeIsDown(fresh) {
+  failed = true;
+  document.title = fresh.title;
+  if (!outage) tell(`${fresh.querySelector("h1").textContent} What you see below is out of date. The page recovers when the store does.`, "bad");
+  else tell("");
+  schedule(interval());
+}
+
+function swap(fresh) {
   document.title = fresh.title;
   const parts = [...document.querySelectorAll("[data-live]")];
   const left = new Set(parts.filter(inUse));
@@ -88,13 +102,15 @@ function inUse(part) {
     || (selection !== null && !selection.isCollapsed && selection.intersectsNode(part));
 }
 
-function tell(text) {
+function tell(text, tone = "warn") {
+  notice.className = `banner ${tone}`;
+  document.documentElement.toggleAttribute("data-outdated", tone === "bad");
   if (notice.textContent !== text) notice.textContent = text;
   notice.hidden = !text;
 }
 
 function show() {
-  control.textContent = paused ? "Resume updates" : "Pause updates";
+  control.setAttribute("aria-pressed", String(!paused));
   document.documentElement.toggleAttribute("data-paused", paused);
 }
 
@@ -126,7 +142,21 @@ addEventListener("submit", (event) => {
 });
 addEventListener("pageshow", () => { sentAt = -Infinity; });
 
-if (control && document.querySelector("[data-live]")) {
+document.documentElement.toggleAttribute("data-script", true);
+addEventListener("change", ({ target }) => {
+  const all = target.form?.querySelector("[data-select-all]");
+  if (!all) return;
+  const boxes = [...target.form.querySelectorAll("tbody .tick input")];
+  if (target === all) for (const box of boxes) box.checked = all.checked;
+  all.checked = boxes.every((box) => box.checked);
+  all.indeterminate = !all.checked && boxes.some((box) => box.checked);
+});
+
+document.addEventListener("visibilitychange", () => (outage || control) && schedule(0));
+if (outage) {
+  document.querySelector("[data-live-promise]").hidden = false;
+  schedule(FAST_MS);
+} else if (control && document.querySelector("[data-live]")) {
   control.hidden = false;
   control.addEventListener("click", () => {
     paused = !paused;
@@ -137,7 +167,6 @@ if (control && document.querySelector("[data-live]")) {
   for (const event of ["pointerdown", "keydown", "focus"]) {
     addEventListener(event, () => { activeAt = Date.now(); }, { passive: true });
   }
-  document.addEventListener("visibilitychange", () => schedule(0));
   show();
   schedule(FAST_MS);
 }

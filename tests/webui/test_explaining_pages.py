@@ -1,0 +1,180 @@
+"""Pages say what is so: a hanging job is not green, and a card shows what was done about it."""
+
+import re
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from flask import Flask
+from flask.testing import FlaskClient
+from msgspec.structs import replace
+
+from jobguard import Client, observe, schedules
+from jobguard.operate import people
+from jobguard.operate.audited import Actor
+from jobguard.operate.config import put_config
+from jobguard.runs.keys import Keys, task_id
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Active, Attempt, Open, Verdict
+from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
+from tests.harness.stores import Kind
+from tests.webui.conftest import OURS
+
+ANN = Actor(by="ann", via="test", reason="asked for")
+
+
+@pytest.fixture(scope="session")
+def kind() -> Kind:
+    return "jobguard"
+
+
+def add(client: Client, *jobs: str, cron: str = NOT_SOON, task: str = "t") -> None:
+    for job in jobs:
+        schedules.add(client, job, schedules.Definition(task=task, cron=cron), actor=ANN)
+
+
+def path_of(job: str) -> str:
+    return f"/schedules/{observe.job_id(job)}"
+
+
+def listed(pages: FlaskClient, query: str) -> list[str]:
+    return re.findall(r'">([^<]+)</a></th>\s*<td class="lead"', pages.get(f"/schedules/?{query}").text)
+
+
+def test_a_hanging_run_hangs_on_every_page(client: Client, pages: FlaskClient) -> None:
+    add(client, "digest")
+    ended(client, *(done("digest", 86400 * day) for day in (5, 4, 3)))
+    keys, run = Keys(client.namespace), run_of(client, "digest", lease=client.grant(600).id)
+    for key in (keys.active(run), keys.running(run)):
+        kv = client.get(key)
+        assert kv
+        put(client, key, replace(decode(kv.value, Active), since=NOW - timedelta(hours=3)), kv.lease)
+    (lock,) = observe.locks(client).items
+    for path in ("/", path_of("digest"), "/schedules/", "/runs/", f"/locks/{lock.id}"):
+        page = pages.get(path).text
+        assert "</svg>hanging</span>" in page, path
+        assert not re.search("</svg>(healthy|alive|running)</span>", page), path
+    assert re.search(r'<rect class="bad" [^>]* height="7\d\.\d"', pages.get(path_of("digest")).text)
+    assert "Stop the run of digest" in pages.get(f"/locks/{lock.id}").text
+
+
+def test_a_card_says_who_paused_its_job(client: Client, pages: FlaskClient) -> None:
+    add(client, "digest")
+    ended(client, replace(done("digest", 60, Verdict.FAILED), error="KeyError"))
+    assert "Pause…" in pages.get("/").text
+    pages.post(f"{path_of('digest')}/pause", data={"reason": "I am on it", "end": "resumed"}, headers=OURS)
+    card = pages.get("/").text.partition('aria-label="digest"')[2].partition("</article>")[0]
+    assert "by ada (shared token): I am on it" in card
+    assert ("Resume…" in card, "Pause…" in card) == (True, False)
+
+
+def test_a_failure_is_marked_once_a_repeat_of_it_has_succeeded(client: Client, pages: FlaskClient) -> None:
+    first, other = done("digest", 60, Verdict.FAILED), done("digest", 120, Verdict.FAILED)
+    second, third = (first.nominal + timedelta(microseconds=count) for count in (1, 2))
+    ended(client, other, first, replace(first, nominal=second), done("digest", 30))
+    assert "fixed by a rerun" not in pages.get("/runs/went-wrong", follow_redirects=True).text
+    ended(client, replace(first, nominal=third, verdict=Verdict.RAN))
+    assert pages.get("/runs/went-wrong", follow_redirects=True).text.count("fixed by a rerun") == 2
+
+
+@pytest.mark.parametrize(("typed", "hours"), [("", 2), (f"{NOW + timedelta(hours=50):%Y-%m-%dT%H:%M}", 50)])
+def test_enter_pauses_until_the_typed_time(
+    client: Client, pages: FlaskClient, typed: str, hours: int
+) -> None:
+    add(client, "digest")
+    for path in (path_of("digest"), "/maintenance/"):
+        assert re.findall(r'<button name="end" value="(\w+)"', pages.get(path).text)[0] == "enter"
+    form = {"reason": "r", "end": "enter", "until": typed}
+    assert pages.post(f"{path_of('digest')}/pause", data=form, headers=OURS).status_code == 303
+    until = observe.schedule(client, "digest").paused_until
+    assert until
+    assert abs(until - datetime.now(UTC) - timedelta(hours=hours)) < timedelta(hours=1)
+
+
+def test_until_then_without_a_time_does_not_pause_forever(client: Client, pages: FlaskClient) -> None:
+    add(client, "digest")
+    answer = pages.post(f"{path_of('digest')}/pause", data={"reason": "r", "end": "until"}, headers=OURS)
+    assert (answer.status_code, observe.schedule(client, "digest").paused) == (422, False)
+
+
+def test_the_list_of_jobs_begins_with_problems_and_can_be_sorted(client: Client, pages: FlaskClient) -> None:
+    add(client, "a", "b", "c")
+    add(client, "d", cron="0 0 * * *")
+    schedules.pause(client, "b", actor=ANN)
+    slow = done("a", 600)
+    ended(client, replace(slow, finished=slow.nominal + timedelta(minutes=5)), done("b", 60))
+    ended(client, done("c", 60, Verdict.FAILED))
+    assert listed(pages, "") == ["c", "b", "a", "d"]
+    assert listed(pages, "sort=name") == ["a", "b", "c", "d"]
+    assert listed(pages, "sort=next") == ["d", "a", "c", "b"]
+    assert listed(pages, "sort=duration") == ["a", "b", "c", "d"]
+    assert listed(pages, "state=healthy") == ["a", "d"]
+    assert listed(pages, f"cursor={observe.job_id('b')}") == ["a", "d"]
+
+
+def test_frequent_jobs_do_not_crowd_others_out_of_up_next(client: Client) -> None:
+    add(client, *(f"poll {number}" for number in range(10)), cron="*/20 * * * *")
+    add(client, "yearly")
+    view = observe.overview(client)
+    assert (len(view.next), view.next[-1].job, view.frequent_left_out) == (8, "yearly", True)
+
+
+def test_a_semaphore_shows_its_places_and_no_fencing(
+    client: Client, pages: FlaskClient, api: FlaskClient
+) -> None:
+    for number in range(2):
+        lease = client.grant(600).id
+        value = f'{{"host":"h","pid":{number},"most":3}}'
+        client.put(client.key("locks", "exports", f"{lease:x}", "n"), value, lease)
+    first, _ = api.get("/api/v1/locks?containing=PORT").json["items"]
+    assert "semaphore, 2 of 3 places taken" in pages.get("/locks/").text
+    page = pages.get(f"/locks/{first['id']}").text
+    assert "2 of 3 places taken" in page
+    assert "token" not in page.replace("shared token", "").lower()
+
+
+def test_search_finds_tasks_task_ids_and_elections(client: Client, pages: FlaskClient) -> None:
+    add(client, "digest", task="shop.mail.send_all")
+    lease, keys = client.grant(600).id, Keys(client.namespace)
+    client.put(client.key("elections", "indexer", f"{lease:x}", "n"), '{"host":"h7","pid":1}', lease)
+    waiting = Open(n=2, r=0, job="digest", nominal=NOW, task="t")
+    put(client, keys.open(waiting.occurrence), waiting)
+    past, its_id = done("digest", 60), "0b7e5a52-1111-4222-8333-444455556666"
+    ended(client, past)
+    attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="x", since=NOW, task_id=its_id)
+    put(client, keys.attempt(past.occurrence, 1), attempt)
+    for text, target in (
+        ("SEND_all", path_of("digest")),
+        (its_id.upper(), f"/runs/{observe.run_id(past.occurrence)}"),
+        (task_id(client.namespace, waiting.occurrence, 2), f"/runs/{observe.run_id(waiting.occurrence)}"),
+    ):
+        assert pages.get(f"/search/?q={text}").headers["Location"] == target
+    assert "h7" in pages.get("/search/?q=index").text
+    assert "h7" in pages.get("/locks/?name=indexer").text
+
+
+def test_the_page_of_a_value_has_its_history(client: Client, pages: FlaskClient) -> None:
+    for key, value in (("batch", 250), ("batch", 300), ("batch/below", 77), ("password", "hunter2")):
+        put_config(client, key, value, actor=ANN)
+    history = pages.get("/config/value?key=batch").text.partition('id="history"')[2]
+    assert re.findall(r'class="mono">(\d+)</span></td>', history) == ["250", "300", "250"]
+    assert "hunter2" not in pages.get("/config/value?key=password").text
+
+
+def test_the_jobs_of_one_deploy_share_a_row_of_the_audit_log(client: Client, pages: FlaskClient) -> None:
+    for number in range(3):
+        entry = Audit(at=NOW, by="h1", action="install", target=f"schedule job{number}", reason="version 7")
+        put(client, Keys(client.namespace).audit(NOW, str(number)), entry)
+    add(client, "a", "b")
+    page = pages.get("/audit/").text
+    assert (page.count('<th scope="row">'), "3 jobs" in page, ">job1</a>" in page) == (3, True, True)
+
+
+def test_a_viewer_gets_no_action_buttons_from_the_shared_first_page(
+    client: Client, app: Flask, pages: FlaskClient
+) -> None:
+    add(client, "digest")
+    ended(client, replace(done("digest", 60, Verdict.FAILED), error="KeyError"))
+    viewer = app.test_client()
+    viewer.post("/sign-in", data={"token": people.add(client, "eve", "viewer", actor=ANN)}, headers=OURS)
+    assert ["Run it again" in each.get("/").text for each in (pages, viewer, pages)] == [True, False, True]
