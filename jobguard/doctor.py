@@ -33,12 +33,14 @@ from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.webhook_events import JobEvent
 
+NO_BEAT_NEEDED = "no beat leads, and none is needed: hosts start all jobs themselves"
 CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is meant"
 
 _CLOCK_WARN_S = 2.0  # the store's answers have whole seconds
 _PATIENCE_S = 2.0
 _RUNS_MAX = 2000
 _NAMED_MAX = 5
+_PROBLEMS_MAX = 20
 _BALANCED_ASKS = 6
 _FULL = 0.8
 _TAKEN_WITHIN_S = 60.0
@@ -132,6 +134,7 @@ def check_store(client: Client) -> Iterator[Finding]:
     yield from run_check("beats", lambda: _check_beats(client))
     yield from run_check("schedulers", lambda: _check_other_beats(client))
     yield from run_check("entries", lambda: _check_entries(client))
+    yield from run_check("jobs", lambda: _check_jobs(client))
     yield from run_check("webhook", lambda: _check_webhook(client))
     yield from run_check("dst", lambda: _check_clock_changes(client))
 
@@ -254,7 +257,7 @@ def _check_beats(client: Client) -> Iterator[Finding]:
     leader = next((each for each in observe.leaders(client).items if each.election == "beat"), None)
     keys = Keys(client.namespace)
     if leader is None and _has(client, keys.prefix("once")) and not _has(client, keys.prefix("schedules")):
-        yield passed("beats", "no beat leads, and none is needed: hosts start all jobs themselves")
+        yield passed("beats", NO_BEAT_NEEDED)
     elif leader is None:
         yield failed(
             "beats",
@@ -289,6 +292,17 @@ def _check_entries(client: Client) -> Iterator[Finding]:
         yield failed("entries", f"no beat sends {named(names)}", why)
     if more := unsent.count - len(unsent.reasons):
         yield failed("entries", f"{more} more entries are not sent", "fix those above, and ask again")
+
+
+def _check_jobs(client: Client) -> Iterator[Finding]:
+    """Report what `jobguard status` says about jobs. Other checks cover the store and the beats."""
+    found = observe.status(client)
+    problems = [each for each in found.attention if each.is_about_jobs and each.needs_attention]
+    for each in problems[:_PROBLEMS_MAX]:
+        names = f" ({named(each.jobs)})" if len(each.jobs) > 1 else ""
+        yield failed("jobs", f"{each.headline}{names}: {' '.join(each.text.split())}", each.fix)
+    if more := problems[_PROBLEMS_MAX:]:
+        yield failed("jobs", f"{len(more)} more problems", "jobguard status lists them all")
 
 
 def _check_other_beats(client: Client) -> Iterator[Finding]:

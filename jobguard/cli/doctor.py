@@ -9,7 +9,7 @@ import click
 from jobguard.cli.command import OUTPUT, print_json
 from jobguard.cli.connection import connect, store_options
 from jobguard.client import Client
-from jobguard.doctor import Diagnosis, Finding, check_store, diagnosis, failed, warned
+from jobguard.doctor import NO_BEAT_NEEDED, Diagnosis, Finding, check_store, diagnosis, failed, warned
 from jobguard.errors import ConfigurationError
 
 _SILENCE_S = 1.0
@@ -27,7 +27,7 @@ def doctor_command(examine: Examine) -> click.Command:
     def doctor(output: str, **given: str | None) -> None:
         """Look for anything that lets a job run twice or not at all, and say what to do.
 
-        `jobguard doctor` checks the store, clocks, beats and run-time schedules. `celery -A proj jobguard
+        `jobguard doctor` checks the store, clocks, beats and jobs. `celery -A proj jobguard
         doctor` also checks the settings, tasks and workers of that project. Each check passes, warns or
         fails. The exit code is 1 if a check fails.
         """
@@ -71,7 +71,12 @@ def _print_findings(seen: Diagnosis) -> None:
 
 
 def _without_an_app(client: Client) -> Iterable[Finding]:
-    yield from check_store(client)
+    uses_celery = True
+    for each in check_store(client):
+        uses_celery &= each.text != NO_BEAT_NEEDED
+        yield each
+    if not uses_celery:
+        return
     yield warned(
         "app",
         "no Celery app was named, so its settings, tasks and workers were not checked",

@@ -77,7 +77,7 @@ def release(call: Invocation, lock_id: str, revision: int, reason: str | None, t
     lock = observe.lock(call.client, lock_id)
     if lock.revision != revision:
         raise release_holders.HolderChanged(lock)
-    actor = by_cli(reason or _ask_reason())
+    actor = by_cli(reason or ask_reason())
     if not yes:
         _confirm_release(lock, then)
     released = release_holders.release(
@@ -89,15 +89,19 @@ def release(call: Invocation, lock_id: str, revision: int, reason: str | None, t
     )
 
 
-def _ask_reason() -> str:
+def ask_reason() -> str:
     if not is_interactive():
         raise click.UsageError("--reason is needed")
     return str(click.prompt("Reason", err=True))
 
 
-def _confirm_release(lock: observe.Lock, then: str) -> None:
+def require_terminal() -> None:
     if not is_interactive():
         raise click.UsageError("there is no terminal to ask on: confirm with --yes")
+
+
+def _confirm_release(lock: observe.Lock, then: str) -> None:
+    require_terminal()
     follows = f" and {'run it again' if then == 'rerun' else 'end the run'}" if lock.kind == "run" else ""
     if lock.liveness == "waiting":
         click.echo(f"{lock.name} waits for its next attempt; {lock.where} ran the last one.", err=True)

@@ -1,5 +1,6 @@
-"""`jobguard runs`: show which runs go on, and how and why the others ended, and start them again."""
+"""`jobguard runs`: show how runs ended and why, stop them, and start them again."""
 
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -16,16 +17,20 @@ from jobguard.cli.command import (
     print_table,
     utc,
 )
+from jobguard.cli.locks import ask_reason, require_terminal
 from jobguard.cli.schedule_options import read_moment, read_start
 from jobguard.observe.consistent_reads import run_id
 from jobguard.observe.facts.schedules import defined
+from jobguard.observe.health.job_health import job_health
+from jobguard.operate.release_holders import Then, effect_on_process
 from jobguard.operate.run_again import BadRuns, Wanted, bad_runs, repeat_of, run_all_again
+from jobguard.operate.stop_run import run_to_stop, stop_run
 from jobguard.runs.keys import Occurrence, stamp
 
 
 @click.group()
 def runs() -> None:
-    """Show which runs go on, and how and why the others ended. Start them again."""
+    """Show how runs ended and why. Stop them, or start them again."""
 
 
 @command(
@@ -60,12 +65,13 @@ def list_runs(call: Invocation, job: str | None, **asked: Any) -> None:
 @click.argument("job")
 @click.argument("due", required=False, callback=read_moment)
 def show(call: Invocation, job: str, due: datetime | None) -> None:
-    """Show one run, with its attempts and rejected deliveries.
+    """Show one run, with its attempts, its traceback and its rejected deliveries.
 
-    DUE is the time when the run of JOB was due. Without it, show the latest run.
+    DUE is the time when the run of JOB was due. Without it, show the run that is hanging, is late or has
+    failed, or else the latest run that was not skipped.
     """
-    due = due or _latest_due(call, job)
-    run = observe.run(call.client, run_id(Occurrence(job, due)), stale=call.stale)
+    which = run_id(Occurrence(job, due)) if due else _run_that_matters(call, job)
+    run = observe.run(call.client, which, stale=call.stale)
     call.answer(run, lambda: _print_run(run))
 
 
@@ -82,12 +88,49 @@ def refusals(call: Invocation, job: str | None, run: str | None, limit: int, cur
     call.answer(page, lambda: _print_rejected(page))
 
 
-def _latest_due(call: Invocation, job: str) -> datetime:
-    found = observe.runs(call.client, job=job, limit=1, stale=call.stale).items
+def _run_that_matters(call: Invocation, job: str) -> str:
+    """Return the id of the run behind the job's problem, or else of its latest run that was not skipped."""
+    health = next((each for each in job_health(call.client, stale=call.stale).items if each.job == job), None)
+    found = observe.runs(call.client, job=job, stale=call.stale).items
+    if health and health.run_id:
+        with suppress(observe.NotFound):  # its history is trimmed
+            return observe.run(call.client, health.run_id, stale=call.stale).id
     if not found:
         observe.schedule(call.client, job, stale=call.stale)  # raises NotFound if the name is misspelt
         raise observe.NotFound(f"{job} has no runs yet")
-    return max(run.nominal_time for run in found)
+    return max(found, key=lambda run: (run.verdict != "skipped", run.nominal_time)).id
+
+
+@command(runs, reads=False, epilog="Example: jobguard runs stop digest --reason 'waits for a dead server'")
+@click.argument("job")
+@click.argument("due", required=False, callback=read_moment)
+@click.option("--reason", help="Why. The audit log keeps it. On a terminal you are asked for it.")
+@click.option(
+    "--then",
+    type=click.Choice([each.value for each in Then]),
+    default="end",
+    show_default=True,
+    help="End the run with the verdict released, or start its next attempt.",
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, then: str, yes: bool) -> None:
+    """Stop a run that hangs, or end one that is still waiting.
+
+    Without DUE, this is the run of JOB that has been running the longest, or else its oldest waiting run.
+    Only `jobguard run` and a worker with the pool prefork can stop the code that is running.
+    """
+    run = run_to_stop(call.client, job, due)
+    name = f"{job} of {stamp(run.nominal_time)}"
+    effect = "A worker with jobguard no longer starts it."
+    if run.lock_id or run.trigger == "host":
+        effect = effect_on_process(observe.lock(call.client, run.lock_id)) if run.lock_id else ""
+    actor = by_cli(reason or ask_reason())
+    if not yes:
+        require_terminal()
+        click.confirm(one_line(f"{name}: {run.why} {effect} Stop it?"), abort=True, err=True)
+    audit = stop_run(call.client, run, actor=actor, then=Then(then))
+    outcome = "is released, and its next attempt follows" if then == Then.RERUN else "has ended as released"
+    call.answer({"stopped": run, "audit": audit}, lambda: click.echo(f"{name} {outcome}. {effect}".strip()))
 
 
 @command(
@@ -190,19 +233,22 @@ def _print_run(run: observe.Run) -> None:
     # The last attempt may have no outcome of its own: then the run's verdict says how it ended.
     outcomes = [*("ended" for _ in attempts[1:]), run.verdict]
     ends = [*(None for _ in attempts[1:]), run.finished_at]
+    errors = [*("" for _ in attempts[1:]), run.error]
     rows = [
         (
             f"{each.attempt}.{each.retry}" if each.retry else each.attempt,
             each.outcome or outcome,
             *(each.where, each.fencing_token, each.task_id),
-            *(utc(each.started_at), utc(each.ended_at or end), each.error),
+            *(utc(each.started_at), utc(each.ended_at or end), each.error or error),
         )
-        for each, outcome, end in zip(attempts, outcomes, ends, strict=False)
+        for each, outcome, end, error in zip(attempts, outcomes, ends, errors, strict=False)
     ]
     heads = ("ATTEMPT", "OUTCOME", "ON", "TOKEN", "TASK ID", "CLAIMED", "ENDED", "ERROR")
     print_table(heads, rows, "No worker has claimed it.")
     for refusal in run.refusals or []:
         click.echo(f"{utc(refusal.refused_at)}  {refusal.why}")
+    if traceback := next((each.traceback for each in reversed(attempts) if each.traceback), ""):
+        click.echo("\n" + "\n".join(map(one_line, traceback.splitlines())))
 
 
 def _print_bad_runs(found: BadRuns) -> None:

@@ -20,6 +20,7 @@ from jobguard.cli.command import (
     utc,
 )
 from jobguard.cli.import_crontab import print_converted
+from jobguard.cli.jobs import jobs, pause_text
 from jobguard.cli.schedule_options import definition_command, read_end, read_moment
 from jobguard.jobs.preview import Fire
 from jobguard.jobs.time_zones import zone_name
@@ -34,15 +35,7 @@ def schedules() -> None:
     """List, make, change and remove jobs; pause, resume and start them."""
 
 
-@command(schedules, name="list", epilog="Example: jobguard schedules list -o json")
-@page_options(100)
-def list_schedules(call: Invocation, limit: int, cursor: str | None) -> None:
-    """List jobs, with their next times and pauses."""
-    page = observe.schedules(call.client, limit=limit, cursor=cursor, stale=call.stale)
-    call.answer(page, lambda: _print_schedules(page))
-
-
-jobs = list_schedules  # `jobguard jobs`; `pause`, `resume` and `trigger` have the same name there
+schedules.add_command(jobs, "list")
 
 
 @command(schedules, epilog="Example: jobguard schedules preview digest -n 10")
@@ -241,7 +234,7 @@ def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> No
     ends = f"until {utc(until)}" if until else "until it is resumed"
     call.answer(lambda: observe.schedule(call.client, job), lambda: click.echo(f"{job} is paused {ends}."))
     if before.paused:
-        click.echo(f"This replaces the pause {_pause(before)}", err=True)
+        click.echo(f"This replaces the pause {pause_text(before)}", err=True)
 
 
 @command(schedules, reads=False, epilog="Example: jobguard schedules resume digest")
@@ -259,7 +252,7 @@ def resume(call: Invocation, job: str, reason: str) -> None:
 def trigger(call: Invocation, job: str, reason: str) -> None:
     """Start one more run of a job now, even if the job is paused.
 
-    A warning says if another run of the job is going on. `jobguard locks release` stops that one.
+    A warning says if another run of the job is running. `jobguard runs stop` stops that one.
     """
     warning = observe.overlap(call.client, job)
     occurrence = operations.trigger(call.client, job, actor=by_cli(reason))
@@ -273,7 +266,7 @@ def trigger(call: Invocation, job: str, reason: str) -> None:
         lambda: click.echo(f"{job} starts as the run of {occurrence.stamp}."),
     )
     if warning:
-        click.echo(f"Warning: {warning} To stop that one: jobguard locks list --name {quote(job)}", err=True)
+        click.echo(f"Warning: {warning} To stop that one: jobguard runs stop {quote(job)}", err=True)
 
 
 @command(
@@ -317,27 +310,6 @@ def _print_window(window: operations.Window) -> None:
     click.echo(f"Nothing is planned yet: add --confirm {window.count}", err=True)
 
 
-def _print_schedules(page: observe.Page[observe.Schedule]) -> None:
-    rows = [
-        (
-            each.job,
-            "ended" if each.ended else utc(each.due_next),
-            each.text,
-            each.task,
-            _origin(each),
-            _pause(each),
-        )
-        for each in page.items
-    ]
-    print_table(
-        ("JOB", "DUE NEXT", "TIMES", "TASK", "FROM", "PAUSED"), rows, "No jobs are planned.", page.next_cursor
-    )
-
-
-def _origin(schedule: observe.Schedule) -> str:
-    return f"{schedule.source}, {schedule.by}" if schedule.by else schedule.source
-
-
 def _print_late(page: observe.Page[observe.Late]) -> None:
     rows = [
         (each.job, utc(each.nominal_time), each.state, f"{each.seconds} s", each.why) for each in page.items
@@ -349,13 +321,6 @@ def _print_changes(page: observe.Page[observe.Change]) -> None:
     rows = [(utc(each.at), each.job, each.action, each.by, each.reason, each.what) for each in page.items]
     heads = ("AT", "JOB", "ACTION", "BY", "WHY", "WHAT")
     print_table(heads, rows, "No changes.", page.next_cursor)
-
-
-def _pause(schedule: observe.Schedule) -> str:
-    if not schedule.paused:
-        return ""
-    until = f" until {utc(schedule.paused_until)}" if schedule.paused_until else ""
-    return f"by {schedule.paused_by}{until}: {schedule.paused_why}"
 
 
 def _print_fires(fires: list[Fire]) -> None:

@@ -38,6 +38,7 @@ from jobguard.observe.facts.schedule_version import Deploy, Installed, deploy, f
 from jobguard.observe.facts.schedules import Schedule, job_id, job_of, schedule, schedules, upcoming_fires
 from jobguard.observe.facts.workers import WorkerAtWork, workers
 from jobguard.observe.health.concern import Concern
+from jobguard.observe.health.job_health import JobHealth, health_of
 from jobguard.observe.health.overdue import Late, late
 from jobguard.observe.health.status import Status, Trouble, status, status_of
 from jobguard.observe.views.jobs import JobOverview, job, jobs, overlap
@@ -59,6 +60,7 @@ __all__ = [
     "FirstPage",
     "Holder",
     "Installed",
+    "JobHealth",
     "JobOverview",
     "KnownPerson",
     "Late",
@@ -87,6 +89,7 @@ __all__ = [
     "confirm",
     "deploy",
     "find_deploy",
+    "health_of",
     "installed_versions",
     "job",
     "job_id",

@@ -507,6 +507,17 @@ def release(keys: Keys, now: Situation, reason: str, at: datetime, *, end: bool)
     return _change(keys, now, msgspec.structs.replace(known, runs=tuple(rest)), *writes)
 
 
+def end_waiting(
+    keys: Keys, now: Situation, nominal: datetime, reason: str, at: datetime
+) -> Transaction[bool]:
+    """End a run that no process has, on behalf of an operator."""
+    assert now.job, "the run is open"
+    known = now.job.record
+    rest = tuple(run for run in known.runs if run.nominal != nominal)
+    verdict = _put_verdict(keys, known, nominal, Verdict.RELEASED, "", at, reason=reason)
+    return _change(keys, now, msgspec.structs.replace(known, runs=rest), verdict)
+
+
 def holder_key(keys: Keys, job: str) -> bytes:
     return keys.key("once-hosts", job, "holder")
 

@@ -81,7 +81,7 @@ def test_a_user_without_a_name_is_known_by_uid(
 def test_the_list_says_when_each_is_due_and_who_paused_it(client: Client, run: Run) -> None:
     run("schedules", "pause", "digest", "--reason", "mail moves")
     heads, digest, poll = run("schedules", "list").stdout.splitlines()
-    assert heads.split() == ["JOB", "DUE", "NEXT", "TIMES", "TASK", "FROM", "PAUSED"]
+    assert heads.split() == ["JOB", "STATE", "LAST", "RUN", "DUE", "NEXT", "TIMES", "TASK", "FROM", "PAUSED"]
     assert digest.endswith(": mail moves")
     assert poll.split()[-2:] == ["tasks.poll", "code"]
     listed = json.loads(run("schedules", "list", "-o", "json").stdout)["items"]
@@ -141,7 +141,7 @@ def test_a_second_pause_says_which_one_it_replaces(run: Run) -> None:
 def test_starting_a_job_warns_of_a_run_that_goes_on(client: Client, run: Run) -> None:
     run_of(client, "poll", lease=client.grant(600).id)
     answer = run("schedules", "trigger", "poll", "-o", "json")
-    assert "a new one is skipped. To stop that one: jobguard locks list --name poll" in answer.stderr
+    assert "a new one is skipped. To stop that one: jobguard runs stop poll" in answer.stderr
     assert "a new one is skipped." in json.loads(answer.stdout)["warning"]
 
 
@@ -466,4 +466,4 @@ def test_a_job_without_a_run_before_its_end_date_has_ended(run: Run) -> None:
     run("schedules", "add", "sale", "--task", "t", "--at", "2199-01-01T00:00Z")
     assert "sale has ended" in run("schedules", "change", "sale", "--until", "2h").stdout
     (row,) = (line for line in run("schedules", "list").stdout.splitlines() if line.startswith("sale"))
-    assert row.split()[1] == "ended"
+    assert row.split()[1:3] == ["new", "ended"]

@@ -234,7 +234,7 @@ def test_starting_a_job_warns_of_a_run_that_goes_on(
     put(client, key, replace(decode(stored.value, StoredSchedule), policy={"overlap": overlap}))
     run_of(client, "poll", lease=client.grant(600).id)
     ended(client, *(done("poll", -age, Verdict.SKIPPED) for age in range(1, 40)))  # the newest are these
-    assert "is still going on" in pages.get(path_of("poll")).text
+    assert "has not ended" in pages.get(path_of("poll")).text
     answer = pages.post(f"{path_of('poll')}/trigger", data={"reason": "r"}, headers=OURS)
     assert answer.status_code == 409
     assert f"a new one {told}" in answer.text

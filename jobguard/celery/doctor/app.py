@@ -20,7 +20,11 @@ from jobguard.celery.beat.ignored_settings import without_effect
 from jobguard.celery.doctor.broker import broker, explained, messages, remedy
 from jobguard.celery.doctor.other_schedulers import Facts, kept_scheduler, other_schedulers
 from jobguard.celery.doctor.schedule import in_force, jobs_of_scheduler, of_scheduler, often_skipped
-from jobguard.celery.doctor.workers_of_other_projects import strangers, thrown_away, without_remote_control
+from jobguard.celery.doctor.workers_of_other_projects import (
+    strangers,
+    unserved_queues,
+    without_remote_control,
+)
 from jobguard.celery.install import STEPS
 from jobguard.celery.old_schedules import SCHEDULERS, old_schedules
 from jobguard.celery.task.call_limit_option import OPTION
@@ -48,6 +52,7 @@ from jobguard.jobs.policy import DEFAULTS
 from jobguard.observe import confirm
 from jobguard.observe.facts.schedulers import Schedulers, schedulers
 from jobguard.operate.import_schedules import imported
+from jobguard.runs.records.schedule import RUN_TIME
 from jobguard.runs.records.worker import Worker
 from jobguard.settings import Settings, is_enabled
 
@@ -107,7 +112,8 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
     tasks |= tasks_of_made(client) if store_answers else {}
     yield from _tasks(tasks, workers)
     if broker_answers:
-        yield from thrown_away(app, workers.tasks, planned.values())
+        made = jobs_of_scheduler(client, RUN_TIME) if store_answers else {}
+        yield from unserved_queues(app, workers.tasks, (planned | made).values())
     facts = Facts(
         workers=workers.answered,
         tasks=tasks,

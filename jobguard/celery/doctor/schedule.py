@@ -84,7 +84,7 @@ def _difference(record: StoredSchedule, job: Job) -> str:
 
 
 def jobs_of_scheduler(client: Client, scheduler: str) -> dict[str, Job]:
-    """Return the stored jobs that come from a project's own scheduler, without their times."""
+    """Return the stored jobs of one source, such as a project's own scheduler, without their times."""
     found = client.prefix(Keys(client.namespace).prefix("schedules")).kvs
     return {
         each.job: Job(each.job, each.task, At(each.since), Policy(), reruns=0, options=each.options)
@@ -106,7 +106,7 @@ def of_scheduler(
         yield warned("schedule", text, "correct the name, unless the job is only disabled")
     latest = {done.job: done for done in reversed(list(latest_first)) if done.job in planned}
     for job, done in sorted(latest.items()):
-        if done.verdict is Verdict.UNCLAIMED:
+        if done.verdict is Verdict.UNCLAIMED and not done.is_broadcast:
             fix = "such a run is never sent again, and its outcome is not known; have a guarded worker run it"
             yield warned("unclaimed", f"{job}: {done.reason}", fix)
 
@@ -124,5 +124,5 @@ def often_skipped(latest_first: Iterable[Done]) -> Iterator[Finding]:
                 "overlap",
                 f"{job}: {count} of its last {len(runs)} runs were skipped, because the run before had not "
                 "ended; Celery's own beat starts each",
-                f'give it a longer period, or say: jobguard_jobs = {{"{job}": {{"overlap": "allow"}}}}',
+                "if its runs hang, set Celery's time_limit on the task; otherwise give it a longer period",
             )

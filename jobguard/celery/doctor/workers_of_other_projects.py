@@ -1,4 +1,4 @@
-"""Examine workers of other projects on the same broker.
+"""Examine which workers consume our queues, including workers of other projects on the same broker.
 
 Celery's remote control reaches them, too. They need no guard, but must not take messages from our queues.
 """
@@ -19,10 +19,10 @@ def strangers(app: Celery, tasks_by_worker: Mapping[str, Iterable[str]], planned
     return {node for node, told in tasks_by_worker.items() if ours and not task_names(told) & ours}
 
 
-def thrown_away(
+def unserved_queues(
     app: Celery, tasks: Mapping[str, Iterable[str]], planned: Collection[Job]
 ) -> Iterator[Finding]:
-    """Report workers that throw away messages of our jobs, because they do not know the task."""
+    """Report queues of our jobs that no worker consumes, and workers that throw our messages away."""
     if not tasks or not planned:
         return
     queues = app.control.inspect(timeout=1.0, destination=sorted(tasks)).active_queues() or {}
@@ -30,7 +30,13 @@ def thrown_away(
         WorkerNode(name, queue_names(taken), task_names(tasks[name]))
         for name, taken in sorted(queues.items())
     ]
-    for route in sorted({route_of(app, job.task, job.options) for job in planned}, key=str):
+    routes = {job.name: route_of(app, job.task, job.options) for job in planned}
+    consumed = {queue for node in nodes for queue in node.queues}
+    for queue in sorted({route.queue for route in routes.values() if route.queue} - consumed):
+        jobs = named(name for name, route in routes.items() if route.queue == queue)
+        text = f"no worker that answers consumes queue {queue}, which gets the runs of {jobs}"
+        yield failed("queues", text, f"start a worker with -Q {queue}")
+    for route in sorted(set(routes.values()), key=str):
         throwing = {node.name for node in nodes if node.throws_away(route)}
         if throwing and not route.task.startswith("celery."):
             yield failed(

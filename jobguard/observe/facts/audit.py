@@ -71,9 +71,11 @@ def _what(record: Audit) -> str:
             return f"from {before} to {after}" if before else f"to {after}"
         case "release":
             then = {"rerun": ", to run again", "end": ", for good"}.get(record.after, "")
-            return f"from {record.before}{then}"
+            return f"from {record.before}{then}" if record.before else "while it was waiting"
         case "admit":
             return f"as {record.after}"
+        case "take over":
+            return f"from {record.before} to {record.after}"
         case "dismiss":
             return ""
     return what(record)

@@ -140,7 +140,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def started(self) -> int:
         """How many attempts have started. The last one has not if it was rejected, or still waits."""
-        waits = self.rejected or self.verdict == "waiting"
+        waits = self.rejected or self.verdict == "waiting" or (self.verdict == "released" and not self.host)
         return max(self.attempts - 1, 0) if waits and not self.retries else self.attempts
 
 
@@ -520,10 +520,10 @@ def ending(done: Done) -> str:
                 f"Failed{at} as attempt {done.n}{lost}: {done.error or done.reason or 'no error recorded'}."
             )
         case Verdict.SKIPPED if blocking := done.run_in_the_way:
-            how = done.reason.removeprefix(f"{blocking.stamp} is ")
+            how = done.reason.removeprefix(f"{blocking.stamp} is ").partition(" since ")[0]
             return f"Not started: the run due at {clock(blocking.nominal)} was {how}."
         case Verdict.SKIPPED:
-            return f"Not started{because or ': another run of the job was going on'}."
+            return f"Not started{because or ': another run of the job was running'}."
         case Verdict.MISSED:
             many = f" {done.count} runs" if done.count > 1 else ""
             return f"Missed{many}{because or ': no beat led when it was due'}."
@@ -533,8 +533,10 @@ def ending(done: Done) -> str:
             return f"Not started{because or ': its message expired or was revoked'}."
         case Verdict.LOST:
             return f"{done.reason[:1].upper()}{done.reason[1:]}." if done.reason else "Lost."
+        case Verdict.RELEASED if not done.host:
+            return f"Ended by an operator while it was waiting{because}."
         case Verdict.RELEASED:
-            return f"Taken from its holder{at} by an operator{because}."
+            return f"Stopped{at} by an operator{because}."
         case Verdict.UNCLAIMED if done.is_broadcast:
             return f"Sent to all workers{because}."
         case Verdict.UNCLAIMED:

@@ -17,7 +17,7 @@ from jobguard.runs.records.schedule import Control, StoredSchedule
 
 _TARGET = "schedule"
 _DEFINED = frozenset(("install", "withdraw", "add", "change", "remove"))
-_DONE = frozenset(("roll back", "pause", "resume", "trigger", "backfill"))
+_DONE = frozenset(("roll back", "pause", "resume", "trigger", "run again", "backfill", "forget"))
 _STEP = 200  # entries in one read
 _STEPS_MAX = 10  # reads of the audit log for one page
 
@@ -106,20 +106,27 @@ def _change(audit: Audit) -> Change | None:
 
 
 def what(audit: Audit) -> str:
-    """Say what an entry of the audit log has changed in the schedule."""
+    """Say what an entry of the audit log has changed in the schedule; nothing if that cannot be read."""
+    try:
+        return _what(audit)
+    except msgspec.DecodeError:
+        return ""
+
+
+def _what(audit: Audit) -> str:
     match audit.action:
         case "roll back":
             return f"from {audit.before} to {audit.after}"
         case "pause":
             until = decode(audit.after.encode(), Control).until
             return f"until {until:%Y-%m-%dT%H:%M:%SZ}" if until else "until it is resumed"
-        case "resume":
-            return ""
+        case "run again":
+            return f"the run of {audit.before}, as the run of {audit.after}"
         case "trigger":
             return f"the run of {audit.after}"
         case "backfill":
             return audit.after
-    return _difference(audit)
+    return _difference(audit) if audit.action in _DEFINED else ""
 
 
 def _difference(audit: Audit) -> str:

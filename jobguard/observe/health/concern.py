@@ -44,6 +44,11 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     fix: str = ""
 
     @property
+    def is_about_jobs(self) -> bool:
+        """Whether the problem is the jobs' own, and not one of the store, the beats or the schedule."""
+        return self.subject in (self.job, f"{len(self.jobs)} jobs")
+
+    @property
     def needs_attention(self) -> bool:
         """Whether it is urgent, or a job's work was not done. Any other concern is only advice."""
         return self.urgent or self.state in ENDED

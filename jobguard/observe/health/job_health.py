@@ -14,6 +14,7 @@ from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.job_summaries import JobSummaries
 from jobguard.observe.facts.routes import Route, route
 from jobguard.observe.facts.runs import ABANDONED, Run, ending, open_ranges, open_runs
+from jobguard.observe.facts.schedules import no_such_job
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.job_summary import JobSummary, Pace, usual
@@ -204,6 +205,14 @@ class HealthCheck:
 def job_health(client: Client, *, stale: bool = False) -> Page[JobHealth]:
     """Return how all planned jobs stand: the urgent ones first, then other troubled ones, each by name."""
     return HealthCheck(client).look(stale=stale)
+
+
+def health_of(client: Client, job: str, *, stale: bool = False) -> JobHealth:
+    """Return the health of one job. Raises NotFound if it is not planned."""
+    found = next((each for each in job_health(client, stale=stale).items if each.job == job), None)
+    if found is None:
+        raise no_such_job(client, job, stale=stale)
+    return found
 
 
 def need_beat(jobs: Sequence[JobHealth]) -> bool:

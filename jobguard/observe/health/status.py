@@ -18,7 +18,7 @@ from jobguard.observe.views.overview import Overview, overview
 
 _BY_STATE = {
     "not planned": "jobguard doctor",
-    "not published": "see that the broker runs and accepts messages",
+    "not published": "see that the broker is running; the leading beat's log has the error",
     "slower": "the job's page in the web UI shows the last 90 days",
     "no leader": "start a beat; if one runs, its log says why it does not lead",
     "different schedulers": "start all beats with the same scheduler and the same JOBGUARD_ENABLED",
@@ -77,7 +77,9 @@ def status_of(page: Overview) -> Status:
 def _fix(concern: Concern, store: Cluster) -> str:
     again = _AGAIN_ON_A_HOST.get(concern.started_by, "start it again on a host, a command with --again")
     if concern.text == ABANDONED:
-        return again if concern.job else f"for each job, {again}"
+        if concern.job:
+            return f"{again}; to give the run up instead: jobguard runs stop {shlex.quote(concern.job)}"
+        return f"for each job, {again}"
     if concern.by_hosts and concern.state == "not started":
         remove = (
             f"jobguard schedules remove {shlex.quote(concern.job)}"
@@ -86,8 +88,13 @@ def _fix(concern: Concern, store: Cluster) -> str:
         )
         return f"see that cron or its scheduler runs on its hosts; if they do not start it any more: {remove}"
     if concern.route and (concern.route.problem or concern.state not in ENDED):
-        start = "; then jobguard runs again starts what was dropped" if concern.state in ENDED else ""
-        return _fix_route(concern.route) + start
+        job = shlex.quote(concern.job) if concern.job else "JOB"
+        then = (
+            f"then: jobguard runs again {job}"
+            if concern.state in ENDED
+            else f"to give the run up: jobguard runs stop {job}"
+        )
+        return f"{_fix_route(concern.route)}; {then}"
     if concern.state in _BY_STATE:
         return _BY_STATE[concern.state]
     if not concern.jobs:
@@ -101,7 +108,8 @@ def _fix(concern: Concern, store: Cluster) -> str:
     job = shlex.quote(concern.job)
     look = f"jobguard runs show {job} {occurrence_of(concern.run_id).stamp}"
     if concern.state == "hanging":
-        return f"{look}; if it really hangs, take the run from its worker with jobguard locks release"
+        limit = "a timeout" if concern.by_hosts else "Celery's time_limit on the task"
+        return f"{look}; to stop it: jobguard runs stop {job}; to end such runs automatically, set {limit}"
     if concern.by_hosts:
         return f"{look}; then {again}"
     return f"{look}; then jobguard runs again {job} starts it again"

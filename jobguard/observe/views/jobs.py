@@ -105,7 +105,7 @@ def _overlap(going: Sequence[Run], schedule: Schedule) -> str:
         return ""
     policy = schedule.policy.get("overlap", "skip")
     follows = OVERLAP.get(policy, f"and the job's policy for a new one is {policy}")
-    return f"The run that was due at {clock(going[0].nominal_time)} is still going on, {follows}."
+    return f"The run that was due at {clock(going[0].nominal_time)} has not ended, {follows}."
 
 
 def _started(unended: Iterable[Run]) -> list[Run]:

@@ -388,6 +388,8 @@ def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch
     actor = schedules.Actor(by="ann", via="test", reason="to see it found")
     with Client([bench.store.url], namespace=bench.namespace, timeout=30) as client:
         schedules.add(client, "nightly", made, actor=actor)
+        elsewhere = schedules.Definition(task="run_once", every_seconds=60, options={"queue": "reports"})
+        schedules.add(client, "report", elsewhere, actor=actor)
     app.conf.beat_schedule = {"digest": {"task": "digets", "schedule": 60.0}}
 
     def ask() -> Found | None:
@@ -399,6 +401,8 @@ def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch
         "digest: no worker that answers knows task digets",
         "nightly: no worker that answers knows task nightyl",
     ]
+    unconsumed = "no worker that answers consumes queue reports, which gets the runs of report"
+    assert unconsumed in [each.text for each in found["queues"]]
     assert "set differently on w1@test (celery.beat:PersistentScheduler)" in said(found, "schedulers")[1]
 
 

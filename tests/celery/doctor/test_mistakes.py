@@ -152,6 +152,7 @@ def test_a_job_that_usually_takes_longer_than_its_period() -> None:
     paused = ended("paused", Verdict.SKIPPED, "the job was paused")
     found = list(often_skipped([skipped, ended("long", Verdict.RAN), paused] * 5))
     assert [each.text.partition(" were")[0] for each in found] == ["long: 5 of its last 10 runs"]
+    assert "time_limit" in found[0].fix
     assert not list(often_skipped([skipped, *[ended("long", Verdict.RAN)] * 19]))
 
 

@@ -1,0 +1,104 @@
+"""`jobguard jobs`: list jobs with their state and last run, or show one job."""
+
+from shlex import quote
+
+import click
+
+from jobguard import observe
+from jobguard.cli.command import Invocation, command, one_line, page_options, print_table, utc
+from jobguard.observe.duration_text import duration
+from jobguard.observe.health.job_health import JobHealth, job_health
+
+_LAST_RUNS = 5
+_SHIFTED = " s later"
+_SHIFT_EXPLAINED = (
+    "'N s later' shifts an interval against the clock: 'every 60 s, 2 s later' is due at second 2 of each "
+    "minute. An interval from another scheduler keeps its old rhythm this way."
+)
+
+
+@command(epilog="Example: jobguard jobs digest")
+@click.argument("job", required=False)
+@page_options(100)
+def jobs(call: Invocation, job: str | None, limit: int, cursor: str | None) -> None:
+    """List jobs with their state, last run and next time. With JOB, show that job and its latest runs."""
+    if job is None:
+        page = observe.schedules(call.client, limit=limit, cursor=cursor, stale=call.stale)
+        call.answer(page, lambda: _print_jobs(page, _health(call)))
+        return
+    found = observe.job(call.client, job, stale=call.stale)
+    health = observe.health_of(call.client, job, stale=call.stale)
+    answer = {"schedule": found.schedule, "health": health, "runs": found.runs}
+    call.answer(answer, lambda: _print_job(found, health))
+
+
+def pause_text(schedule: observe.Schedule) -> str:
+    if not schedule.paused:
+        return ""
+    until = f" until {utc(schedule.paused_until)}" if schedule.paused_until else ""
+    return f"by {schedule.paused_by}{until}: {schedule.paused_why}"
+
+
+def _health(call: Invocation) -> dict[str, JobHealth]:
+    return {each.job: each for each in job_health(call.client, stale=call.stale).items}
+
+
+def _print_jobs(page: observe.Page[observe.Schedule], health: dict[str, JobHealth]) -> None:
+    rows = [
+        (
+            *(each.job, _state(health[each.job]), _last_run(health[each.job])),
+            *(_due_next(each), each.text, each.task, _origin(each), pause_text(each)),
+        )
+        for each in page.items
+        if each.job in health  # or it was removed between the two readings
+    ]
+    heads = ("JOB", "STATE", "LAST RUN", "DUE NEXT", "TIMES", "TASK", "FROM", "PAUSED")
+    print_table(heads, rows, "No jobs are planned.", page.next_cursor)
+    if any(_SHIFTED in each.text for each in page.items):
+        click.echo(_SHIFT_EXPLAINED, err=True)
+
+
+def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
+    schedule = job.schedule
+    click.echo(one_line(f"{schedule.job}: {_state(health)}"))
+    facts = {
+        "why": health.why,
+        "paused": pause_text(schedule),
+        "task": schedule.task,
+        "times": schedule.text,
+        "due next": _due_next(schedule),
+        "from": _origin(schedule),
+        "policy": ", ".join(f"{name}={value}" for name, value in schedule.policy.items()),
+        "last success": utc(health.succeeded_at),
+        "usually takes": duration(health.usual_seconds),
+    }
+    for name, value in facts.items():
+        if value:
+            click.echo(f"  {name + ':':15}{one_line(value)}")
+    click.echo()
+    last = job.runs[-_LAST_RUNS:]
+    latest = [*(run for run in job.going if run not in last), *last]
+    rows = [(utc(run.nominal_time), run.verdict, duration(run.duration_seconds), run.why) for run in latest]
+    print_table(("DUE", "VERDICT", "TOOK", "WHY"), rows[::-1], "No runs yet.")
+    if health.run_id:
+        click.echo(f"For details: jobguard runs show {quote(schedule.job)}", err=True)
+    if _SHIFTED in schedule.text:
+        click.echo(_SHIFT_EXPLAINED, err=True)
+
+
+def _state(job: JobHealth) -> str:
+    if job.running and job.state in ("well", "new"):
+        return "running"
+    return "healthy" if job.state == "well" else job.state
+
+
+def _last_run(job: JobHealth) -> str:
+    return f"{utc(job.last_run)} {job.last_verdict}".strip()
+
+
+def _due_next(schedule: observe.Schedule) -> str:
+    return "ended" if schedule.ended else utc(schedule.due_next)
+
+
+def _origin(schedule: observe.Schedule) -> str:
+    return f"{schedule.source}, {schedule.by}" if schedule.by else schedule.source

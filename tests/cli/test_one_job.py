@@ -1,0 +1,112 @@
+"""The commands show what is wrong with one job, and stop its run, by the job's name."""
+
+import json
+from collections.abc import Callable
+from datetime import timedelta
+
+import pytest
+from click.testing import Result
+from msgspec.structs import replace
+
+from jobguard import Client, observe, schedules
+from jobguard.etcd.txn import put_op
+from jobguard.once import Turn
+from jobguard.operate.audited import Actor
+from jobguard.operate.release_holders import HolderChanged
+from jobguard.operate.stop_run import run_to_stop, stop_run
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Active, Attempt, Open, Verdict
+from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, put, run_of
+
+Run = Callable[..., Result]
+
+ANN = Actor(by="ann", via="test", reason="asked for")
+
+
+@pytest.fixture
+def digest(client: Client) -> None:
+    schedules.add(client, "digest", schedules.Definition(task="t", cron=NOT_SOON), actor=ANN)
+
+
+def hang(client: Client) -> Occurrence:
+    ended(client, *(done("digest", 86400 * day) for day in (3, 2, 1)))
+    keys, lease = Keys(client.namespace), client.grant(600).id
+    run = run_of(client, "digest", lease=lease)
+    claim = replace(decode(client.get(keys.active(run)).value, Active), since=NOW - timedelta(hours=3))
+    client.txn(
+        success=[put_op(keys.active(run), encode(claim), lease), put_op(keys.running(run), encode(claim))]
+    )
+    ended(client, done("digest", 1, Verdict.SKIPPED))
+    return run
+
+
+def wait(client: Client) -> Occurrence:
+    run = occurrence("digest", 5)
+    put(client, Keys(client.namespace).open(run), Open(n=1, r=0, job="digest", nominal=run.nominal, task="t"))
+    return run
+
+
+@pytest.mark.usefixtures("digest")
+def test_a_hanging_job_is_hanging_in_each_command_until_it_is_stopped(client: Client, run: Run) -> None:
+    hanging = hang(client)
+    assert run("jobs").stdout.splitlines()[1].split()[:4] == [
+        "digest",
+        "hanging",
+        occurrence("", 86400).stamp,
+        "ran",
+    ]
+    assert run("jobs", "digest").stdout.startswith("digest: hanging\n")
+    assert json.loads(run("jobs", "digest", "-o", "json").stdout)["health"]["state"] == "hanging"
+    assert run("runs", "show", "digest").stdout.startswith(f"digest of {hanging.stamp}: running")
+    assert "digest is hanging" in run("doctor").stdout
+    assert "to stop it: jobguard runs stop digest; " in run("status").stdout
+    assert run("runs", "stop", "digest", "--reason", "stuck").exit_code == 2, "it needs --yes"
+    assert run("runs", "stop", "digest", "--reason", "stuck", "--yes").exit_code == 0
+    assert observe.run(client, observe.run_id(hanging)).verdict == "released"
+    assert run("runs", "stop", "digest", "--reason", "stuck", "--yes").exit_code == 3
+    assert "did you mean 'digest'" in run("jobs", "digets").stderr
+
+
+@pytest.mark.usefixtures("digest")
+def test_a_failed_run_is_shown_with_its_traceback_and_fails_the_doctor(client: Client, run: Run) -> None:
+    for host in "ab":
+        client.put(client.key("elections", "beat", "1", host), '{"host":"h"}')
+    assert run("doctor").exit_code == 0
+    failed = replace(done("digest", 60, Verdict.FAILED), error="KeyError: 'price'")
+    traceback = "Traceback:\n  File \"tasks.py\"\nKeyError: 'price'"
+    attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="x", since=NOW, traceback=traceback)
+    put(client, Keys(client.namespace).attempt(failed.occurrence, 1), attempt)
+    ended(client, failed, done("digest", 1, Verdict.SKIPPED))
+    assert f"  KeyError: 'price'\n\n{traceback}\n" in run("runs", "show", "digest").stdout
+    assert run("doctor").exit_code == 1
+
+
+@pytest.mark.usefixtures("digest")
+def test_a_waiting_run_can_be_ended(client: Client, run: Run) -> None:
+    waiting = wait(client)
+    assert run("runs", "stop", "digest", "--reason", "x", "--yes", "--then", "rerun").exit_code == 2
+    assert run("runs", "stop", "digest", "--reason", "no such queue", "--yes").exit_code == 0
+    found = observe.run(client, observe.run_id(waiting))
+    assert (found.verdict, found.started, "no such queue" in found.why) == ("released", 0, True)
+    assert observe.audit(client).items[0].what == "while it was waiting"
+
+
+@pytest.mark.usefixtures("digest")
+def test_a_run_that_has_started_since_the_operator_looked_is_left_alone(client: Client) -> None:
+    wait(client)
+    seen = run_to_stop(client, "digest")
+    run_of(client, "digest", lease=client.grant(600).id)
+    with pytest.raises(HolderChanged):
+        stop_run(client, seen, actor=ANN)
+    assert observe.run(client, seen.id).verdict == "running"
+
+
+def test_the_run_of_a_dead_host_can_be_given_up(client: Client, run: Run) -> None:
+    turn = client.once("backup", cron="0 2 * * *", zone="UTC").take()
+    assert isinstance(turn, Turn)
+    turn.session.close()
+    assert run("runs", "stop", "backup", "--reason", "done by hand", "--yes").exit_code == 0
+    assert [each.verdict for each in observe.runs(client).items] == ["released"]
+    assert run("status").exit_code == 0
+    assert "celery" not in run("doctor").stdout
