@@ -14,7 +14,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -59,6 +59,7 @@ from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.session import Session, State, borrow, give_back
+from jobguard.stack_requests import stack_on_request
 from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.once")
@@ -159,6 +160,9 @@ class Turn:
         outer = RUN.get(run)
         with within(RUN, run if isinstance(outer, _OwnRun) else outer):
             yield
+
+    def _stack_readable(self, first: FrameType) -> AbstractContextManager[None]:
+        return stack_on_request(self._owner.client, self._me.holder.nonce, first)
 
     def lose(self) -> None:
         """Leave the run to another try, after its work was stopped because the lease was lost.
@@ -277,7 +281,9 @@ class Once:
         mine._name_work(getattr(call.func, "__module__", ""), name, _arguments(call))
         while isinstance(turn := mine._take_and_warn(wait), Turn):
             try:
-                with turn.as_current():
+                # The stack of a coroutine is not that of this thread, which only waits for it.
+                awaited = inspect.iscoroutinefunction(call.func)
+                with turn.as_current(), nullcontext() if awaited else turn._stack_readable(sys._getframe()):
                     result = function()
             except BaseException as error:
                 retried = isinstance(error, Exception) and not wait.cancelled
@@ -312,6 +318,7 @@ class Once:
         self._name_block(sys._getframe(1))
         turn = self._enter(Wait())
         self._block.enter_context(turn.as_current())
+        self._block.enter_context(turn._stack_readable(sys._getframe(1)))
         return turn
 
     def _enter(self, wait: Wait) -> Turn:

@@ -211,6 +211,9 @@ class Settings:
     history_days: float = _setting(400.0, _days)
     """For how many days a verdict is kept. The last one of a planned job stays."""
 
+    record_output: bool = _setting(False, _switch)
+    """Whether workers store a run's result, or its last log lines if it did not succeed, for operators."""
+
     audit_count: int = _setting(10_000, _positive)
     """How many entries of the audit log are kept, for at most `history_days`."""
 

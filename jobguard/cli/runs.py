@@ -18,6 +18,7 @@ from jobguard.cli.command import (
     utc,
 )
 from jobguard.cli.locks import ask_reason, require_terminal
+from jobguard.cli.run_details import print_details, stack
 from jobguard.cli.schedule_options import read_moment, read_start
 from jobguard.observe.consistent_reads import run_id
 from jobguard.observe.facts.schedules import defined
@@ -71,8 +72,11 @@ def show(call: Invocation, job: str, due: datetime | None) -> None:
     failed, or else the latest run that was not skipped.
     """
     which = run_id(Occurrence(job, due)) if due else _run_that_matters(call, job)
-    run = observe.run(call.client, which, stale=call.stale)
+    run = observe.run_in_full(call.client, which, output=True, stale=call.stale)
     call.answer(run, lambda: _print_run(run))
+
+
+runs.add_command(stack)
 
 
 @command(runs, epilog="Example: jobguard runs refusals --job digest")
@@ -222,9 +226,10 @@ def _print_runs(page: observe.Page[observe.Run]) -> None:
     )
 
 
-def _print_run(run: observe.Run) -> None:
+def _print_run(run: observe.RunInFull) -> None:
     click.echo(f"{run.job} of {stamp(run.nominal_time)}: {run.verdict}\n{run.why}\n")
     if run.trigger == "host":
+        print_details(run)
         if run.output:  # its only attempt stands in the sentence above
             lines = "\n".join(map(one_line, run.output.splitlines()))
             click.echo(f"The last lines it has printed:\n{lines}")
@@ -247,8 +252,10 @@ def _print_run(run: observe.Run) -> None:
     print_table(heads, rows, "No worker has claimed it.")
     for refusal in run.refusals or []:
         click.echo(f"{utc(refusal.refused_at)}  {refusal.why}")
+    click.echo()
+    print_details(run)
     if traceback := next((each.traceback for each in reversed(attempts) if each.traceback), ""):
-        click.echo("\n" + "\n".join(map(one_line, traceback.splitlines())))
+        click.echo("\n".join(map(one_line, traceback.splitlines())))
 
 
 def _print_bad_runs(found: BadRuns) -> None:

@@ -63,6 +63,7 @@ def finish(
     attempt: Attempt | None = None,
     traceback: str = "",
     has_checkpoint: bool = False,
+    with_output: Attempt | None = None,
 ) -> Transaction[Written | Gone]:
     """Write the verdict of a run whose task has ended, if its worker still has the claim with this `token`.
 
@@ -70,9 +71,12 @@ def finish(
     although its task has finished. To prevent that, pass `attempt`, the record that the claim wrote. The run
     then ends as *unrecorded*, or as `done` says if no body ran, unless the attempt was already recorded as
     lost or released. The attempt's record also keeps the `traceback` of the task's error.
+    `with_output` is that record with the body's result or log lines, and replaces it.
     """
     late = _without_claim(done)
-    failed = msgspec.structs.replace(attempt, traceback=traceback) if attempt and traceback else None
+    kept = with_output
+    if attempt and traceback:
+        kept = msgspec.structs.replace(kept or attempt, traceback=traceback)
     active, ended = keys.active(occurrence), put_verdict(keys, occurrence, done)
     if has_checkpoint and done.verdict is Verdict.RAN:
         ended += (delete_op(keys.checkpoint(occurrence)),)
@@ -92,7 +96,7 @@ def finish(
 
     return Transaction(
         compare=(compare_created(active, token),),
-        success=(delete_op(active), *ended, *put_attempt(keys, occurrence, failed)),
+        success=(delete_op(active), *ended, *put_attempt(keys, occurrence, kept)),
         failure=(get_op(keys.done(occurrence)), get_op(active), *without_lease),
         read=read,
     )

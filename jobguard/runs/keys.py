@@ -136,6 +136,12 @@ class Keys:
     def refusal(self, nodename: str, slot: int) -> bytes:
         return self.key("refusals", nodename, str(slot))
 
+    def stack_request(self, id: str) -> bytes:
+        return self.key("stack-requests", id)
+
+    def stack_answer(self, id: str) -> bytes:
+        return self.key("stack-answers", id)
+
     def unguarded(self) -> bytes:
         return self.key("unguarded")
 

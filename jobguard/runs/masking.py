@@ -4,14 +4,24 @@ Secrets are recognised in arguments by their names, and in texts by the words be
 an innocent name, or none, is shown.
 """
 
+import json
 import re
 import traceback
+from collections.abc import Iterator
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from itertools import islice
 from types import TracebackType
 from typing import Any
+from uuid import UUID
 
 MASK = "••••••"
 ERROR_TEXT_MAX = 2000
 TRACEBACK_MAX = 4000
+ARGUMENTS_MAX = 500
+
+_DEPTH_MAX = 10
+_SHOWN_AS_TEXT = (date, datetime, time, timedelta, Decimal, UUID)
 
 # Celery hides the settings with such names in its own report.
 _NAME = re.compile(r"api|token|key|secret|pass|signature|database|credential|authorization", re.IGNORECASE)
@@ -81,12 +91,70 @@ def is_masked(value: Any) -> bool:
 
 def error_text(error: BaseException) -> str:
     """Return an error's type and text, with secrets masked, and cut to the length that is stored."""
-    return kept_text(f"{type(error).__name__}: {error}")
+    try:
+        text = str(error)
+    except Exception:  # noqa: BLE001 - its `__str__` may raise anything, and the verdict must still be written
+        text = "(its text cannot be shown)"
+    return kept_text(f"{type(error).__name__}: {text}")
 
 
-def kept_text(text: str) -> str:
+def kept_text(text: str, longest: int = ERROR_TEXT_MAX) -> str:
     """Return a task's text with secrets masked, and cut to the length that is stored."""
-    return str(masked(text[: 2 * ERROR_TEXT_MAX]))[:ERROR_TEXT_MAX]
+    return _storable(masked(text[: 2 * longest]))[:longest]
+
+
+def arguments_text(args: Any, kwargs: Any) -> str:
+    """Return the arguments of a call as they are stored and shown. Empty if there are none."""
+    return _cut(" ".join(value_text(each, ARGUMENTS_MAX) for each in (args, kwargs) if each), ARGUMENTS_MAX)
+
+
+def value_text(value: object, longest: int) -> str:
+    """Return any value like JSON, with secrets masked, and cut to `longest` characters.
+
+    An object shows only as its class. None of its code is called, which might raise or query a database.
+    """
+    text = ""
+    for piece in _pieces(value, longest, _DEPTH_MAX):
+        text += piece
+        if len(text) > longest:
+            break
+    return _cut(text, longest)
+
+
+def _pieces(value: Any, longest: int, depth: int) -> Iterator[str]:
+    kind = type(value)  # `isinstance` would evaluate a lazy object
+    container: Any = next((each for each in (dict, list, tuple, set) if issubclass(kind, each)), None)
+    if container and not depth:
+        yield "…"
+    elif container is dict:
+        yield "{"
+        for at, (key, each) in enumerate(list(islice(dict.items(value), longest))):
+            name = next(_pieces(key, longest, 0))
+            yield f"{',' if at else ''}{name}:"
+            secret = each is not None and is_secret(name.strip('"'))
+            yield from _pieces(MASK if secret else each, longest, depth - 1)
+        yield "}"
+    elif container:
+        yield "["
+        for at, each in enumerate(list(islice(container.__iter__(value), longest))):
+            yield "," if at else ""
+            yield from _pieces(each, longest, depth - 1)
+        yield "]"
+    elif issubclass(kind, str):
+        yield json.dumps(kept_text(str.__str__(value), longest), ensure_ascii=False)
+    elif value is None or kind in (bool, float) or (kind is int and value.bit_length() < 1000):
+        yield json.dumps(value)
+    else:
+        yield f'"{value}"' if kind in _SHOWN_AS_TEXT else f"<{kind.__name__}>"
+
+
+def _cut(text: str, longest: int) -> str:
+    return text if len(text) <= longest else f"{text[: longest - 1]}…"
+
+
+def _storable(text: str) -> str:
+    """Escape what UTF-8 cannot hold, such as the undecodable bytes of a file name."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 def traceback_text(error: BaseException) -> str:
@@ -95,7 +163,7 @@ def traceback_text(error: BaseException) -> str:
     while calls and calls.tb_next and _is_around_task(calls):
         calls = calls.tb_next
     text = "".join(traceback.format_exception(type(error), error, calls))
-    return str(masked(text[-2 * TRACEBACK_MAX :]))[-TRACEBACK_MAX:]
+    return _storable(masked(text[-2 * TRACEBACK_MAX :]))[-TRACEBACK_MAX:]
 
 
 def _is_around_task(calls: TracebackType) -> bool:

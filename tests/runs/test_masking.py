@@ -1,5 +1,6 @@
 """Secrets in arguments and in error texts are hidden from people who may look at a schedule."""
 
+from datetime import date
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from jobguard.runs.masking import (
     masked,
     restored,
     traceback_text,
+    value_text,
 )
 
 
@@ -86,3 +88,30 @@ def test_a_traceback_begins_in_the_tasks_own_code_and_has_no_secrets() -> None:
     assert "in call" not in told
     assert told.endswith(f"ValueError: password={MASK} is wrong\n")
     assert len(traceback_text(ValueError("x" * 10 * TRACEBACK_MAX))) == TRACEBACK_MAX
+
+
+class Hostile(dict[str, int]):
+    def __repr__(self) -> str:
+        raise AssertionError
+
+    items = __iter__ = __str__ = __repr__  # type: ignore[assignment]
+
+
+def test_any_value_can_be_shown_without_calling_its_code() -> None:
+    rows = (each for each in "ab")
+    value = {"a": Hostile(secret=1, n=2), 3: (rows, 10**5000, date(2026, 1, 2), "\udcff", None), (): b""}
+    assert value_text(value, 200) == (
+        f'{{"a":{{"secret":"{MASK}","n":2}},3:[<generator>,<int>,"2026-01-02","\\\\udcff",null],…:<bytes>}}'
+    )
+    assert list(rows) == ["a", "b"]
+
+
+def test_a_large_or_endless_value_is_cut() -> None:
+    endless: list[object] = []
+    endless += [endless] * 1000
+    for value in (endless, "x" * 10**6, dict.fromkeys(range(10**4))):
+        assert (len(text := value_text(value, 100)), text[-1]) == (100, "…")
+
+
+def test_an_error_without_a_text_can_be_stored() -> None:
+    assert error_text(ValueError(Hostile())) == "ValueError: (its text cannot be shown)"

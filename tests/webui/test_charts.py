@@ -60,7 +60,7 @@ def test_a_run_that_started_days_late_leaves_room_for_its_work(client: Client) -
         finished_at=started + timedelta(seconds=30),
     )
     found = steps(run, started)
-    assert (found.x(record.nominal), found.x(started)) == (0, 250)
+    assert (found.x(record.nominal), found.x(started)) == (0, 600)
 
 
 @pytest.mark.parametrize(("longest", "words"), [(0, "0.2 s"), (7, "10 s"), (100, "2 min"), (9e9, "104166 d")])

@@ -119,7 +119,6 @@ def test_a_skipped_run_names_who_rejected_it_and_the_run_in_its_way(
         "was running on worker-1 pid 4242",
         "<dt>Rejected by</dt><dd>worker-2 pid 99",
         "<dt>Attempts</dt><dd>0</dd>",
-        "No worker has claimed it",
     ):
         assert told in page
     assert "Ran on</dt>" not in page

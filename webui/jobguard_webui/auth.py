@@ -35,6 +35,8 @@ LONG_TOKEN = 20  # characters; such a token cannot be guessed, however often som
 
 FOR_VIEWERS = frozenset({"session.close", "time_zone.choose"})
 """Forms that change nothing but the viewer's own browser."""
+NOT_FOR_VIEWERS = frozenset({"runs.stack", "api.runs.stack"})
+"""What changes nothing, and yet only operators and admins may see."""
 ADMINS_ONLY = frozenset({"api.deploy.install", "deploy.roll_back"})
 """What an operator may not do, but an admin may."""
 _RANKS: tuple[Role, ...] = ("viewer", "operator", "admin")
@@ -99,6 +101,8 @@ def _admit() -> ResponseReturnValue | None:
 
 
 def _require_role() -> None:
+    if request.endpoint in NOT_FOR_VIEWERS and not g.visitor.may_change:
+        raise Forbidden(f"{g.visitor.name} has the role viewer, and only operators may see this")
     if request.method in SAFE or request.endpoint in FOR_VIEWERS:
         return
     needed: Role = "admin" if request.endpoint in ADMINS_ONLY else "operator"

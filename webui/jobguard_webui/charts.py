@@ -18,8 +18,11 @@ _TOPS = (
     *(0.2, 0.4, 1, 2, 4, 10, 20, 30, 60, 120, 240, 600, 1200, 1800),
     *(_HOUR * hours for hours in (1, 2, 4, 6, 12, 24, 48, 96, 240, 480, 960, 2400)),
 )
-_FIRST_WAIT_MAX = 0.25
-"""The part of the picture for the wait before the first start. A run may start days after it was due."""
+_FIRST_WAIT_MAX = 0.6
+"""The part of the picture for the wait before the first start. A run may start days after it was due.
+
+It is more than half, so a wait that is cut still looks longer than the work.
+"""
 
 
 def install(app: Flask) -> None:
@@ -70,6 +73,14 @@ class Steps:
             return self.due
         first = self.waits[0].end
         return max(self.due, first - (self.end - first) * _FIRST_WAIT_MAX / (1 - _FIRST_WAIT_MAX))
+
+    @property
+    def worth_drawing(self) -> bool:
+        """Whether there is more to see than one attempt of less than a second, or no step at all."""
+        if len(self.waits) == 1 and self.attempts:
+            attempt, step = self.attempts[0]
+            return step.seconds >= 1 or bool(attempt.outcome)
+        return bool(self.waits)
 
     @property
     def workers(self) -> dict[str, list[Step]]:

@@ -16,6 +16,7 @@ from werkzeug.wrappers import Response
 
 from jobguard import Client, observe
 from jobguard.errors import JobguardError
+from jobguard.observe.health.job_health import HealthCheck, JobHealth
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.operate.audited import changes_made
 
@@ -90,6 +91,10 @@ def expire_after_change(response: Response) -> Response:
 
 def late_runs(client: Client, **how: Any) -> observe.Page[Late]:
     return shared("late runs", lambda: Lateness(client).look)(**how)
+
+
+def jobs_health(client: Client, **how: Any) -> observe.Page[JobHealth]:
+    return shared("health of jobs", lambda: HealthCheck(client).look)(**how)
 
 
 def first_page(client: Client, **how: Any) -> observe.Overview:

@@ -16,6 +16,7 @@ from jobguard.celery.task.message_fate import Death, Event, Fate, Message, Sprea
 from jobguard.celery.task.pool_process import HOST
 from jobguard.runs import claims
 from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.masking import arguments_text
 from jobguard.runs.records.header import HEADER, Header, read_header
 from jobguard.runs.records.run import Attempt, Done, Verdict
 from jobguard.runs.transaction_parts import Transaction
@@ -90,9 +91,10 @@ class Delivery:
 
     def attempt(self, pid: int, child: str) -> Attempt:
         """Return the record by which a process claims this delivery's attempt."""
-        return Attempt(
-            **self._fields(), pid=pid, child=child, task_id=self.request.id, since=datetime.now(UTC)
-        )
+        # A retry's arguments are not stored, because the task may have put any of its data there.
+        arguments = None if self.r else arguments_text(self.request.args, self.request.kwargs)
+        call: dict[str, Any] = {"task_id": self.request.id, "arguments": arguments}
+        return Attempt(**self._fields(), **call, pid=pid, child=child, since=datetime.now(UTC))
 
     def done_without_claim(self, verdict: Verdict, reason: str, **more: Any) -> Done:
         run = {"job": self.header.job, "nominal": self.occurrence.nominal, "task": self.task.name}

@@ -11,7 +11,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, NoReturn, TypeVar
@@ -24,8 +24,9 @@ from celery.worker.state import revoked
 
 from jobguard.celery import compat, current
 from jobguard.celery.protocols import Context, Task
-from jobguard.celery.task import body_end, resend, saved_results
+from jobguard.celery.task import body_end, body_stack, resend, saved_results
 from jobguard.celery.task.body_end import BodyEnd, How
+from jobguard.celery.task.body_output import BodyOutput
 from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.dropped import Revoked
@@ -145,6 +146,7 @@ class ClaimedRun:
     unsent_name: str  # of the file in which the outcome is left to the main process, if the store is down
     in_batch: bool = False  # its body has other runs, too, so a checkpoint does not say where to resume
     progress: StoredProgress | None = None  # from the start of its body
+    output: BodyOutput = field(default_factory=BodyOutput)
 
     @classmethod
     def start(cls, process: PoolProcess, claim: Claim, delivery: Delivery, unsent_name: str) -> "ClaimedRun":
@@ -209,7 +211,9 @@ class ClaimedRun:
         )
         run = self.delivery.as_run(claim.token, process.client.cluster_id(), check, self.progress)
         watched = process.watched(claim.stoppable, claim.lease, may_stop=claim.may_stop)
-        with current.within(current.RUN, run), watched:
+        readable = body_stack.readable(process, claim.stoppable)
+        logged = self.output.collected(process, claim.attempt.nonce)
+        with current.within(current.RUN, run), readable, logged, watched:
             return claim.stoppable.call(body)
 
     def _leave_if_shutting_down(self) -> None:
@@ -243,6 +247,7 @@ class ClaimedRun:
             case _ if notes.skipped:
                 self._finish(Verdict.SKIPPED, reason=notes.skipped)
             case How.RETURNED:
+                self.output.returned = end.value
                 self._finish(Verdict.RAN, result=saved_results.encode_result(task, request, end.value))
             case How.IGNORED if notes.replaced:
                 self._hand_over(datetime.now(UTC))
@@ -301,6 +306,7 @@ class ClaimedRun:
         """
         keys, run, claim = self.process.keys, self.delivery.occurrence, self.claim
         done = verdict_of(claim.opened.record, claim.attempt, claim.token, verdict, **how)
+        kept = self.output.added_to(claim.attempt, verdict)
         step = claim_endings.finish(
             keys,
             run,
@@ -309,6 +315,7 @@ class ClaimedRun:
             attempt=claim.attempt,
             traceback=traceback,
             has_checkpoint=bool(self.progress and self.progress.revision),
+            with_output=kept,
         )
         answer = self._send(step)
         if isinstance(answer, Written):
@@ -366,9 +373,8 @@ class ClaimedRun:
 
     def abandon(self, reason: str) -> LockLost:
         """Free the claim, and record the attempt as lost. Returns the error that tells the callers."""
-        step = abandoning(
-            self.process.keys, self.delivery.occurrence, self.claim.attempt, self.claim.token, reason
-        )
+        keys, run, claim = self.process.keys, self.delivery.occurrence, self.claim
+        step = abandoning(keys, run, claim.attempt, claim.token, reason, self.output.log)
         self.process.send_briefly(self.unsent_name, step, time.monotonic() + 1.0)
         self._log_end(datetime.now(UTC), "stopped", reason, logging.ERROR)
         return LockLost(f"{self.delivery} was stopped: {reason}")
@@ -393,9 +399,9 @@ def verdict_of(opened: Open, claim: Active, token: int, verdict: Verdict, **how:
 
 
 def abandoning(
-    keys: Keys, occurrence: Occurrence, claim: Active, token: int, reason: str
+    keys: Keys, occurrence: Occurrence, claim: Active, token: int, reason: str, log: str | None = None
 ) -> Transaction[bool]:
     """Return the step that frees a claim as lost. The leading beat then decides by the policy `on_lost`."""
     claimed = {name: getattr(claim, name) for name in Active.__struct_fields__}
-    attempt = Attempt(**claimed, outcome=Outcome.LOST, ended=datetime.now(UTC), error=reason)
+    attempt = Attempt(**claimed, outcome=Outcome.LOST, ended=datetime.now(UTC), error=reason, log=log)
     return claim_endings.abandon(keys, occurrence, token=token, attempt=attempt)

@@ -154,6 +154,8 @@ class WorkerDirectory:
     lease                  the worker's lease
     child-<pid>            what a pool process does
     guards-<pid>-<task>    the process claims the runs of the task
+    ask-<pid>, dump-<pid>  a pipe to ask the process for its stacks, and the answer
+    log-<pid>              the last log lines of its body
     unsent-<nonce>         a transaction that a pool process leaves to the main process to send
     stop-<nonce>           a claim that is gone, so its body shall stop
     leaving                the worker is shutting down, so resumable bodies end at their next checkpoint
@@ -200,6 +202,12 @@ class WorkerDirectory:
     def new_report_file(self) -> ReportFile:
         return ReportFile(self.path / f"child-{os.getpid()}", create=True)
 
+    def stack_files(self, pid: int) -> tuple[Path, Path]:
+        return self.path / f"ask-{pid}", self.path / f"dump-{pid}"
+
+    def log_file(self, pid: int) -> Path:
+        return self.path / f"log-{pid}"
+
     def reports(self) -> dict[int, ActivityReport]:
         """Read the reports of the worker's pool processes, by process id.
 
@@ -219,7 +227,7 @@ class WorkerDirectory:
 
     def forget(self, pid: int) -> None:
         for name in (
-            f"child-{pid}",
+            *(f"{kind}-{pid}" for kind in ("ask", "dump", "log", "child")),
             *(f"guards-{pid}-{task}" for task in self._with_prefix(f"guards-{pid}-")),
         ):
             (self.path / name).unlink(missing_ok=True)

@@ -1,18 +1,20 @@
 """Start and stop what jobguard does in a worker's main process, from the start of its pool until its end.
 
-It has two threads beside Celery's event loop. The keeper's thread never waits for the store. The background
-thread talks to the store, which may take long.
+It has three threads beside Celery's event loop. The keeper's thread never waits for the store. The background
+thread talks to the store, which may take long. The third sleeps until an operator asks for a body's stack.
 
 Invariant: nothing talks to the store in the event loop.
 """
 
 import os
 from collections.abc import Callable
+from functools import partial
 
 from celery.utils.log import get_logger
 
 from jobguard.celery.worker import claim_audit
 from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
+from jobguard.celery.worker.body_stacks import stack_of
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, Outbox
@@ -22,6 +24,7 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
 from jobguard.runs.records.worker import Worker
+from jobguard.stack_requests import StackRequests
 
 logger = get_logger(__name__)
 
@@ -35,6 +38,7 @@ class MainProcess:
         self.entry = WorkerEntry(shared, worker, self.unclaimed_runs)
         self.keeper = LeaseKeeper(shared, self.entry)
         self.reaper = Reaper(shared, self.outbox, self.unclaimed_runs)
+        self._stack_requests = StackRequests(shared.client, partial(stack_of, shared.directory))
 
     def start(self, in_loop: Callable[[Callable[[], None]], None] | None = None) -> None:
         """Start the threads. `in_loop` hands a call to the worker's event loop, if it has one."""
@@ -49,6 +53,7 @@ class MainProcess:
         background.add(self._audit, self.shared.settings.session_ttl / 3)
         background.start()
         self.keeper.thread.start()
+        self._stack_requests.start()
 
     def _audit(self) -> float:
         self.shared.directory.touch()
@@ -65,6 +70,7 @@ class MainProcess:
         # and without a store the lease expires by itself. Only outcomes that pool processes could not send
         # get the full time, because they are recorded nowhere else.
         self.keeper.stopping.set()
+        self._stack_requests.stop()
         self.reaper.finish(_STOP_PATIENCE_S)
         self.keeper.thread.join(_STOP_PATIENCE_S)
         try:

@@ -17,7 +17,9 @@ from functools import partial
 
 import billiard
 from celery.utils.log import get_logger
+from msgspec.structs import asdict
 
+from jobguard.celery.task.body_output import log_left_by
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import abandoning, verdict_of
 from jobguard.celery.task.message_fate import Death
@@ -239,11 +241,13 @@ def free_claim(
     done = state.done.record if state.done and not opened else None
     if opened and active and active.record.child == report.incarnation:
         held, token = active.record, int(active.create_revision)
+        log = log_left_by(shared.directory, held.pid, held.nonce) if shared.settings.record_output else None
         if ending is Verdict.LOST:
-            shared.send(abandoning(keys, run, held, token, reason))
+            shared.send(abandoning(keys, run, held, token, reason, log))
         else:
             done = verdict_of(opened.record, held, token, Verdict.FAILED, reason=reason, error=reason)
-            shared.send(claim_endings.finish(keys, run, token=token, done=done))
+            kept = None if log is None else Attempt(**asdict(held), log=log)
+            shared.send(claim_endings.finish(keys, run, token=token, done=done, with_output=kept))
     elif opened and standing in (Standing.OPEN, Standing.EARLY):
         if opened.record.own_call:  # the header of an old worker's retry does not say so
             return Death.BEFORE_BODY, delivery.with_header(own_call=True)

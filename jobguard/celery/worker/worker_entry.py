@@ -116,6 +116,7 @@ def advertisement(hostname: str, pool: str, concurrency: int, broker: str = "") 
         pool=pool,
         concurrency=concurrency,
         turns=True,
+        stacks=True,
         answers=remote_control.COMMANDS,
         broker=broker,
     )

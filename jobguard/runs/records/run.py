@@ -83,6 +83,7 @@ class Active(Record, frozen=True, kw_only=True):
     worker: str = ""  # Celery's node name
     child: str = ""  # the pool process, as its key under children/<lease>/ names it
     task_id: str = ""
+    arguments: str | None = None  # of the message, masked and cut; None in a retry, and from older code
 
     @property
     def holder(self) -> str:
@@ -108,6 +109,8 @@ class Attempt(Active, frozen=True, kw_only=True):
     ended: datetime | None = None
     error: str = ""
     traceback: str = ""  # of the error by which the run has failed
+    returned: str | None = None  # the body's result, masked and cut, with the setting `record_output`
+    log: str | None = None  # its last log lines instead, if it did not succeed
 
     def as_active(self) -> Active:
         return Active(**{name: getattr(self, name) for name in Active.__struct_fields__})

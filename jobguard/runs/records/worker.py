@@ -24,6 +24,7 @@ class Worker(Record, frozen=True, kw_only=True):
     pool: str = ""
     concurrency: int = 0
     turns: bool = False  # whether it heeds the option `jobguard` of a task
+    stacks: bool = False  # whether it answers a StackRequest
     answers: tuple[str, ...] = ()  # the remote-control commands of jobguard that it knows
     escaping: tuple[str, ...] = ()  # tasks whose bodies were seen to run past the guard there
     broker: str = ""  # as in Identity; empty if it answers no questions there

@@ -9,11 +9,12 @@ from billiard import einfo
 from celery.utils.collections import ConfigurationView
 from kombu.utils.objects import cached_property
 
-from jobguard.celery.task import worker_directory
+from jobguard.celery.task import body_stack, worker_directory
 from jobguard.etcd import wire
 from jobguard.host import group_kill
 from jobguard.observe.facts import schedules
 from jobguard.runs.keys import Keys
+from jobguard.stack_requests import StackRequests
 
 
 def install() -> None:
@@ -35,6 +36,8 @@ def install() -> None:
     schedules._due_next, schedules._words = (lambda *_: None), (lambda *_: "")
     # It would act on a real process group, and simulated bodies start no programs.
     group_kill.arm = lambda: None
+    # No operator asks for a stack here, and a simulated thread cannot sleep on a real pipe.
+    StackRequests.start = body_stack._offer = lambda *_: None
     # Otherwise, each line looks for its place in the code, its thread and its process. We log none of them.
     logging._srcfile = None  # type: ignore[attr-defined]
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False

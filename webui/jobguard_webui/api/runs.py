@@ -4,10 +4,10 @@ from datetime import datetime
 from typing import Annotated
 
 import msgspec
-from flask import Blueprint, url_for
+from flask import Blueprint, g, url_for
 
 from jobguard import observe
-from jobguard.operate import run_again
+from jobguard.operate import ask_for_stack, run_again
 from jobguard.operate.backfill import NotConfirmed
 from jobguard.operate.requests_once import KeyReused, Once
 from jobguard.runs.keys import Occurrence
@@ -15,6 +15,7 @@ from jobguard_webui.api.endpoint import Cursor, Id, JobName, Limit, RequestKey, 
 from jobguard_webui.api.schedules import Reason, Started
 from jobguard_webui.auth import by_api, own_key
 from jobguard_webui.freshness import read, store
+from jobguard_webui.shared_reading import jobs_health
 
 bp = Blueprint("runs", __name__, url_prefix="/runs")
 
@@ -136,6 +137,13 @@ def _started(run: Occurrence) -> Started:
 
 @bp.get("/<id>")
 @operation()
-def show(id: Id) -> observe.Run:
-    """Get one run, with its attempts and rejected deliveries."""
-    return read(observe.run, id)
+def show(id: Id) -> observe.RunInFull:
+    """Get one run, with its arguments, attempts and rejected deliveries."""
+    return read(observe.run_in_full, id, output=g.visitor.may_change, health=jobs_health)
+
+
+@bp.get("/<id>/stack")
+@operation()
+def stack(id: Id) -> ask_for_stack.Stack:
+    """Get the current Python stack of a running body. This needs the role operator."""
+    return ask_for_stack.stack(store().client, id)

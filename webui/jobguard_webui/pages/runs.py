@@ -2,17 +2,18 @@
 
 from datetime import UTC, datetime, timedelta
 
-from flask import Blueprint, current_app, redirect, render_template, request, url_for
+from flask import Blueprint, current_app, g, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 from werkzeug.exceptions import BadRequest
 
 from jobguard import observe
 from jobguard.jobs.time_zones import zone_called
 from jobguard.observe.views.repeats import successful_repeats
+from jobguard.operate import ask_for_stack
 from jobguard_webui.charts import steps
-from jobguard_webui.freshness import read
+from jobguard_webui.freshness import read, store
 from jobguard_webui.log_links import log_link
-from jobguard_webui.shared_reading import first_page
+from jobguard_webui.shared_reading import first_page, jobs_health
 
 bp = Blueprint("runs", __name__, url_prefix="/runs")
 
@@ -60,13 +61,25 @@ def went_wrong() -> ResponseReturnValue:
 
 @bp.get("/<id>")
 def show(id: str) -> ResponseReturnValue:
-    run, url = read(observe.run, id), current_app.extensions["jobguard_log_url"]
-    history = run.history or []
+    return _page(id)
+
+
+@bp.get("/<id>/stack")
+def stack(id: str) -> ResponseReturnValue:
+    return _page(id, ask_for_stack.stack(store().client, id))
+
+
+def _page(id: str, stack: ask_for_stack.Stack | None = None) -> ResponseReturnValue:
+    run = read(observe.run_in_full, id, output=g.visitor.may_change, health=jobs_health)
+    history = sorted(run.history or [], key=lambda attempt: attempt.fencing_token)
+    latest, url = history[-1] if history else None, current_app.extensions["jobguard_log_url"]
     return render_template(
         "runs/show.html",
         run=run,
         failed=next((each for each in reversed(history) if each.traceback), None),
-        logs=[log_link(url, run, each) for each in history] if url else [],
+        stack=stack,
+        latest=latest,
+        logs=log_link(url, run, latest) if url and latest else "",
         schedule=_schedule(run.job),
         beside=read(observe.runs_beside, id),
         steps=steps(run, datetime.now(UTC)),

@@ -1,0 +1,139 @@
+"""Keep what a body returns and its last log lines, for its attempt's record, if `record_output` is set.
+
+The lines are collected by a filter at the end of each log handler. So they are the lines that were really
+written, after the project's own filters, and logging works as before. A context variable says to which body a
+line belongs. A pool process also keeps them in a file, because a hard time limit kills it without notice.
+
+Invariant: nothing here raises an error of its own into a body, or into the recording of its verdict.
+"""
+
+import logging
+import os
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import cache
+from pathlib import Path
+
+from celery.exceptions import SoftTimeLimitExceeded
+from msgspec.structs import replace
+
+from jobguard.celery.current import within
+from jobguard.celery.task.pool_process import PoolProcess
+from jobguard.celery.task.worker_directory import WorkerDirectory
+from jobguard.host.mapped_file import MappedRecord
+from jobguard.runs.masking import error_text, kept_text, value_text
+from jobguard.runs.records.run import Attempt, Verdict
+
+LOG_BYTES_MAX = 4000
+LINE_MAX = 800  # characters, of up to four bytes each
+RESULT_MAX = 2000
+
+_FILE = struct.Struct(f"<32s{LOG_BYTES_MAX}s")  # the nonce of the claim, and the lines
+
+
+class BodyOutput:
+    """The result and the last log lines of one body."""
+
+    def __init__(self) -> None:
+        self.returned: object = None
+        self._lines: bytes | None = None  # None if they are not collected
+        self._last: logging.LogRecord | None = None
+        self._file: MappedRecord | None = None
+        self._nonce, self._pid = b"", 0
+
+    @property
+    def log(self) -> str | None:
+        return None if self._lines is None else _text(self._lines)
+
+    @contextmanager
+    def collected(self, process: PoolProcess, nonce: str) -> Iterator[None]:
+        """Collect the lines that the code in a `with` block logs, if the setting asks for that."""
+        if not process.settings.record_output:
+            yield
+            return
+        self._nonce, self._pid = nonce.encode(), process.pid
+        self._file = _own_file(process.directory.log_file(process.pid)) if process.report_file else None
+        self._keep(b"")
+        _listen_to_handlers()
+        with within(_OUTPUT, self):
+            yield
+
+    def added_to(self, attempt: Attempt, verdict: Verdict) -> Attempt | None:
+        """Return the attempt's record with the result or the log lines, or None if neither is kept."""
+        if self._lines is None:
+            return None
+        if verdict is not Verdict.RAN:
+            return replace(attempt, log=self.log)
+        if self.returned is None:
+            return None
+        return replace(attempt, returned=value_text(self.returned, RESULT_MAX))
+
+    def add(self, record: logging.LogRecord) -> None:
+        # Several handlers may get one record. A process that the body has forked shares the file.
+        if record is self._last or os.getpid() != self._pid:
+            return
+        self._last = record
+        lines = (self._lines or b"") + _line(record).encode() + b"\n"
+        if len(lines) > LOG_BYTES_MAX:
+            lines = lines[-LOG_BYTES_MAX:].partition(b"\n")[2]
+        self._keep(lines)
+
+    def _keep(self, lines: bytes) -> None:
+        self._lines = lines
+        if self._file:
+            self._file.pack(self._nonce, lines)
+
+
+_OUTPUT: ContextVar[BodyOutput] = ContextVar("jobguard_output")
+
+
+def log_left_by(directory: WorkerDirectory, pid: int, nonce: str) -> str | None:
+    """Return the last log lines of a body whose pool process has died, or None if they were not collected."""
+    with suppress(OSError, ValueError):
+        match MappedRecord(directory.log_file(pid), _FILE, create=False).unpack():
+            case (bytes(owner), bytes(lines)) if owner.rstrip(b"\0") == nonce.encode():
+                return _text(lines)
+    return None
+
+
+@cache
+def _own_file(path: Path) -> MappedRecord | None:
+    try:
+        return MappedRecord(path, _FILE, create=True)
+    except OSError:  # then the lines are lost only if the process is killed
+        return None
+
+
+def _listen_to_handlers() -> None:
+    """Put our filter last on each handler. Done for each body, because logging may be configured again."""
+    for logger in (logging.root, *tuple(logging.root.manager.loggerDict.values())):
+        for handler in tuple(getattr(logger, "handlers", ())):
+            filters = getattr(handler, "filters", None)
+            if isinstance(filters, list) and not (filters and filters[-1] is _collect):
+                # A new list, because another thread may be going through the old one.
+                handler.filters = [*(each for each in filters if each is not _collect), _collect]
+
+
+def _collect(record: logging.LogRecord) -> bool:
+    if output := _OUTPUT.get(None):
+        output.add(record)
+    return True
+
+
+def _line(record: logging.LogRecord) -> str:
+    try:
+        at = time.strftime("%H:%M:%SZ", time.gmtime(record.created))
+        error = record.exc_info[1] if record.exc_info else None
+        text = f"{at} {record.levelname} {record.getMessage().rstrip()}"
+        return kept_text(f"{text} ({error_text(error)})" if error else text, LINE_MAX)
+    except SoftTimeLimitExceeded:
+        raise
+    except Exception as error:  # noqa: BLE001 - a message's arguments may raise anything, and logging reports it
+        return f"(a line could not be formatted: {type(error).__name__})"
+
+
+def _text(lines: bytes) -> str:
+    return lines.rstrip(b"\0\n").decode(errors="replace")

@@ -1,0 +1,114 @@
+"""Answer operators who ask for the stack of a running body. They have the store, but perhaps no broker."""
+
+import linecache
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import dropwhile
+from types import FrameType
+
+import msgspec
+
+from jobguard.errors import JobguardError, LeaseNotFound
+from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.wire import KeyValue
+from jobguard.host.stacks import Call, calls_from, current_greenlet
+from jobguard.host.threads import native_thread, write_log
+from jobguard.runs.keys import Keys
+from jobguard.runs.masking import kept_text
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.stack import StackAnswer, StackFrame, StackRequest
+from jobguard.watch import Watch
+
+log = logging.getLogger("jobguard.stacks")
+
+_AGAIN_S = 2.0
+_SHORT_S = 2.0
+_FRAMES_MAX = 100
+_TEXT_MAX = 300
+
+StackOf = Callable[[str], list[Call] | None]
+"""Returns the stack of the body whose claim has this nonce. None if another process has the claim."""
+
+
+class StackRequests:
+    """A thread that watches the store for requests, and answers those for the bodies that `stack_of` knows.
+
+    It is a thread of the operating system, so it also answers while a body blocks all of gevent's greenlets.
+    """
+
+    def __init__(self, client: EtcdClient, stack_of: StackOf) -> None:
+        self._client, self._stack_of = client, stack_of
+        self._keys = Keys(client.namespace)
+        self._stopped = threading.Event()
+        self._watch: Watch | None = None
+
+    def start(self, after_s: float = 0.0) -> None:
+        native_thread(lambda: self._run(after_s), "jobguard-stack-requests", self.stop).start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        if self._watch:
+            self._watch.close()
+
+    def _run(self, pause_s: float) -> None:
+        while not self._stopped.wait(pause_s):
+            pause_s = _AGAIN_S
+            # Connections of its own, because a native thread cannot share them with greenlets. If the store
+            # is unreachable, the owner of the lease logs that.
+            with suppress(JobguardError), self._client.at(self._client.urls) as client:
+                self._serve(client)
+
+    def _serve(self, client: EtcdClient) -> None:
+        prefix = self._keys.prefix("stack-requests")
+        waiting = client.prefix(prefix)
+        with Watch(client, prefix, start_revision=waiting.revision + 1) as self._watch:
+            if self._stopped.is_set():  # before `stop` could see the watch
+                return
+            for kv in waiting.kvs:
+                self._answer(client, kv)
+            for event in self._watch:
+                if event.kv and event.kv.value:
+                    self._answer(client, event.kv)
+
+    def _answer(self, client: EtcdClient, request: KeyValue) -> None:
+        try:
+            calls = self._stack_of(decode(request.value, StackRequest).nonce)
+        except msgspec.DecodeError:  # newer code wrote it
+            return
+        except OSError as error:
+            write_log(log.warning, "jobguard: the stack of a body could not be read: %s", error)
+            calls = []
+        if calls is not None:
+            own = list(dropwhile(lambda call: call.file.startswith(_around_bodies()), calls)) or calls
+            answer = StackAnswer(frames=tuple(map(_with_code, own[-_FRAMES_MAX:])))
+            key = self._keys.stack_answer(self._keys.parts(request.key)[-1])
+            with suppress(LeaseNotFound):  # the operator has stopped waiting
+                client.put(key, encode(answer), request.lease)
+
+
+@contextmanager
+def stack_on_request(client: EtcdClient, nonce: str, first: FrameType) -> Iterator[None]:
+    """Answer requests for the calls from `first` on, during a `with` block. A short one costs no request."""
+    greenlet = current_greenlet()
+    requests = StackRequests(client, lambda asked: calls_from(first, greenlet) if asked == nonce else None)
+    requests.start(after_s=_SHORT_S)
+    try:
+        yield
+    finally:
+        requests.stop()
+
+
+def _with_code(call: Call) -> StackFrame:
+    code = linecache.getline(call.file, call.line).strip()
+    file, function, code = (kept_text(each, _TEXT_MAX) for each in (call.file, call.function, code))
+    return StackFrame(file, call.line, function, code)
+
+
+def _around_bodies() -> tuple[str, ...]:
+    """Return the folders of the libraries that call a body. Their first calls say nothing about it."""
+    files = (getattr(sys.modules.get(name), "__file__", None) for name in ("jobguard", "celery"))
+    return tuple(os.path.dirname(file) + os.sep for file in files if file)

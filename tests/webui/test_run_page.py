@@ -1,0 +1,107 @@
+"""A run's page says what the run was sent with and who started it. Only operators see what it did."""
+
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+from flask import Flask
+from flask.testing import FlaskClient
+from msgspec.structs import replace
+
+from jobguard import Client, observe, schedules
+from jobguard.host.stacks import Call
+from jobguard.operate import backfill, people
+from jobguard.operate.run_again import repeat_of
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Active, Attempt, Verdict
+from jobguard.stack_requests import StackRequests
+from jobguard_webui import people as directory
+from tests.harness.sample_records import done, ended, put, run_of, worker
+from tests.webui.test_people import ANN, sign_in
+
+
+def add_job(client: Client, customer: int) -> None:
+    daily = schedules.Definition(task="t", cron="30 2 * * *", kwargs={"customer": customer})
+    schedules.add(client, "digest", daily, actor=ANN)
+
+
+def finished(client: Client, seconds_ago: int, verdict: Verdict = Verdict.FAILED, **recorded: Any) -> str:
+    record = done("digest", seconds_ago, verdict)
+    attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="x", since=record.finished, **recorded)
+    put(client, Keys(client.namespace).attempt(record.occurrence, 1), attempt)
+    ended(client, record)
+    return observe.run_id(record.occurrence)
+
+
+def test_an_old_run_never_shows_todays_arguments(client: Client, pages: FlaskClient) -> None:
+    recorded, unrecorded = finished(client, 30, arguments='{"customer":17}'), finished(client, 20)
+    add_job(client, 99)
+    since = finished(client, 10)
+    first, second, third = (pages.get(f"/runs/{id}").text for id in (recorded, unrecorded, since))
+    assert ["customer&#34;:99" in each for each in (first, second, third)] == [False, False, True]
+    assert "customer&#34;:17" in first
+    assert "the job has been changed or redeployed since" in second
+    assert "Timeline" not in first
+
+
+def test_viewers_see_no_result_no_log_and_no_stack(
+    app: Flask, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(directory, "NEW_S", 0.0)
+    runs = {
+        "4711 rows": finished(client, 20, Verdict.RAN, returned="4711 rows"),
+        "cannot connect": finished(client, 10, log="cannot connect"),
+    }
+    for role in ("viewer", "operator"):
+        token = people.add(client, role, role, actor=ANN)
+        browser, bearer = sign_in(app, token), {"Authorization": f"Bearer {token}"}
+        for text, id in runs.items():
+            for root in ("", "/api/v1"):
+                page = browser.get(f"{root}/runs/{id}", headers=bearer)
+                assert (page.status_code, text in page.text) == (200, role == "operator")
+                stack = browser.get(f"{root}/runs/{id}/stack", headers=bearer)
+                assert stack.status_code == (200 if role == "operator" else 403)
+
+
+def test_a_run_names_the_operator_who_started_it(client: Client, pages: FlaskClient) -> None:
+    add_job(client, 17)
+    now = datetime.now(UTC)
+
+    def by(name: str) -> schedules.Actor:
+        return schedules.Actor(by=name, via="test", reason=f"{name} wants it")
+
+    started = {
+        "bob": schedules.trigger(client, "digest", actor=by("bob")),
+        "eve": repeat_of(client, finished(client, 86400 * 30), actor=by("eve")),
+    }
+    backfill.backfill(client, "digest", now - timedelta(days=1), now, count=1, actor=by("joe"))
+    (filled,) = (each for each in observe.runs(client).items if each.trigger == "backfill")
+    started["joe"] = Occurrence("digest", filled.nominal_time)
+    for name, run in started.items():
+        page = pages.get(f"/runs/{observe.run_id(run)}").text
+        assert [each for each in started if f"{each} wants it" in page] == [name]
+
+
+def test_a_hanging_run_looks_so_and_its_stack_is_one_click_away(client: Client, pages: FlaskClient) -> None:
+    add_job(client, 17)
+    keys, lease = Keys(client.namespace), client.grant(600).id
+    ended(client, *(done("digest", 86400 * days) for days in (1, 2, 3)))
+    run = run_of(client, "digest", lease=lease)
+    address = f"/runs/{observe.run_id(run)}"
+    assert "hanging" not in pages.get(address).text
+    kv = client.get(keys.active(run))
+    assert kv
+    claim = replace(decode(kv.value, Active), since=run.nominal - timedelta(hours=1))
+    put(client, kv.key, claim, lease)
+    for told in ("hanging", "time_limit", f'href="{address}/stack">Where does it hang?'):
+        assert told in pages.get(address).text
+
+    answers = StackRequests(client, {claim.nonce: [Call("mail.py", 7, "<send>")]}.get)
+    answers.start()
+    try:
+        assert "<code>&lt;send&gt;</code>, at line 7 of mail.py" in pages.get(f"{address}/stack").text
+    finally:
+        answers.stop()
+    worker(client, "prefork", lease=lease)
+    assert "has an older jobguard" in pages.get(f"{address}/stack").text
