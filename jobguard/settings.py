@@ -250,6 +250,11 @@ class Settings:
         return cls._read(lambda name: None)
 
     @classmethod
+    def from_folder(cls, folder: str) -> "Settings":
+        """Read the settings of a config folder alone, whatever the environment says."""
+        return cls._of(_from_folder(folder, ()))
+
+    @classmethod
     def current(cls, *, folder: str | None = None) -> "Settings":
         """Read the settings of the current Celery app, or of the environment if this process has no app.
 
@@ -271,6 +276,10 @@ class Settings:
             given["config_dir"] = "--config-dir", folder
         if "config_dir" in given:
             given = _from_folder(_checked(*given["config_dir"], _folder, secret=False), given) | given
+        return cls._of(given)
+
+    @classmethod
+    def _of(cls, given: Mapping[str, tuple[str, Any]]) -> "Settings":
         found = {
             each.name: _checked(*given[each.name], each.metadata["read"], secret="secret" in each.metadata)
             for each in fields(cls)

@@ -35,7 +35,7 @@ jobguard.celery.task
 jobguard.celery
 jobguard.cli
 jobguard.schedules jobguard.doctor
-jobguard.error_codes
+jobguard.error_codes jobguard.provision
 jobguard.operate
 jobguard.observe
 jobguard.config
@@ -63,7 +63,7 @@ jobguard_store.backup
 jobguard_store.snapshots
 jobguard_store.serving
 jobguard_store.cluster
-jobguard_store.config
+jobguard_store.config jobguard_store.config_dir_option
 jobguard_store.tls
 jobguard_store.addresses
 jobguard_store.storage
@@ -84,6 +84,11 @@ CLOCKS_AND_IO = {"asyncio", "time", "random", "socket", "sqlite3", "sqlalchemy",
 FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard", OURS - {"jobguard"} | {"flask"}, set()),
     ("jobguard", {"sqlalchemy"}, {"jobguard.fencing.sqlalchemy", "jobguard.demo"}),
+    (
+        "jobguard",
+        {"cryptography", "bcrypt"},
+        {"jobguard.provision.certificates", "jobguard.provision.folders"},
+    ),
     ("jobguard", {"apscheduler"}, {"jobguard.apscheduler"}),
     ("jobguard", {"django"}, {"jobguard.fencing.django", "jobguard.celery"}),
     ("jobguard", {"celery", "kombu", "billiard"}, {"jobguard.celery", "jobguard.demo"}),
@@ -96,7 +101,7 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard_store", {"jobguard_webui", "celery", "flask", "urllib3"}, set()),
     ("jobguard_store", {"grpc"}, {"jobguard_store.grpc"}),  # it has a process of its own
     # The event loop's clock never jumps, and the wall's does. Durations for people need a finer one.
-    ("jobguard_store", {"time", "datetime"}, {"jobguard_store.counters"}),
+    ("jobguard_store", {"time", "datetime"}, {"jobguard_store.counters", "jobguard_store.backup.schedule"}),
     ("jobguard_store.raft", CLOCKS_AND_IO | {"msgspec", "secrets", "uuid", "uvicorn"}, set()),
     ("jobguard_store.machine", CLOCKS_AND_IO | {"secrets", "uuid", "uvicorn", "jobguard"}, set()),
     ("jobguard_store.storage", {"asyncio", "uvicorn", "jobguard"}, set()),

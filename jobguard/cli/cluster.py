@@ -5,6 +5,7 @@ import sys
 import click
 
 from jobguard import observe
+from jobguard.cli import provision, users
 from jobguard.cli.command import Invocation, command, print_table
 from jobguard.cli.members import member
 from jobguard.operate import members
@@ -16,6 +17,8 @@ def cluster() -> None:
 
 
 cluster.add_command(member)
+for each in (provision.init, provision.add_host, provision.renew, users.user, users.auth):
+    cluster.add_command(each)
 
 
 @command(cluster, reads=False, epilog="Example: jobguard cluster status || alert")

@@ -78,7 +78,7 @@ def command(
                 with connect(settings) as client:
                     function(Invocation(client, output, stale), **given)
             except JobguardError as error:
-                _print_error_and_exit(error, output, changes="reason" in given)
+                print_error_and_exit(error, output, changes="reason" in given)
 
         # click keeps parameters in reverse. The command's own come last here, so help shows them first.
         own = vars(run).pop("__click_params__", [])
@@ -109,7 +109,7 @@ def page_options(limit: int) -> Callable[[Any], Any]:
     return add
 
 
-def _print_error_and_exit(error: JobguardError, output: str, *, changes: bool) -> NoReturn:
+def print_error_and_exit(error: JobguardError, output: str, *, changes: bool) -> NoReturn:
     # Slow to import, and most commands end without an error.
     from jobguard.error_codes import body, current, kind_of, whole_truth
 

@@ -415,6 +415,15 @@ class HashKVResponse(Response, frozen=True):
     hash_revision: Int64 = ZERO
 
 
+class BackupStatus(Message, frozen=True):
+    """The backups that a node of jobguard's own store makes of itself."""
+
+    interval_s: float = 0.0
+    age_s: float | None = None  # of its newest backup, by its own clock; None if it has none
+    error: str = ""  # why the last try failed
+    stopped: bool = False  # it has made none for two intervals, or cannot until an operator helps
+
+
 class StatusResponse(Response, frozen=True):
     version: str = ""
     dbSize: Int64 = ZERO
@@ -426,6 +435,7 @@ class StatusResponse(Response, frozen=True):
     dbSizeInUse: Int64 = ZERO
     isLearner: bool = False
     jobguard: str = ""  # the build of jobguard's own store; an etcd has no such field
+    backups: BackupStatus | None = None  # None if the node makes none; an etcd has no such field either
 
     @property
     def leads(self) -> bool:

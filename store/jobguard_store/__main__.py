@@ -26,7 +26,9 @@ from jobguard_store.api.metrics_port import MetricsPorts
 from jobguard_store.api.server import bind, serve
 from jobguard_store.backup.commands import backup, recover, restore
 from jobguard_store.config import NodeConfig
+from jobguard_store.config_dir_option import node_folder
 from jobguard_store.errors import Removed, StartupError
+from jobguard_store.node.initial_users import turn_authentication_on
 from jobguard_store.node.node import Node
 
 log = logging.getLogger("jobguard_store")
@@ -75,6 +77,7 @@ def _variable(name: str) -> str:
 
 
 @click.group(invoke_without_command=True)
+@node_folder(all_flags=True)
 @flag("name", "This member's name.", defaults.DEFAULT_NAME)
 @flag("data-dir", "Where this member's file lives.  [default: <name>.jobguard]")
 @flag("listen-client-urls", "Where clients are served, comma-separated.", defaults.DEFAULT_CLIENT_URL)
@@ -112,6 +115,10 @@ def _variable(name: str) -> str:
 @flag("peer-trusted-ca-file", "The CA that must have signed the certificates of other members.")
 @switch("peer-client-cert-auth", "Other members must show a certificate.")
 @flag("peer-cert-allowed-cn", "The common name that the certificates of other members must have.")
+@flag("initial-users-file", "Create these users and turn authentication on before serving, unless it is on.")
+@flag("backup-dir", "Where this member backs itself up.  [default: backups in --data-dir]")
+@flag("backup-interval", "How often. 0: never.  [default: 12h with --config-dir or --backup-dir, else 0]")
+@flag("backup-count", "How many backups are kept.", defaults.BACKUP_COUNT)
 @click.pass_context
 def store(context: click.Context, /, **flags: Any) -> None:
     """Run one node of the store until SIGTERM. The commands back up and restore its data."""
@@ -120,7 +127,7 @@ def store(context: click.Context, /, **flags: Any) -> None:
         return
     if not __debug__:
         raise click.UsageError("asserts are part of the store: start it without -O and PYTHONOPTIMIZE.")
-    if wrong := misspelt_variable(VARIABLES, flags):
+    if wrong := misspelt_variable(VARIABLES, [*flags, "config_dir"]):
         raise click.UsageError(wrong)
     try:
         config = NodeConfig.from_flags(**{name: value for name, value in flags.items() if value is not None})
@@ -160,8 +167,12 @@ async def run(config: NodeConfig) -> None:
     scraped = MetricsPorts(node)
     try:
         await scraped.listen(config.listen_metrics_urls)
-        await until_introduced(node, waits)
-        server = await serve(node, config, ports)
+        server = None
+        if await until_authentication_is_on(node, waits):
+            await until_introduced(node, waits)
+            server = await serve(node, config, ports)
+            urls = ", ".join(config.advertise_client_urls)
+            log.info("ready: member %s serves clients at %s", config.name, urls)
     except BaseException:
         scraped.stop()
         await node.stop()
@@ -171,8 +182,7 @@ async def run(config: NodeConfig) -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(*COLLECTOR_THRESHOLDS)
-    urls = ", ".join(config.advertise_client_urls)
-    log.info("ready: member %s serves clients at %s", config.name, urls)
+    backups = asyncio.ensure_future(node.backup_schedule.run(node.backup))
     done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
     removed = None
     for failure in (task.result() for task in done):
@@ -181,12 +191,29 @@ async def run(config: NodeConfig) -> None:
         elif isinstance(failure, BaseException):
             end(failure)
     log.info("stopping")
+    backups.cancel()
     await node.hand_over()
-    await server.stop()
+    await asyncio.wait({backups})
+    if server is None:
+        ports.close()
+    else:
+        await server.stop()
     scraped.stop()
     await node.stop()
     if removed is not None:
         raise removed
+
+
+async def until_authentication_is_on(node: Node, waits: Iterable[asyncio.Future[Any]]) -> bool:
+    """Create the initial users, if the flags name any. Return False if the node must stop first."""
+    if not node.config.initial_users:
+        return True
+    turning_on = asyncio.ensure_future(turn_authentication_on(node, node.config.initial_users))
+    await asyncio.wait({turning_on, *waits}, return_when=asyncio.FIRST_COMPLETED)
+    if turning_on.cancel():
+        return False
+    turning_on.result()
+    return True
 
 
 async def until_introduced(node: Node, waits: Iterable[asyncio.Future[Any]]) -> None:

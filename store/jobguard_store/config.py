@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -29,8 +31,11 @@ SNAPSHOT_COUNT = 10_000
 # With less than five heartbeats in an election timeout, one late packet would depose a healthy leader. etcd
 # demands the same.
 HEARTBEATS_PER_ELECTION_MIN = 5
+BACKUP_INTERVAL = "12h"
+BACKUP_COUNT = 14
 REQUEST_TIMEOUT_S = 5.0  # and two election timeouts on top, as in etcd
 LEADER_WAIT_ELECTIONS = 3
+_BCRYPT_HASH = re.compile(r"\$2[aby]\$\d\d\$[./A-Za-z0-9]{53}")
 _DURATION = re.compile(r"(?:(\d+(?:\.\d+)?)h)?(?:(\d+(?:\.\d+)?)m)?(?:(\d+(?:\.\d+)?)s)?")
 
 
@@ -71,6 +76,10 @@ class NodeConfig:
     listen_metrics_urls: tuple[str, ...] = ()
     client_tls: TlsFiles = NO_TLS
     peer_tls: TlsFiles = NO_TLS
+    initial_users: Mapping[str, bytes] = field(default_factory=dict, repr=False, hash=False)  # their hashes
+    backup_dir: Path | None = None  # None: the folder backups in data_dir
+    backup_interval_s: float = 0.0  # 0: no backups
+    backup_count: int = BACKUP_COUNT
     level: int = LEVEL  # of log commands that this build can read; not a flag, but tests play older builds
 
     @property
@@ -125,6 +134,10 @@ class NodeConfig:
         peer_client_cert_auth: bool = False,
         peer_trusted_ca_file: str = "",
         peer_cert_allowed_cn: str = "",
+        initial_users_file: str | None = None,
+        backup_dir: str | None = None,
+        backup_interval: str | None = None,
+        backup_count: int = BACKUP_COUNT,
     ) -> NodeConfig:
         """Check the operator's flags. Raises StartupError."""
         if not name or any(mark in name for mark in "=,/"):
@@ -153,6 +166,8 @@ class NodeConfig:
             raise StartupError(
                 f"--quota-backend-bytes {quota_backend_bytes} must be at least 1, or 0 for no quota."
             )
+        if backup_count <= 0:
+            raise StartupError(f"--backup-count {backup_count} must be at least 1.")
         own = next(voter for voter in voters if voter.name == name)
         return cls(
             name=name,
@@ -175,6 +190,12 @@ class NodeConfig:
             auto_compaction_revisions=auto_compaction_revisions,
             quota_backend_bytes=quota_backend_bytes,
             listen_metrics_urls=_metrics_urls(listen_metrics_urls),
+            initial_users={} if initial_users_file is None else _read_users(initial_users_file),
+            backup_dir=Path(backup_dir) if backup_dir else None,
+            backup_interval_s=_seconds(
+                "--backup-interval", backup_interval or (BACKUP_INTERVAL if backup_dir else "0")
+            ),
+            backup_count=backup_count,
             client_tls=tls_files(
                 listen_clients,
                 prefix="",
@@ -240,6 +261,26 @@ def parse_cluster(text: str) -> tuple[Voter, ...]:
             f"--initial-cluster names {twice} twice; every member needs a peer URL of its own."
         )
     return tuple(Voter(name, tuple(sorted(each))) for name, each in sorted(urls.items()))
+
+
+def _read_users(file: str) -> dict[str, bytes]:
+    try:
+        users = json.loads(Path(file).read_bytes())
+    except OSError as error:
+        raise StartupError(f"--initial-users-file {file} cannot be read: {error.strerror}.") from None
+    except ValueError:
+        users = None
+    if not isinstance(users, dict) or "root" not in users or not all(map(_is_user, users.items())):
+        raise StartupError(
+            f"--initial-users-file {file} must be a JSON object that has the bcrypt hash of each user's "
+            "password, and root among the users."
+        )
+    return {name: hashed.encode() for name, hashed in users.items()}
+
+
+def _is_user(user: tuple[str, object]) -> bool:
+    name, hashed = user
+    return bool(name and isinstance(hashed, str) and _BCRYPT_HASH.fullmatch(hashed))
 
 
 def _metrics_urls(text: str | None) -> tuple[str, ...]:

@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -67,3 +68,10 @@ def test_the_commands_of_the_first_steps_lead_to_an_alarm(shell: Shell, tmp_path
         for step in "".join(blocks).removeprefix("$ ").split("\n$ "):
             command, *lines = step.splitlines()
             eventually(lambda c=command, told=lines: shell.says(c, told), 90, f"`{command}` says {lines}")
+        for endpoint in (free["2379"], free["22379"], free["32379"]):
+            eventually(lambda port=endpoint: not listens(int(port)), 60, "the last step stops the nodes")
+
+
+def listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

@@ -115,5 +115,6 @@ async def status(node: Node, body: bytes) -> Body:
             dbSizeInUse=int64(now.db_size_in_use),
             isLearner=now.is_learner,
             jobguard=BUILD,
+            backups=node.backup_schedule.status(),
         )
     )

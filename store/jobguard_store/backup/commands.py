@@ -26,6 +26,7 @@ from jobguard_store.backup.restore import (
     examine,
 )
 from jobguard_store.config import NodeConfig
+from jobguard_store.config_dir_option import admin_folder, node_folder
 from jobguard_store.errors import StartupError
 from jobguard_store.tls.flags import TlsFiles
 
@@ -57,6 +58,7 @@ def skip_revisions_option(help: str) -> Callable[[Function], Function]:
 
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@admin_folder()
 @click.option(
     "--endpoints",
     envvar="JOBGUARD_ENDPOINTS",
@@ -116,6 +118,7 @@ def _password(file: Path | None) -> str:
 
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True))
+@node_folder(all_flags=False)
 @click.option(
     "--data-dir", required=True, help="The new member's folder, which must be empty or not exist yet."
 )

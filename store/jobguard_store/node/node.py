@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import AsyncGenerator
 from typing import Self
 
+from jobguard_store.backup.schedule import BackupSchedule
 from jobguard_store.backup.sending import BackupPart
 from jobguard_store.cluster.identity import new_id
 from jobguard_store.cluster.members import MemberInfo
@@ -159,6 +160,10 @@ class Node:
         self._replica.turns.check_running()
         await self._replica.space.give_back()
 
+    @property
+    def backup_schedule(self) -> BackupSchedule:
+        return self._replica.backup_schedule
+
     async def backup(self) -> AsyncGenerator[BackupPart]:
         """Yield a backup of everything acknowledged before this call. Raises NoSpace, TooManyRequests."""
         await self.read_barrier()
@@ -304,6 +309,11 @@ class Node:
         return self._replica.state.machine.leases.ids()
 
     # --- users ------------------------------------------------------------------------------------
+
+    @property
+    def authentication_is_on(self) -> bool:
+        """Whether it is on in what this node has applied, which may be old."""
+        return self._replica.state.machine.auth.enabled
 
     def require_root(self) -> None:
         """Do nothing, because callers in this process may do everything. GuardedNode checks all others."""

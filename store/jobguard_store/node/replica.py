@@ -20,6 +20,7 @@ from functools import partial
 from typing import Self
 
 from jobguard_store.addresses import address
+from jobguard_store.backup.schedule import BackupSchedule
 from jobguard_store.backup.sending import Backups
 from jobguard_store.cluster.members import data_is_gone, founders, was_removed
 from jobguard_store.cluster.messages import (
@@ -109,6 +110,9 @@ class Replica:
         self._receiver = SnapshotReceiver(database.arriving_path, transport.welcome, self._adoption.offer)
         self._sender = SnapshotSender(database, transport, raft, on_ended=turns.schedule)
         self.backups = Backups(database, raft.snapshot_at)
+        self.backup_schedule = BackupSchedule(
+            config, lambda: self.identity.cluster_id, lambda: space.sizes.total
+        )
         self.passwords = Passwords()
 
     # --- requests of this node's callers ----------------------------------------------------------

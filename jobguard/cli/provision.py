@@ -1,0 +1,104 @@
+"""`jobguard cluster init`, `add-host` and `renew`: write the config folders of a secure cluster."""
+
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+
+import click
+
+from jobguard.cli.command import print_error_and_exit, print_table
+from jobguard.client import Client
+from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.operate import members
+from jobguard.provision.hosts import ADMIN, APP, Host, parse_host, parse_hosts
+from jobguard.settings import Settings
+
+OUT = click.option(
+    "--out",
+    required=True,
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="The folder with the cluster's config folders.",
+)
+
+
+@contextmanager
+def _provisioning() -> Iterator[None]:
+    """Say how to install the extra if it is missing, and print an error of jobguard as a sentence."""
+    if not (find_spec("cryptography") and find_spec("bcrypt")):
+        name = click.get_current_context().info_name
+        raise click.ClickException(f'jobguard cluster {name} needs: pip install "jobguard[certificates]"')
+    try:
+        yield
+    except JobguardError as error:
+        print_error_and_exit(error, "table", changes=False)
+
+
+@click.command(epilog="Example: jobguard cluster init db1 db2 db3 --out cluster/")
+@click.argument("words", metavar="HOSTS...", nargs=-1, required=True)
+@OUT
+def init(words: tuple[str, ...], out: Path) -> None:
+    """Write certificates, users and settings for a new cluster on HOSTS.
+
+    A host is a DNS name or an address. Its full form is NAME=HOST:PORT, where PORT is for clients (2379) and
+    the next port for peers. The command contacts no host, and never overwrites a folder.
+    """
+    with _provisioning():
+        from jobguard.provision import folders
+
+        hosts = parse_hosts(words)
+        folders.create(out, hosts)
+    rows = [
+        *((out / host.name, f"the node at {host.client_url}", _start_command(out, host)) for host in hosts),
+        (out / APP, "beats, workers, web UI", f"export JOBGUARD_CONFIG_DIR={shlex.quote(str(out / APP))}"),
+        (out / ADMIN, "you alone", "keep it secret: it has root's password and the authority's key"),
+    ]
+    print_table(("FOLDER", "FOR", "NEXT"), rows, "")
+    if len(hosts) < 3:
+        click.echo("Warning: with fewer than three nodes, the store stops if one of them fails.", err=True)
+
+
+@click.command("add-host", epilog="Example: jobguard cluster add-host db4 --out cluster/")
+@click.argument("word", metavar="HOST")
+@OUT
+def add_host(word: str, out: Path) -> None:
+    """Add HOST to the running cluster, and write its folder.
+
+    It logs in with the folder admin in --out. If it is interrupted, run it again.
+    """
+    with _provisioning():
+        from jobguard.provision import folders
+
+        host = parse_host(word)
+        folders.load_authority(out)
+        with Client.from_settings(Settings.from_folder(str(out / ADMIN))) as client:
+            found = client.members()
+            running = [(each.name, url) for each in found if each.name for url in each.peerURLs]
+            for name, url in running:
+                if name == host.name or url == host.peer_url:
+                    raise ConfigurationError(f"{name} at {url} is a member already")
+            folders.create_for_added(out, host, [f"{name}={url}" for name, url in running])
+            if not any(host.peer_url in each.peerURLs for each in found):
+                members.add(client, [host.peer_url])
+        folders.add_endpoint(out, host.client_url)
+    click.echo(f"{host.name} was added. Copy {out / host.name} to that host, and start the node there:")
+    click.echo(f"  {_start_command(out, host)}")
+    click.echo(f"{out / APP} now names it, too. Copy that folder to its hosts before their next restart.")
+
+
+@click.command(epilog="Example: jobguard cluster renew --out cluster/")
+@OUT
+def renew(out: Path) -> None:
+    """Renew the certificates in the nodes' folders, also expired ones."""
+    with _provisioning():
+        from jobguard.provision import folders
+
+        renewed = folders.renew(out)
+    print_table(("CERTIFICATE", "VALID UNTIL"), [(path, f"{end:%F}") for path, end in renewed.items()], "")
+    click.echo("Copy each file into the folder on its host. The nodes use it without a restart.", err=True)
+
+
+def _start_command(out: Path, host: Host) -> str:
+    return f"jobguard store --config-dir {shlex.quote(str(out / host.name))} --data-dir /var/lib/jobguard"

@@ -1,0 +1,1 @@
+"""Generate the config folders of a secure cluster: certificates, users and settings."""

@@ -1,0 +1,176 @@
+"""Decide what is in each config folder of a cluster, and keep the folders up to date.
+
+    <host>/   store.toml      ca.pem   node.pem node-key.pem   users.json
+    app/      settings.toml   ca.pem   password                web-token
+    admin/    settings.toml   ca.pem   password                users.json   ca-key.pem
+
+Invariant: the authority's key and root's password are only in admin/. Nodes get the hashes of passwords.
+"""
+
+import json
+import re
+import secrets
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from pathlib import Path
+
+import bcrypt
+
+from jobguard import config_dir
+from jobguard.errors import ConfigurationError
+from jobguard.provision.certificates import Authority, expiry
+from jobguard.provision.files import Files, create_folders, explained, replace_file
+from jobguard.provision.hosts import ADMIN, APP, Host
+from jobguard.settings import endpoint_urls
+
+CA, CA_KEY = "ca.pem", "ca-key.pem"
+NODE_CERT, NODE_KEY = "node.pem", "node-key.pem"
+PASSWORD, USERS = "password", "users.json"
+
+_BCRYPT_COST = 10  # the store's own, so the time of a login does not reveal which users exist
+_ENDPOINTS = re.compile(r"""^endpoints\s*=\s*(\[.*?["',\s]\]|".*?"|'.*?')""", re.MULTILINE | re.DOTALL)
+
+
+def create(out: Path, hosts: Sequence[Host]) -> None:
+    """Write the folders of a new cluster. Raises ConfigurationError."""
+    authority = Authority.create()
+    passwords = {"root": secrets.token_urlsafe(32), APP: secrets.token_urlsafe(32)}
+    hashes = {
+        user: bcrypt.hashpw(password.encode(), bcrypt.gensalt(_BCRYPT_COST)).decode()
+        for user, password in passwords.items()
+    }
+    users = _line(json.dumps(hashes, indent=2))
+    members = [f"{host.name}={host.peer_url}" for host in hosts]
+
+    def client(user: str) -> Files:
+        endpoints = [host.client_url for host in hosts]
+        settings = {"endpoints": endpoints, "cacert": CA, "username": user, "password_file": PASSWORD}
+        heading = "Settings of jobguard, without the prefix jobguard_. Paths are relative to this folder."
+        return {
+            config_dir.CLIENT_FILE: _toml(heading, settings),
+            CA: authority.certificate_pem,
+            PASSWORD: _line(passwords[user]),
+        }
+
+    create_folders(
+        out,
+        {
+            ADMIN: {**client("root"), CA_KEY: authority.key_pem, USERS: users},
+            APP: {**client(APP), config_dir.WEB_TOKEN_FILE: _line(f"jg_{secrets.token_urlsafe(24)}")},
+            **{host.name: _node(host, members, "new", authority, users) for host in hosts},
+        },
+    )
+
+
+def create_for_added(out: Path, host: Host, members: Sequence[str]) -> None:
+    """Write the folder of a node that joins `members`, which are of the form name=url.
+
+    If an earlier call has written it, it stays as it is. Raises ConfigurationError.
+    """
+    authority = load_authority(out)
+    if (out / host.name).exists():
+        flags = _read(out / host.name, config_dir.NODE_FILE)
+        if flags.get("advertise_client_urls") != host.client_url:
+            raise ConfigurationError(
+                f"{out / host.name} is for another address: move it away, or choose a name with NAME=HOST"
+            )
+        return
+    with explained():
+        users = (out / ADMIN / USERS).read_bytes()
+    together = [*members, f"{host.name}={host.peer_url}"]
+    create_folders(out, {host.name: _node(host, together, "existing", authority, users)})
+
+
+def _node(host: Host, members: Sequence[str], state: str, authority: Authority, users: bytes) -> Files:
+    certificate, key = authority.issue(host.address)
+    clients, peers = host.listen_urls
+    flags = {
+        "name": host.name,
+        "listen-client-urls": clients,
+        "advertise-client-urls": host.client_url,
+        "listen-peer-urls": peers,
+        "initial-cluster": ",".join(members),
+        "initial-cluster-state": state,
+        "initial-cluster-token": authority.fingerprint[:16],
+        "initial-users-file": USERS,
+        "cert-file": NODE_CERT,
+        "key-file": NODE_KEY,
+        "peer-cert-file": NODE_CERT,
+        "peer-key-file": NODE_KEY,
+        "peer-trusted-ca-file": CA,
+        "peer-client-cert-auth": True,
+        "backup-interval": "12h",
+    }
+    return {
+        config_dir.NODE_FILE: _toml("Flags of `jobguard store`. Paths are relative to this folder.", flags),
+        CA: authority.certificate_pem,
+        NODE_CERT: certificate,
+        NODE_KEY: key,
+        USERS: users,
+    }
+
+
+def add_endpoint(out: Path, url: str) -> None:
+    """Add a node to the endpoints in app/ and admin/, and leave the rest of these files as it is."""
+    for folder in (out / ADMIN, out / APP):
+        if not folder.exists():
+            continue
+        written = _read(folder, config_dir.CLIENT_FILE).get("endpoints")
+        if isinstance(written, str | list) and url not in (known := endpoint_urls(written)):
+            path = folder / config_dir.CLIENT_FILE
+            text = path.read_text()
+            if not (found := _ENDPOINTS.search(text)):
+                raise ConfigurationError(f"the host was added, but not to {path}: add {url} to its endpoints")
+            line = f"endpoints = {json.dumps([*known, url])}"
+            replace_file(path, (text[: found.start()] + line + text[found.end() :]).encode())
+
+
+def renew(out: Path) -> dict[Path, datetime]:
+    """Replace the certificate in each node's folder. Return the new files, each with its expiry."""
+    authority = load_authority(out)
+    renewed = {}
+    for path in sorted(out.glob(f"*/{NODE_CERT}")):
+        try:
+            with explained():
+                renewed[path] = authority.renew(path.read_bytes())
+        except ValueError as error:
+            raise ConfigurationError(f"nothing was renewed, because of {path}: {error}") from None
+    if not renewed:
+        raise ConfigurationError(
+            f"{out} has no folder of a node: copy each node's {NODE_CERT} to {out}/NAME/"
+        )
+    for path, certificate in renewed.items():
+        replace_file(path, certificate)
+    return {path: expiry(certificate) for path, certificate in renewed.items()}
+
+
+def load_authority(out: Path) -> Authority:
+    admin = out / ADMIN
+    with explained():
+        if not (admin / CA_KEY).exists():
+            raise ConfigurationError(
+                f"there is no {admin / CA_KEY}: --out must be the folder that `jobguard cluster init` wrote"
+            )
+        certificate, key = (admin / CA).read_bytes(), (admin / CA_KEY).read_bytes()
+    try:
+        return Authority.load(certificate, key)
+    except ValueError as error:
+        raise ConfigurationError(f"the authority in {admin} cannot be used: {error}") from None
+
+
+def _read(folder: Path, file: str) -> dict[str, object]:
+    try:
+        return config_dir.read(str(folder), file)
+    except config_dir.UnusableConfigDir as error:
+        raise ConfigurationError(str(error)) from None
+
+
+def _toml(heading: str, values: Mapping[str, object]) -> bytes:
+    # TOML spells ASCII strings, booleans and lists as JSON does.
+    return _line(
+        "\n".join([f"# {heading}", *(f"{key} = {json.dumps(each)}" for key, each in values.items())])
+    )
+
+
+def _line(text: str) -> bytes:
+    return f"{text}\n".encode()

@@ -1,0 +1,140 @@
+"""Back this node up into a folder at intervals, and delete the oldest backups.
+
+The files are the only record of what was done, so a restart neither repeats nor delays a backup.
+
+Invariant: only backups of this member and this cluster are deleted. So a store that has come back empty never
+replaces the backups from which the old store could be restored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import shutil
+import time
+from collections.abc import AsyncGenerator, Callable
+from pathlib import Path
+
+from jobguard.etcd import wire
+from jobguard_store.backup.sending import BackupPart
+from jobguard_store.config import NodeConfig
+from jobguard_store.errors import NoSpace, OutcomeUnknown, StoreError
+from jobguard_store.storage.open_sqlite import sync_folder
+
+log = logging.getLogger("jobguard_store.backups")
+
+LOOK_AGAIN_S = 60.0
+# The folder may be on the node's own disk, where a backup is written twice before it is complete. The third
+# copy and the margin leave the store room to grow.
+COPIES_OF_ROOM = 3
+MARGIN_BYTES = 64 << 20
+
+
+class BackupSchedule:
+    """The backups that a node makes of itself."""
+
+    def __init__(
+        self, config: NodeConfig, cluster_id: Callable[[], int], size_bytes: Callable[[], int]
+    ) -> None:
+        self._config = config
+        self._cluster_id = cluster_id
+        self._size_bytes = size_bytes
+        self._began: float | None = None
+        self._last: float | None = None  # when the newest backup was made
+        self._error = ""
+        self._needs_operator = False  # whether that error will not go away by itself
+
+    def status(self) -> wire.BackupStatus | None:
+        """Report how the backups are going, or None if this node makes none."""
+        if self._began is None:
+            return None
+        now, interval_s = time.time(), self._config.backup_interval_s
+        overdue = now - max(self._began, self._last or 0) > 2 * max(interval_s, LOOK_AGAIN_S)
+        return wire.BackupStatus(
+            interval_s=interval_s,
+            age_s=None if self._last is None else max(0.0, now - self._last),
+            error=self._error,
+            stopped=self._needs_operator or overdue,
+        )
+
+    async def run(self, parts: Callable[[], AsyncGenerator[BackupPart]]) -> None:
+        """Make backups until this is cancelled. Returns at once if the node's flags ask for none."""
+        folder = self._config.backup_dir or self._config.data_dir / "backups"
+        if not (interval_s := self._config.backup_interval_s):
+            return
+        self._began = time.time()
+        while True:
+            try:
+                await self._back_up_if_due(folder, parts)
+            except NoSpace:
+                self._failed("the disk of its data is full", needs_operator=True)
+            except (StoreError, OutcomeUnknown) as error:
+                self._failed(str(error), needs_operator=False)
+            except OSError as error:
+                self._failed(f"{folder} cannot be written: {error.strerror or error}", needs_operator=True)
+            except Exception as error:  # the jobs matter more than a backup, so the node keeps running
+                log.exception("the backup failed")
+                self._failed(f"{type(error).__name__}: {error}", needs_operator=True)
+            else:
+                self._error, self._needs_operator = "", False
+            await asyncio.sleep(min(interval_s, LOOK_AGAIN_S))
+
+    def _failed(self, error: str, *, needs_operator: bool) -> None:
+        if error != self._error:
+            log.warning("no backup was made: %s", error)
+        self._error, self._needs_operator = error, needs_operator
+
+    async def _back_up_if_due(self, folder: Path, parts: Callable[[], AsyncGenerator[BackupPart]]) -> None:
+        # A backup from the future was made while the clock was wrong, and must not postpone the next one.
+        made = await asyncio.to_thread(self._ours, folder)
+        self._last = max((at for at in made.values() if at <= time.time() + LOOK_AGAIN_S), default=None)
+        if self._last is not None and time.time() - self._last < self._config.backup_interval_s:
+            return
+        unfinished = folder / f".{self._config.name}.part"
+        try:
+            await asyncio.to_thread(self._make_room, folder, self._size_bytes())
+            with await asyncio.to_thread(open, unfinished, "wb", opener=_private) as file:
+                async with contextlib.aclosing(parts()) as stream:
+                    async for part in stream:
+                        await asyncio.to_thread(file.write, part.data)
+                await asyncio.to_thread(file.flush)
+                await asyncio.to_thread(os.fsync, file.fileno())
+            target = folder / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}{self._ending()}"
+            await asyncio.to_thread(self._keep, unfinished, target)
+        finally:
+            with contextlib.suppress(OSError):  # it has been renamed, or the folder is unusable
+                await asyncio.to_thread(unfinished.unlink)
+        self._last = time.time()
+        log.info("backed up to %s", target)
+
+    def _make_room(self, folder: Path, size_bytes: int) -> None:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._delete_oldest(folder, keep=self._config.backup_count)  # the count may have been lowered
+        needed = COPIES_OF_ROOM * size_bytes + MARGIN_BYTES
+        if shutil.disk_usage(folder).free < needed:
+            raise OSError(f"less than {needed >> 20} MiB are free; make room, or lower --backup-count")
+
+    def _keep(self, finished: Path, target: Path) -> None:
+        os.rename(finished, target)
+        sync_folder(target)
+        self._delete_oldest(target.parent, keep=self._config.backup_count - 1, besides=target)
+
+    def _delete_oldest(self, folder: Path, *, keep: int, besides: Path | None = None) -> None:
+        newest_first = sorted(self._ours(folder).keys() - {besides}, reverse=True)
+        for old in newest_first[keep:]:
+            old.unlink(missing_ok=True)
+
+    def _ours(self, folder: Path) -> dict[Path, float]:
+        """Return this member's backups of this cluster, each with the time at which it was made."""
+        files = folder.iterdir() if folder.is_dir() else ()
+        ending = self._ending()
+        return {each: each.stat().st_mtime for each in files if each.name.partition("Z")[2] == ending}
+
+    def _ending(self) -> str:
+        return f"-{self._config.name}-{self._cluster_id():x}.jobguard"
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags, mode=0o600)

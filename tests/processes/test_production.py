@@ -1,0 +1,194 @@
+"""From nothing to TLS, users, backups, two beats and the web UI, with the commands of docs/production.md."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from jobguard import Client
+from jobguard.cli import main
+from jobguard.errors import NotPermitted
+from jobguard.settings import Settings
+from tests.harness.gateway import Gateway
+from tests.harness.ports import free_ports
+from tests.harness.redis_broker import running as redis
+from tests.harness.stores import eventually
+
+PROJECT = """
+import os
+from celery import Celery
+
+app = Celery("proj", broker=os.environ["BROKER"])
+app.conf.beat_schedule = {"hello": {"task": "proj.hello", "schedule": 2.0}}
+
+
+@app.task
+def hello():
+    pass
+"""
+HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
+ADDED = "127.0.0.5"
+
+
+class Site:
+    """The operator's folder, and the programs that were started in it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.out = folder, folder / "cluster"
+        self.port, _, self.web_port = free_ports(3)
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith("JOBGUARD_")}
+        self.running: dict[str, subprocess.Popen[bytes]] = {}
+
+    def jobguard(self, *words: object, user: str = "app") -> Result:
+        env = {"JOBGUARD_CONFIG_DIR": str(self.out / user), "JOBGUARD_TIMEOUT": "30"}
+        return CliRunner(env=env).invoke(main, list(map(str, words)), catch_exceptions=False)
+
+    def succeeds(self, *words: object, user: str = "app") -> str:
+        done = self.jobguard(*words, user=user)
+        assert done.exit_code == 0, done.output
+        return done.stdout
+
+    def says(self, command: str, text: str) -> None:
+        with suppress(AssertionError, TimeoutError):  # the assertion below shows what it says instead
+            eventually(lambda: text in self.jobguard(command).output, 10)
+        assert text in (said := self.jobguard(command).output), said
+
+    def start(self, name: str, command: str) -> None:
+        program, *words = command.split()
+        with (self.folder / f"{name}.log").open("wb") as log:
+            self.running[name] = subprocess.Popen(
+                [Path(sys.executable).with_name(program), *words],
+                cwd=self.folder,
+                env=self.env,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def start_node(self, host: str) -> None:
+        self.start(host, f"jobguard store --config-dir cluster/{host} --data-dir data/{host}")
+
+    def logs(self, name: str, text: str) -> None:
+        log = self.folder / f"{name}.log"
+        eventually(lambda: text in log.read_text(), 90, f"{log} says {text}")
+
+    def stop(self, name: str) -> int:
+        self.running[name].terminate()
+        code = self.running[name].wait(60)
+        del self.running[name]
+        return code
+
+    def client(self, user: str) -> Client:
+        return Client.from_settings(Settings.from_folder(str(self.out / user)), timeout=30)
+
+    def rejects_strangers(self, host: str) -> None:
+        url, authority = f"https://{host}:{self.port}", self.out / "app" / "ca.pem"
+        with Client(url, cacert=authority, timeout=30) as stranger, pytest.raises(NotPermitted):
+            stranger.get("/jobguard/a", serializable=True)
+
+    def backups(self, host: str) -> list[Path]:
+        return list(self.folder.glob(f"data/{host}/backups/*.jobguard"))
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    site = Site(tmp_path)
+    yield site
+    for process in site.running.values():
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+def test_a_secure_cluster_from_its_first_start_to_a_restore(site: Site) -> None:
+    site.succeeds("cluster", "init", *(f"{host}:{site.port}" for host in HOSTS), "--out", site.out)
+    the_nodes_never_serve_openly(site)
+    with redis(site.folder / "redis") as broker:
+        site.env |= {"BROKER": broker.url, "JOBGUARD_ENABLED": "1", "JOBGUARD_CONFIG_DIR": "cluster/app"}
+        the_apps_folder_is_all_that_programs_need(site)
+    certificates_are_renewed_and_a_host_is_added(site)
+    a_backup_is_restored_with_its_users(site)
+
+
+def the_nodes_never_serve_openly(site: Site) -> None:
+    first, *others = HOSTS
+    site.start_node(first)
+    site.logs(first, "not serving clients until authentication is on")
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((first, site.port)).close()
+    assert site.stop(first) == 0
+    for host in HOSTS:
+        site.start_node(host)
+    for host in (first, *others):
+        site.logs(host, "ready:")
+        site.rejects_strangers(host)
+        site.logs(host, "backed up to")
+    with site.client("app") as app, pytest.raises(NotPermitted):
+        app.put("/other", "1")
+    assert site.jobguard("cluster", "user", "list").exit_code != 0
+    with site.client("app") as app:
+        backups = app.status().backups
+        assert backups is not None
+        assert (backups.age_s is not None, backups.stopped) == (True, False)
+
+
+def the_apps_folder_is_all_that_programs_need(site: Site) -> None:
+    (site.folder / "proj.py").write_text(PROJECT)
+    programs = {
+        "worker": "celery -A proj worker --concurrency 1",
+        "beat1": "celery -A proj beat --schedule beat1",
+        "beat2": "celery -A proj beat --schedule beat2",
+        "web": f"jobguard web --bind 127.0.0.1:{site.web_port}",
+    }
+    for name, command in programs.items():
+        site.start(name, command)
+    eventually(lambda: "Ran on celery@" in site.succeeds("runs", "list"), 90, "the job runs")
+    site.logs("web", f"Sign in with the token in {site.out / 'app' / 'web-token'}")
+    token = {"Authorization": f"Bearer {(site.out / 'app' / 'web-token').read_text().strip()}"}
+    with Gateway(f"http://127.0.0.1:{site.web_port}") as web:
+        assert web.get("/api/v1/cluster").status == 401
+        eventually(lambda: b'"well"' in web.get("/api/v1/cluster", token).body, 60, "the UI sees the store")
+    site.says("status", "All is well")
+    site.says("doctor", "0 failed, 0 warned")
+    site.start("run", "jobguard run --lock nightly -- touch done")
+    assert site.running["run"].wait(90) == 0
+    assert (site.folder / "done").exists()
+    for name in programs:
+        assert site.stop(name) == 0
+
+
+def certificates_are_renewed_and_a_host_is_added(site: Site) -> None:
+    site.succeeds("cluster", "renew", "--out", site.out)
+    for _ in range(2):  # as after an interruption
+        site.succeeds("cluster", "add-host", f"{ADDED}:{site.port}", "--out", site.out)
+    site.start_node(ADDED)
+    site.logs(ADDED, "ready:")
+    site.rejects_strangers(ADDED)
+    with site.client("app") as app:
+        assert len(app.urls) == 4
+        eventually(lambda: [each.isLearner for each in app.members()] == [False] * 4, 60, "the fourth votes")
+    again = site.jobguard("cluster", "add-host", f"{ADDED}:{site.port}", "--out", site.out)
+    assert "is a member already" in again.stderr
+
+
+def a_backup_is_restored_with_its_users(site: Site) -> None:
+    site.succeeds("store", "backup", site.folder / "by-hand.jobguard", user="admin")
+    for host in (ADDED, *HOSTS):
+        assert site.stop(host) == 0
+    (backup,) = site.backups(HOSTS[0])
+    backup = backup.rename(site.folder / backup.name)
+    (site.folder / "data").rename(site.folder / "old")
+    for host in HOSTS[:2]:
+        data = site.folder / "data" / host
+        site.succeeds("store", "restore", backup, "--config-dir", site.out / host, "--data-dir", data)
+        site.start_node(host)
+    site.logs(HOSTS[0], "ready:")
+    site.rejects_strangers(HOSTS[0])
+    site.succeeds("config", "set", "restored", "true")
