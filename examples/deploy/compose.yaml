@@ -1,53 +1,51 @@
-# Three nodes of the store, two beats, two workers and the web UI, on one machine:
-#   docker compose --file examples/deploy/compose.yaml up --build
-# The web UI is on http://127.0.0.1:8000, and `docker compose --file … logs web` has the token that it asks for. Kill what you
-# like, and see there what happens to the digest. A cron job can raise the alarm, because this fails if a job is in trouble:
-#   docker compose --file examples/deploy/compose.yaml exec web jobguard status
+# Three nodes of the store, two beats, two workers and the web UI, on one machine with Docker 26 or newer. In this folder:
+#   docker compose run --build --rm init      # once: builds the image, and writes certificates, users and settings
+#   docker compose up
+# The web UI is on http://127.0.0.1:8000, and `docker compose exec web cat /etc/jobguard/web-token` prints its token. Kill what
+# you like, and see there what happens to the digest. A cron job can raise the alarm, because this fails if a job has a problem:
+#   docker compose exec web jobguard status
 # On several machines, give each node of the store its own one.
 
 x-image: &image
   image: jobguard
-  build: {context: ../.., dockerfile: examples/deploy/Containerfile}
+  pull_policy: never    # only init builds it, because several builds of one tag can collide
   restart: always
+
+# Each service sees only its own config folder.
+x-folder: &folder {type: volume, source: cluster, target: /etc/jobguard, read_only: true}
 
 x-node: &node
   <<: *image
+  command: jobguard store --config-dir /etc/jobguard --data-dir /data/node
   stop_grace_period: 20s
 
 x-app: &app
   <<: *image
-  volumes: ["../plain:/app:ro"]
+  volumes: ["../plain:/app:ro", {<<: *folder, volume: {subpath: app, nocopy: true}}]
   working_dir: /app
-  environment: &settings
-    JOBGUARD_ENDPOINTS: http://store1:2379,http://store2:2379,http://store3:2379
+  environment:
+    JOBGUARD_CONFIG_DIR: /etc/jobguard
     REDIS_URL: redis://redis:6379/0
     OUTBOX: /tmp/outbox.db
   depends_on: [redis, store1, store2, store3]
 
 services:
+  init:
+    image: jobguard
+    build: {context: ../.., dockerfile: examples/deploy/Containerfile}
+    profiles: [setup]
+    command: jobguard cluster init store1 store2 store3 --out /data
+    volumes: ["cluster:/data"]
+
   store1:
     <<: *node
-    volumes: ["store1:/data"]
-    environment: &store
-      JOBGUARD_STORE_NAME: s1
-      JOBGUARD_STORE_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
-      JOBGUARD_STORE_ADVERTISE_CLIENT_URLS: http://store1:2379
-      JOBGUARD_STORE_LISTEN_PEER_URLS: http://0.0.0.0:2380
-      JOBGUARD_STORE_INITIAL_CLUSTER: s1=http://store1:2380,s2=http://store2:2380,s3=http://store3:2380
+    volumes: ["store1:/data", {<<: *folder, volume: {subpath: store1, nocopy: true}}]
   store2:
     <<: *node
-    volumes: ["store2:/data"]
-    environment:
-      <<: *store
-      JOBGUARD_STORE_NAME: s2
-      JOBGUARD_STORE_ADVERTISE_CLIENT_URLS: http://store2:2379
+    volumes: ["store2:/data", {<<: *folder, volume: {subpath: store2, nocopy: true}}]
   store3:
     <<: *node
-    volumes: ["store3:/data"]
-    environment:
-      <<: *store
-      JOBGUARD_STORE_NAME: s3
-      JOBGUARD_STORE_ADVERTISE_CLIENT_URLS: http://store3:2379
+    volumes: ["store3:/data", {<<: *folder, volume: {subpath: store3, nocopy: true}}]
 
   redis:
     image: docker.io/valkey/valkey:8
@@ -63,7 +61,7 @@ services:
     deploy: {replicas: 2}
   web:
     <<: *app
-    command: gunicorn --bind 0.0.0.0:8000 --threads 8 "jobguard_webui:create_app()"
+    command: jobguard web --bind 0.0.0.0:8000
     ports: ["127.0.0.1:8000:8000"]
 
-volumes: {store1: , store2: , store3: }
+volumes: {cluster: , store1: , store2: , store3: }

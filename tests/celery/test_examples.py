@@ -152,7 +152,7 @@ def test_what_the_pages_show_in_python_runs(
             exec(compile(block.replace("http://127.0.0.1:2379", bench.store.url), page, "exec"), scope)
 
     assert app.conf.beat_scheduler == "jobguard"
-    assert len(Settings.from_app(app).endpoints) == 3
+    assert Settings.from_app(app).endpoints == (bench.store.url,)
     assert policies(app.conf.jobguard_jobs, ["nightly-digest"])["nightly-digest"].on_lost == 1
     assert app.steps["worker"]
     (token,) = written
@@ -174,10 +174,13 @@ def test_what_the_pages_show_in_python_runs(
 
 
 @pytest.mark.parametrize("line", list(commands()))
-def test_the_commands_that_the_pages_show_are_understood(line: str) -> None:
+def test_the_commands_that_the_pages_show_are_understood(line: str, tmp_path: Path) -> None:
     """Each is parsed, option by option, and not carried out."""
     words = shlex.split(line.removeprefix("$ ").partition(" |")[0], comments=True)
     words = [__file__ if word.startswith("/backups/") else word for word in words]  # one that is there
+    for file in ("store.toml", "settings.toml"):
+        (tmp_path / file).touch()
+    words = [str(tmp_path) if word.startswith("cluster/") else word for word in words]  # a config folder
     command: click.Command = of_an_app if words[0] == "celery" else main
     words = words[4 if words[0] == "celery" else 1 :]
     context = click.Context(command, obj=SimpleNamespace(app=None))

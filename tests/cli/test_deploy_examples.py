@@ -1,5 +1,6 @@
 """The files in examples/deploy are understood by the programs that read them, and name real options."""
 
+import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -7,7 +8,9 @@ from typing import Any
 import kubernetes_validate
 import pytest
 import yaml
+from click.testing import CliRunner
 
+from jobguard.cli import main
 from jobguard.settings import Settings
 from jobguard_store.__main__ import store
 from tests.harness import systemd
@@ -48,9 +51,52 @@ def environments() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("variables", list(environments()))
-def test_each_variable_is_known(variables: Mapping[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_variable_is_known(
+    variables: Mapping[str, str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "settings.toml").touch()
     for name, value in variables.items():
-        monkeypatch.setenv(name, value)
+        monkeypatch.setenv(name, str(tmp_path) if name == "JOBGUARD_CONFIG_DIR" else value)
     Settings.from_environment()  # raises ConfigurationError for a misspelt one
     options = {f"JOBGUARD_STORE_{name.upper()}" for name in (each.name for each in store.params) if name}
     assert {name for name in variables if name.startswith("JOBGUARD_STORE_")} <= options
+
+
+def written_by(command: str, out: Path) -> set[str]:
+    """Run a `jobguard cluster init`, and return the names of its folders for servers."""
+    words = command.partition(" --out ")[0].split()[1:]
+    assert CliRunner().invoke(main, [*words, "--out", str(out)]).exit_code == 0
+    return {each.name for each in out.iterdir()} - {"admin"}
+
+
+def test_compose_builds_once_and_mounts_the_folders_that_init_writes(tmp_path: Path) -> None:
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+    assert [name for name, each in services.items() if "build" in each] == ["init"]
+    mounted = {
+        name: volume["volume"]["subpath"]
+        for name, each in services.items()
+        for volume in each.get("volumes", ())
+        if isinstance(volume, dict)
+    }
+    assert set(mounted.values()) == written_by(services["init"]["command"], tmp_path)
+    assert all(folder in (name, "app") for name, folder in mounted.items())
+
+
+def test_pods_can_read_the_secrets_that_the_manual_creates(tmp_path: Path) -> None:
+    page = (DEPLOY.parents[1] / "docs" / "production.md").read_text()
+    (command,) = re.findall(r"^\$ (jobguard cluster init jobguard-0.*)", page, re.MULTILINE)
+    names = set()
+    for pod in (
+        each["spec"]["template"]["spec"] for each in kubernetes() if "template" in each.get("spec", ())
+    ):
+        assert "fsGroup" in pod["securityContext"]
+        assert {each["secret"]["defaultMode"] for each in pod["volumes"]} == {0o440}
+        names |= {each["secret"]["secretName"] for each in pod["volumes"]}
+    assert names - {"jobguard-app"} == written_by(command, tmp_path) - {"app"}
+
+
+def test_the_beats_unit_reads_the_file_in_which_the_manual_puts_alarms() -> None:
+    assert (
+        "\nEnvironmentFile=-/etc/jobguard/beat.env\n"
+        in (DEPLOY / "systemd/jobguard-beat.service").read_text()
+    )

@@ -77,15 +77,15 @@ def test_a_question_gets_no_full_stop() -> None:
 def test_a_commands_own_options_come_before_those_for_the_connection(command: str) -> None:
     shown = CliRunner().invoke(cli.main, [*command.split(), "--help"]).stdout.partition("Example")[0]
     options = re.findall(r"^  (?:-\w, )?(--[\w-]+)", shown, re.MULTILINE)
-    names = ("endpoints", "namespace", "cacert", "cert", "key", "username", "password-file")
+    names = ("config-dir", "endpoints", "namespace", "cacert", "cert", "key", "username", "password-file")
     connection = [f"--{name}" for name in names]
     own = options[: options.index("--output")]
     assert not {*own} & {*connection}
     assert options[len(own) :] == ["--output", *connection, "--help"]
 
 
-@pytest.mark.parametrize("name", ["store", "demo"])
-def test_a_missing_extra_is_named(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("name", "extra"), [("store", "store"), ("demo", "demo"), ("web", "ui")])
+def test_a_missing_extra_is_named(name: str, extra: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(_: EntryPoint) -> None:
         raise ModuleNotFoundError("No module named 'sqlalchemy'", name="sqlalchemy")
 
@@ -93,7 +93,7 @@ def test_a_missing_extra_is_named(name: str, monkeypatch: pytest.MonkeyPatch) ->
     answer = CliRunner().invoke(cli.main, [name])
     assert (answer.exit_code, answer.stderr) == (
         1,
-        f'Error: jobguard {name} needs: pip install "jobguard[{name}]"\n',
+        f'Error: jobguard {name} needs: pip install "jobguard[{extra}]"\n',
     )
 
 

@@ -220,7 +220,7 @@ def members(node: Node) -> Any:
 
 
 def test_one_node_becomes_three(tmp_path: Path) -> None:
-    """As docs/production.md says, from a node whose peer URL was not chosen with others in mind."""
+    """As docs/operations.md says, from a node whose peer URL was not chosen with others in mind."""
     store = [sys.executable, "-m", "jobguard_store"]
     urls = [f"http://127.0.0.1:{port}" for port in free_ports(7)]
     old_peer, client, peer, *others = urls

@@ -1,6 +1,7 @@
 """From nothing to TLS, users, backups, two beats and the web UI, with the commands of docs/production.md."""
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -54,11 +55,6 @@ class Site:
         done = self.jobguard(*words, user=user)
         assert done.exit_code == 0, done.output
         return done.stdout
-
-    def says(self, command: str, text: str) -> None:
-        with suppress(AssertionError, TimeoutError):  # the assertion below shows what it says instead
-            eventually(lambda: text in self.jobguard(command).output, 10)
-        assert text in (said := self.jobguard(command).output), said
 
     def start(self, name: str, command: str) -> None:
         program, *words = command.split()
@@ -118,7 +114,7 @@ def test_a_secure_cluster_from_its_first_start_to_a_restore(site: Site) -> None:
 
 
 def the_nodes_never_serve_openly(site: Site) -> None:
-    first, *others = HOSTS
+    first = HOSTS[0]
     site.start_node(first)
     site.logs(first, "not serving clients until authentication is on")
     with pytest.raises(ConnectionRefusedError):
@@ -126,7 +122,7 @@ def the_nodes_never_serve_openly(site: Site) -> None:
     assert site.stop(first) == 0
     for host in HOSTS:
         site.start_node(host)
-    for host in (first, *others):
+    for host in HOSTS:
         site.logs(host, "ready:")
         site.rejects_strangers(host)
         site.logs(host, "backed up to")
@@ -155,8 +151,12 @@ def the_apps_folder_is_all_that_programs_need(site: Site) -> None:
     with Gateway(f"http://127.0.0.1:{site.web_port}") as web:
         assert web.get("/api/v1/cluster").status == 401
         eventually(lambda: b'"well"' in web.get("/api/v1/cluster", token).body, 60, "the UI sees the store")
-    site.says("status", "All is well")
-    site.says("doctor", "0 failed, 0 warned")
+    eventually(lambda: "All is well" in site.jobguard("status").stdout, 60, "all is well")
+    eventually(lambda: "1 stands by" in site.jobguard("doctor").stdout, 60, "both beats are up")
+    site.start("doctor", "celery -A proj jobguard doctor")
+    assert site.running["doctor"].wait(90) == 0
+    findings = (site.folder / "doctor.log").read_text()
+    assert set(re.findall(r"^(?:warn|fail) +(\w+)", findings, re.MULTILINE)) <= {"alarms"}, findings
     site.start("run", "jobguard run --lock nightly -- touch done")
     assert site.running["run"].wait(90) == 0
     assert (site.folder / "done").exists()

@@ -1,4 +1,5 @@
 # Two beats, of which one leads, workers, and the web UI. `proj` is your project, in an image of your own.
+# docs/production.md says how to create the Secret. Its files belong to root, and programs read them through fsGroup.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -11,11 +12,14 @@ spec:
     metadata:
       labels: {app: beat}
     spec:
+      securityContext: {fsGroup: 10001}
+      volumes: [{name: jobguard, secret: {secretName: jobguard-app, defaultMode: 0440}}]
       containers:
         - name: beat
           image: registry.example.org/proj
           command: [celery, -A, proj, beat, --schedule, /tmp/beat, --loglevel, INFO]
           envFrom: [{configMapRef: {name: jobguard}}]
+          volumeMounts: [{name: jobguard, mountPath: /etc/jobguard/app, readOnly: true}]
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -30,11 +34,14 @@ spec:
       labels: {app: worker}
     spec:
       terminationGracePeriodSeconds: 600    # as long as your tasks may need to end
+      securityContext: {fsGroup: 10001}
+      volumes: [{name: jobguard, secret: {secretName: jobguard-app, defaultMode: 0440}}]
       containers:
         - name: worker
           image: registry.example.org/proj
           command: [celery, -A, proj, worker, --loglevel, INFO]
           envFrom: [{configMapRef: {name: jobguard}}]
+          volumeMounts: [{name: jobguard, mountPath: /etc/jobguard/app, readOnly: true}]
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -48,17 +55,32 @@ spec:
     metadata:
       labels: {app: jobguard-web}
     spec:
+      securityContext: {fsGroup: 10001}
+      volumes: [{name: jobguard, secret: {secretName: jobguard-app, defaultMode: 0440}}]
       containers:
         - name: web
           image: registry.example.org/jobguard
-          command: [gunicorn, --bind, "0.0.0.0:8000", --threads, "8", "jobguard_webui:create_app()"]
-          envFrom: [{configMapRef: {name: jobguard}}, {secretRef: {name: jobguard-web}}]
+          command: [jobguard, web, --bind, "0.0.0.0:8000"]
+          envFrom: [{configMapRef: {name: jobguard}}]
+          volumeMounts: [{name: jobguard, mountPath: /etc/jobguard/app, readOnly: true}]
           ports: [{name: http, containerPort: 8000}]
+          livenessProbe:
+            httpGet: {path: /livez, port: http}
+---
+# `kubectl port-forward service/jobguard-web 8000`, or an Ingress with TLS. Sign in with cluster/app/web-token.
+apiVersion: v1
+kind: Service
+metadata:
+  name: jobguard-web
+spec:
+  selector: {app: jobguard-web}
+  ports: [{name: http, port: 8000}]
 ---
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: jobguard
 data:
-  JOBGUARD_ENDPOINTS: http://jobguard-0.jobguard:2379,http://jobguard-1.jobguard:2379,http://jobguard-2.jobguard:2379
-  REDIS_URL: redis://redis:6379/0
+  JOBGUARD_ENABLED: "1"
+  JOBGUARD_CONFIG_DIR: /etc/jobguard/app
+  REDIS_URL: redis://redis.example.org:6379/0    # your broker, however your project names it
