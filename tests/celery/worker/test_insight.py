@@ -10,7 +10,7 @@ import pytest
 
 from jobguard import Client, observe
 from jobguard.operate.ask_for_stack import Stack, stack
-from jobguard.runs.keys import Occurrence
+from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.masking import MASK
 from jobguard.runs.records.run import Verdict
 from tests.harness import releases
@@ -143,5 +143,5 @@ def test_a_released_worker_is_left_alone_and_its_build_reads_our_records(bench: 
     script = f"import jobguard, jobguard.observe as o; print(o.run({client}, {observe.run_id(failed)!r}))"
     command = [sys.executable, "-c", script]
     said = subprocess.check_output(command, env=old, cwd=bench.directory, text=True, timeout=60)
-    assert "RunAttempt(" in said
+    assert f"task_id={task_id(bench.namespace, failed, 1)!r}" in said  # which only the attempt's record has
     assert "ann begins" not in said
