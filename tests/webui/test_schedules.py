@@ -142,7 +142,7 @@ def test_overdue_runs_are_listed(client: Client, api: FlaskClient, pages: FlaskC
     planned_by_code(client)  # and by no beat
     (late,) = api.get("/api/v1/late").json["items"]
     assert (late["job"], late["state"], late["why"]) == ("poll", "not planned", "no beat leads")
-    assert ">overdue</span>" in pages.get("/schedules/").text
+    assert ">late</span>" in pages.get("/schedules/").text
 
 
 def test_a_backfill_is_counted_and_then_planned(client: Client, api: FlaskClient) -> None:

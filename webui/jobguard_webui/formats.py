@@ -1,7 +1,7 @@
 """Format times, durations and sizes for the pages. Times are in the viewer's time zone."""
 
 import re
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 
 from flask import Flask
 
@@ -29,6 +29,7 @@ def install(app: Flask) -> None:
         wall,
         field,
         shortly,
+        soon,
         roughly,
         countdown,
         state_name,
@@ -111,15 +112,21 @@ def shortly(moment: datetime) -> str:
     return f"{local:%H:%M}" if today else f"{local:%a} {local.day} {local:%b, %H:%M}"
 
 
+def soon(moment: datetime) -> str:
+    """Format a time for a narrow column: 02:30 within the next 24 hours, and else 21 Dec."""
+    local = here(moment)
+    return f"{local:%H:%M}" if moment - now() < timedelta(days=1) else f"{local.day} {local:%b}"
+
+
 def since(moment: datetime) -> str:
     seconds = (now() - moment).total_seconds()
     # Below zero if the clocks of two hosts differ.
-    return "just now" if seconds < 1 else f"{_whole(seconds)} ago"
+    return "just now" if seconds < 1 else f"{countdown(seconds)} ago"
 
 
 def ahead(moment: datetime) -> str:
     seconds = (moment - now()).total_seconds()
-    return "now" if seconds < 1 else f"in {_whole(seconds)}"
+    return "now" if seconds < 1 else f"in {countdown(seconds)}"
 
 
 def lasting(moment: datetime) -> str:
@@ -131,13 +138,13 @@ def roughly(seconds: float) -> str:
     return f"{round(seconds / 60)} min" if 90 <= seconds < 3570 else duration(seconds)
 
 
-def countdown(seconds: int) -> str:
+def countdown(seconds: float) -> str:
     return _whole(seconds) if seconds < 90 else roughly(seconds)
 
 
 def state_name(state: str) -> str:
-    """Return the word that the pages use for a state. A card's text says why a run is overdue."""
-    return "overdue" if state in LATE else "healthy" if state == "well" else state
+    """Return the word that the pages use for a state. A card's text says why a run is late."""
+    return "late" if state in LATE else "healthy" if state == "well" else state
 
 
 def seconds_run(run: Run) -> float:

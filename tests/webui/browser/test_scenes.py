@@ -134,6 +134,12 @@ def stop_what_hangs(operator: Operator, client: Client) -> int:
     return 2
 
 
+def see_where_it_hangs(operator: Operator, client: Client) -> int:
+    operator.press(operator.link("Where does it hang?"))
+    expect(operator.tab.get_by_role("heading", name="Stack at")).to_be_visible()
+    return 1
+
+
 def run_all_again_that_failed_for_one_reason(operator: Operator, client: Client) -> int:
     operator.press(operator.link("Run all 3 again"))
     operator.press(operator.button("Run the selected jobs again"))
@@ -209,6 +215,7 @@ def move_a_job_by_two_hours_and_take_it_back(operator: Operator, client: Client)
 
 SCENES: list[Callable[[Operator, Client], int]] = [
     why_did_it_fail,
+    see_where_it_hangs,
     stop_what_hangs,
     run_all_again_that_failed_for_one_reason,
     pause_for_two_hours,
