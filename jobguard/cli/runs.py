@@ -1,7 +1,7 @@
 """`jobguard runs`: show how runs ended and why, stop them, and start them again."""
 
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 import click
@@ -21,6 +21,7 @@ from jobguard.cli.locks import ask_reason, require_terminal
 from jobguard.cli.run_details import print_details, stack
 from jobguard.cli.schedule_options import read_moment, read_start
 from jobguard.observe.consistent_reads import run_id
+from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.health.job_health import job_health
 from jobguard.operate.release_holders import Then, effect_on_process
@@ -228,6 +229,9 @@ def _print_runs(page: observe.Page[observe.Run]) -> None:
 
 def _print_run(run: observe.RunInFull) -> None:
     click.echo(f"{run.job} of {stamp(run.nominal_time)}: {run.verdict}\n{run.why}\n")
+    if run.progress:
+        age = duration((datetime.now(UTC) - run.progress.at).total_seconds())
+        click.echo(f"Progress: {one_line(run.progress.text)}. Its last checkpoint is {age} old.\n")
     if run.trigger == "host":
         print_details(run)
         if run.output:  # its only attempt stands in the sentence above

@@ -14,7 +14,7 @@ from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import JobSummary, Pace, Summarised, add, summed_up
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
-from jobguard.runs.records.run import Active, Done, Open, Verdict
+from jobguard.runs.records.run import Active, Checkpoint, Done, Open, Verdict
 from tests.harness.sample_records import NOT_SOON, done, ended, occurrence, put, run_of
 
 ANN = Actor(by="ann", via="test", reason="asked for")
@@ -61,6 +61,18 @@ def test_a_hanging_run_says_what_is_usual_and_what_it_keeps_back(client: Client)
         "worker-1 pid 4242 has been running it for 1 d, and it usually takes 8 min; "
         "2 runs were skipped meanwhile."
     )
+
+
+def test_a_run_hangs_only_if_it_makes_no_progress(client: Client) -> None:
+    schedules.add(client, "digest", NIGHTLY, actor=ANN)
+    ended(client, *(took(480, 86400 * day) for day in range(5, 1, -1)))
+    hang(client, 5)
+    key, now = Keys(client.namespace).checkpoint(occurrence("digest", 5)), datetime.now(UTC)
+    put(client, key, Checkpoint(value="7", at=now - timedelta(minutes=10), done=4, total=10))
+    assert one(client).state == "well"
+    put(client, key, Checkpoint(value="7", at=now - timedelta(hours=2), done=4, total=10))
+    assert one(client).state == "hanging"
+    assert one(client).why.endswith(" Its last checkpoint is 2 h old: 4 of 10 (40%).")
 
 
 def test_a_late_run_says_why_in_a_sentence(client: Client) -> None:

@@ -189,10 +189,9 @@ class HealthCheck:
             usual_seconds=usual(summary.took),
             due_next=None if paused else self._lateness.due_next(job),
         )
-        if first and first.started_at:
-            schedule = self._lateness.definition(job)
-            if now > _hangs_from(schedule, summary, first, first.started_at):
-                return _hanging(facts, summary, first, now - first.started_at)
+        for run in sorted(going, key=lambda run: run.started_at or now):
+            if run.started_at and now > _hangs_from(self.definition(job), summary, run, run.started_at):
+                return _hanging(facts, summary, run, now)
         if behind:
             return _late(facts, behind[0])
         if last and not last.is_fine:
@@ -226,13 +225,18 @@ def is_slower(pace: Pace) -> bool:
     return longer_by >= SLOWER_BY_S and pace.lately >= FAR_SLOWER * pace.before and pace.lately > pace.at_most
 
 
-def _hanging(facts: JobHealth, summary: JobSummary, run: Run, lasting: timedelta) -> JobHealth:
-    took = duration(lasting.total_seconds())
+def _hanging(facts: JobHealth, summary: JobSummary, run: Run, now: datetime) -> JobHealth:
+    assert run.started_at
+    took = duration((now - run.started_at).total_seconds())
+    why = f"{run.where} has been running it for {took}{_usually(summary)}."
+    if run.progress:
+        age = duration((now - run.progress.at).total_seconds())
+        why += f" Its last checkpoint is {age} old: {run.progress.text}."
     return msgspec.structs.replace(
         facts,
         state="hanging",
         urgent=True,
-        why=f"{run.where} has been running it for {took}{_usually(summary)}.",
+        why=why,
         since=run.started_at,
         run_id=run.id,
         nominal_time=run.nominal_time,
@@ -303,16 +307,20 @@ def _slower(facts: JobHealth, pace: Pace) -> JobHealth:
 def _hangs_from(
     schedule: StoredSchedule | None, summary: JobSummary, run: Run, started_at: datetime
 ) -> datetime:
-    """Return when a run that goes on counts as hanging."""
+    """Return when a running run counts as hanging. Each checkpoint gives it as much time as its start did."""
+    moved = max(started_at, run.progress.at) if run.progress else started_at
     if len(summary.took) >= KNOWN_MIN:
         usual_at_most = timedelta(seconds=FAR_LONGER * max(summary.took))
-        return started_at + max(usual_at_most, SHORTEST_HANG)
+        return moved + max(usual_at_most, SHORTEST_HANG)
     try:
         times = times_of(schedule.fingerprint) if schedule else None
     except ValueError:
         times = None  # only the beat knows the times of this job
     following = next(times.after(run.nominal_time), None) if times else None
-    return max(following, started_at + SHORTEST_HANG) if following else _NEVER
+    if following is None:
+        return _NEVER
+    period = following - run.nominal_time if run.progress else timedelta()
+    return max(following, moved + max(period, SHORTEST_HANG))
 
 
 def _usually(summary: JobSummary) -> str:

@@ -186,7 +186,8 @@ def _could_start(record: Open) -> datetime:
     For any other run, only the planned time counts. Otherwise it would look punctual when it is published.
     """
     waited = record.overlap == "wait" or (record.trigger in _BY_HAND and record.requested_at is None)
-    return record.published_at if waited and record.published == 1 and record.published_at else record.nominal
+    first_sent = record.published_at if record.published == 1 else None
+    return first_sent if waited and first_sent else record.nominal
 
 
 def late(client: Client, *, stale: bool = False) -> Page[Late]:

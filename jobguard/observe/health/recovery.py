@@ -26,10 +26,9 @@ def has_recovered(job: JobHealth, *, run_id: str, since: datetime | None, at: da
 
 
 def is_old_news(job: JobHealth, *, run_id: str, since: datetime | None) -> bool:
-    """Whether the job shows an earlier run's verdict again, only because the run of the alarm has started."""
+    """Whether the job shows an earlier verdict again, as when the alarm's run has started or was skipped."""
     planned = _planned_time(run_id, since)
-    shows_verdict = job.state == job.last_verdict and job.last_run is not None
-    return bool(shows_verdict and job.running and planned and job.last_run and job.last_run < planned)
+    return bool(job.state == job.last_verdict and planned and job.last_run and job.last_run < planned)
 
 
 def _planned_time(run_id: str, since: datetime | None) -> datetime | None:

@@ -5,7 +5,7 @@ Most of them are defects that jobguard really had. Each changes one function in 
 
 import inspect
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 from importlib import import_module
 from pathlib import Path
@@ -64,6 +64,14 @@ def plant(bug: Bug) -> None:
     function = reduce(getattr, bug.function.split("."), import_module(bug.module))
     inspect.unwrap(function).__code__ = bug.code()  # type: ignore[attr-defined]
 
+
+_HANGING = Temper(
+    faults=("set_config",),
+    habits=("hangs",),
+    options={"soft_time_limit": None, "time_limit": None, "jobguard": None},
+    policy={"overlap": "allow", "start_deadline": 60},
+    every_s=10,
+)
 
 _BUGS = [
     Bug(
@@ -421,6 +429,43 @@ _BUGS = [
 +    return time.monotonic()
 """,
         Temper(faults=("suspend",), pause_s=3, habits=("works long",), every_s=5),
+    ),
+    Bug(
+        "is_punctual_after_a_resend",
+        "No worker starts a run. Each time its message is sent again, the job is healthy for half a minute.",
+        "",
+        "jobguard.observe.health.overdue",
+        "_could_start",
+        r"""
+-    return first_sent if waited and first_sent else record.nominal
++    return record.published_at or record.nominal
+""",
+        _HANGING,
+    ),
+    Bug(
+        "overlooks_a_hanging_run",
+        "A new job hangs in its first run, and looks healthy because no duration is usual yet.",
+        "",
+        "jobguard.observe.health.job_health",
+        "_hangs_from",
+        r"""
+-    following = next(times.after(run.nominal_time), None) if times else None
++    following = None
+""",
+        replace(_HANGING, policy={"overlap": "skip"}),
+    ),
+    Bug(
+        "recovers_without_a_success",
+        "An operator stops a hanging run, or a late run starts, and the alarm ends as recovered.",
+        "",
+        "jobguard.observe.health.recovery",
+        "has_recovered",
+        r"""
+-    if (job.troubled and job.state != "slower") or not job.last_succeeded:
+-        return False
++    return not job.troubled
+""",
+        replace(_HANGING, faults=("release",), pause_s=10),
     ),
 ]
 BUGS = {bug.name: bug for bug in _BUGS}

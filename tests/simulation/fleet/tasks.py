@@ -66,7 +66,7 @@ def _is_of_a_run(task_id: str) -> bool:
 
 
 def some_task(random: Random, number: int) -> PlannedTask:
-    habits = random.sample(list(_HABITS)[1:], random.choice((0, 1, 1, 2)))
+    habits = random.sample(list(_HABITS)[2:], random.choice((0, 1, 1, 2)))
     options: dict[str, Any] = {"acks_late": random.random() < 0.5}
     if random.random() < 0.2:
         options["reject_on_worker_lost"] = True
@@ -194,6 +194,8 @@ class Tasks:
 
     def _work(self, planned: PlannedTask) -> bool:
         """Work for a while. Return whether jobguard told the body to stop, and the body went on."""
+        while "hangs" in planned.habits and not self.calm:
+            time.sleep(1.0)
         long, told_to_stop = "works long" in planned.habits and not self.calm, False
         for _ in range(self.random.randrange(1, 4)):
             try:
@@ -258,6 +260,7 @@ class Tasks:
 
 _HABITS: dict[str, Callable[[Tasks, Any], Any]] = {
     "returns": Tasks._only_works,
+    "hangs": Tasks._only_works,  # only if a temper asks for it, because it leaves no process for other work
     "fails": Tasks._fails,
     "retries": Tasks._retries,
     "rejects": Tasks._rejects,

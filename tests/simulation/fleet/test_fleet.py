@@ -18,7 +18,7 @@ import pytest
 from tests.harness.forked import ROOT
 from tests.simulation.fleet.bugs import BUGS
 
-FOUND_EARLY = ("loses_its_header_in_a_retry", "starts_a_backup_again")
+FOUND_EARLY = ("loses_its_header_in_a_retry", "starts_a_backup_again", "is_punctual_after_a_resend")
 
 
 def test_no_rule_is_broken_and_the_same_seed_is_the_same_history() -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 import billiard.util
 
 from tests.simulation.fleet import broker, fleet, standard_library, store
+from tests.simulation.fleet.alarms import Observer
 from tests.simulation.fleet.callers import Callers
 from tests.simulation.fleet.clock_changes import check_clock_changes
 from tests.simulation.fleet.deploys import Deploys, check_schedule
@@ -53,6 +54,7 @@ class World:
         self.deploys = Deploys(self)
         self.history = History(self)
         self.callers = Callers(self, until=TROUBLE_S)
+        self.observer = Observer(self)
         self.log = Log()
 
     def run(self) -> None:
@@ -91,6 +93,7 @@ class World:
             if self.system.crashes:
                 process, thread, error = self.system.crashes[0]
                 raise RuntimeError(f"{process.name}, {thread}: {error!r}") from error
+            self.observer.look()
             if Broken.noted:
                 raise Broken(Broken.noted[0])
             if self.log.mistakes:
