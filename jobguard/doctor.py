@@ -22,6 +22,7 @@ from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Member
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times, times_of
+from jobguard.observe.consistent_reads import readable
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts import real_etcd
 from jobguard.observe.facts.cluster import make_room
@@ -375,15 +376,15 @@ def longest_runs(client: Client) -> dict[str, float]:
         if done.started is not None:
             count(done.job, (done.finished - done.started).total_seconds())
     for kv in client.prefix(keys.prefix("active")).kvs:
-        since = decode(kv.value, Active).since
-        count(keys.occurrence(kv.key).job, (datetime.now(UTC) - since).total_seconds())
+        for claim in readable([kv], Active):
+            count(keys.occurrence(kv.key).job, (datetime.now(UTC) - claim.since).total_seconds())
     return longest
 
 
 def latest_verdicts(client: Client) -> Iterator[Done]:
     prefix = Keys(client.namespace).prefix("done")
     found = client.range(prefix, prefix_end(prefix), limit=_RUNS_MAX, sort_target="MOD", sort_order="DESCEND")
-    return (decode(kv.value, Done) for kv in found.kvs)
+    return readable(found.kvs, Done)
 
 
 def tasks_of_made(client: Client) -> dict[str, str]:
@@ -404,5 +405,5 @@ def _made_at_run_time(client: Client) -> Iterator[StoredSchedule]:
 def guarding_workers(client: Client) -> dict[str, Worker]:
     """Return the records of the workers that run jobguard, by Celery's node name."""
     keys = Keys(client.namespace)
-    found = (decode(kv.value, Worker) for kv in client.prefix(keys.prefix("workers")).kvs)
+    found = readable(client.prefix(keys.prefix("workers")).kvs, Worker)
     return {worker.worker: worker for worker in found}

@@ -16,10 +16,11 @@ def workers(call: Invocation) -> None:
             each.worker,
             f"{each.host} pid {each.pid}",
             utc(each.since),
+            "unknown" if each.queues is None else ",".join(each.queues) or "none",
             f"{len(each.holds)} of {each.concurrency or 'any'}",
             ", ".join(lock.name for lock in each.holds) or "nothing",
         )
         for each in page.items
     ]
-    heads = ("WORKER", "PROCESS", "CONNECTED SINCE", "BUSY", "RUNS")
+    heads = ("WORKER", "PROCESS", "CONNECTED SINCE", "QUEUES", "BUSY", "RUNS")
     call.answer(page, lambda: print_table(heads, rows, "No worker with jobguard is connected."))

@@ -2,7 +2,7 @@
 
 import base64
 import binascii
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -13,6 +13,7 @@ from jobguard.errors import JobguardError
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import R, decode_known
 
 T = TypeVar("T")
 
@@ -67,6 +68,15 @@ def read(client: Client, asked: Sequence[RangeRequest], *, stale: bool = False) 
 
 def under(prefix: bytes) -> RangeRequest:
     return RangeRequest(key=prefix, range_end=prefix_end(prefix))
+
+
+def readable(kvs: Iterable[KeyValue], kind: type[R]) -> Iterator[R]:
+    """Yield the records that this version can read, so that one newer or damaged record hides no other."""
+    return decode_known((kv.value for kv in kvs), kind)
+
+
+def first_readable(kvs: Iterable[KeyValue | None], kind: type[R]) -> R | None:
+    return next(readable((kv for kv in kvs if kv), kind), None)
 
 
 def to_json(value: object) -> bytes:

@@ -11,10 +11,9 @@ from threading import Lock
 
 from jobguard import Client
 from jobguard.errors import OutcomeUnknown, Unavailable
-from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.consistent_reads import read, readable, under
 from jobguard.operate.people import digest
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Person
 
 log = logging.getLogger(__name__)
@@ -66,4 +65,4 @@ class People:
             found = read(self.client, asked)
         except (Unavailable, OutcomeUnknown):
             found = read(self.client, asked, stale=True)
-        return {each.name: each for each in (decode(kv.value, Person) for kv in found.ranges[0])}
+        return {each.name: each for each in readable(found.ranges[0], Person)}

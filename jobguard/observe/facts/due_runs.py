@@ -17,11 +17,11 @@ from jobguard.observe.consistent_reads import (
     ConsistentRead,
     opaque,
     read,
+    readable,
     transparent,
     under,
 )
 from jobguard.runs.keys import Keys, moment, stamp
-from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done
 
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
@@ -153,7 +153,7 @@ def _second(time: datetime) -> datetime:
 
 
 def _decoded(answer: ConsistentRead) -> Iterator[Done]:
-    return (decode(kv.value, Done) for kvs in answer.ranges for kv in kvs)
+    return (done for kvs in answer.ranges for done in readable(kvs, Done))
 
 
 # --- cursors: the due time and the job of the last run on a page. Runs of one time are sorted by job. ------

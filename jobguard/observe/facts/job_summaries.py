@@ -8,11 +8,10 @@ from collections.abc import Iterable
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest
-from jobguard.observe.consistent_reads import read
+from jobguard.observe.consistent_reads import first_readable, read, readable
 from jobguard.observe.records_by_job import RecordsByJob
 from jobguard.runs.job_summary import JobSummary, Summarised, add, ended_after
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done
 
 NEWER_MAX = 1000
@@ -45,8 +44,7 @@ class JobSummaries:
         later = sorted(later, key=lambda kv: kv.mod_revision)[-NEWER_MAX:]
         self._later = {kv.key: kv for kv in later}
         found = dict(self.written.records)
-        for kv in later:
-            done = decode(kv.value, Done)
+        for done in readable(later, Done):
             found[done.job] = add(found.get(done.job, JobSummary()), done)
         # If another node or a restored store has answered, begin anew the next time.
         went_on = self._known is not None and self._known[0] == cluster and self._known[1] <= revision
@@ -55,4 +53,5 @@ class JobSummaries:
 
 
 def _revision(mark: tuple[KeyValue, ...]) -> int:
-    return decode(mark[0].value, Summarised).revision if mark else 0
+    found = first_readable(mark, Summarised)
+    return found.revision if found else 0

@@ -18,7 +18,17 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.lock_queue import Contender
-from jobguard.observe.consistent_reads import NotFound, Page, cut, opaque, read, run_id, transparent, under
+from jobguard.observe.consistent_reads import (
+    NotFound,
+    Page,
+    cut,
+    opaque,
+    read,
+    readable,
+    run_id,
+    transparent,
+    under,
+)
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceHolder
@@ -202,8 +212,13 @@ def held_locks(
     named = [lock for key, queue in queues for lock in named_locks(keys, key, queue, pools)]
     held = {keys.occurrence(kv.key): kv for kv in active}
     begun = {keys.occurrence(kv.key): kv for kv in running}
-    runs = [lock_of_run(keys, kv, pools) for kv in (begun | held).values()]
-    own = [lock_of_host(keys, kv) for kv in hosts if keys.parts(kv.key)[2] == "holder"]
+    runs = [
+        lock_of_run(keys, kv, claim, pools)
+        for kv in (begun | held).values()
+        for claim in readable([kv], Active)
+    ]
+    holders = (kv for kv in hosts if keys.parts(kv.key)[2] == "holder")
+    own = [lock_of_host(keys, kv, each) for kv in holders for each in readable([kv], OnceHolder)]
     return sorted((*named, *runs, *own), key=order)
 
 
@@ -213,7 +228,7 @@ class _Worker(msgspec.Struct, frozen=True):
 
 def pools(keys: Keys, workers: Iterable[KeyValue]) -> dict[str, str]:
     """Return the pool of each worker that guards its tasks, by the worker's name."""
-    return {keys.parts(kv.key)[1]: decode(kv.value, _Worker).pool for kv in workers}
+    return {keys.parts(kv.key)[1]: each.pool for kv in workers for each in readable([kv], _Worker)}
 
 
 def order(lock: Lock) -> str:
@@ -245,9 +260,9 @@ def named_locks(keys: Keys, key: bytes, queue: Sequence[KeyValue], pools: Mappin
     ]
 
 
-def lock_of_run(keys: Keys, kv: KeyValue, pools: Mapping[str, str]) -> Lock:
+def lock_of_run(keys: Keys, kv: KeyValue, record: Active, pools: Mapping[str, str]) -> Lock:
     """Return a run as a lock. `kv` is the key that its last claim wrote under active/ or running/."""
-    record, occurrence = decode(kv.value, Active), keys.occurrence(kv.key)
+    occurrence = keys.occurrence(kv.key)
     return Lock(
         id=lock_id(keys, keys.active(occurrence)),
         name=occurrence.job,
@@ -266,9 +281,9 @@ def lock_of_run(keys: Keys, kv: KeyValue, pools: Mapping[str, str]) -> Lock:
     )
 
 
-def lock_of_host(keys: Keys, kv: KeyValue) -> Lock:
+def lock_of_host(keys: Keys, kv: KeyValue, record: OnceHolder) -> Lock:
     """Return a run as a lock that a host has started itself."""
-    job, record = keys.parts(kv.key)[1], decode(kv.value, OnceHolder)
+    job = keys.parts(kv.key)[1]
     return Lock(
         id=lock_id(keys, kv.key),
         name=job,

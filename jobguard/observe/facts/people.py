@@ -5,9 +5,8 @@ from datetime import datetime
 import msgspec
 
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import Page, read, under
+from jobguard.observe.consistent_reads import Page, read, readable, under
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Person, Role
 
 
@@ -23,7 +22,7 @@ class KnownPerson(msgspec.Struct, frozen=True, kw_only=True):
 
 def people(client: Client, *, stale: bool = False) -> Page[KnownPerson]:
     snapshot = read(client, [under(Keys(client.namespace).prefix("people"))], stale=stale)
-    found = (decode(kv.value, Person) for kv in snapshot.ranges[0])
+    found = readable(snapshot.ranges[0], Person)
     items = [
         KnownPerson(name=each.name, role=each.role, has_token=bool(each.digest), since=each.since, by=each.by)
         for each in found

@@ -11,10 +11,9 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import Page, cut, read, run_id, under
+from jobguard.observe.consistent_reads import Page, cut, read, readable, run_id, under
 from jobguard.observe.facts.locks import Holder
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.worker import RejectedDelivery
 
 LATEST_MAX = 2000  # records read for one answer: the last ones of at least 125 workers
@@ -66,7 +65,7 @@ def latest_refusals(keys: Keys, limit: int = LATEST_MAX) -> RangeRequest:
 
 
 def read_refusals(kvs: Iterable[KeyValue]) -> list[Refusal]:
-    return sorted((refusal(decode(kv.value, RejectedDelivery)) for kv in kvs), key=order)
+    return sorted(map(refusal, readable(kvs, RejectedDelivery)), key=order)
 
 
 def order(refusal: Refusal) -> str:

@@ -5,7 +5,9 @@ that wrote their verdict, and by key if several verdicts share it. This order ne
 out between two pages.
 """
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import msgspec
@@ -16,8 +18,10 @@ from jobguard.observe.consistent_reads import (
     BadCursor,
     NotFound,
     Page,
+    first_readable,
     opaque,
     read,
+    readable,
     run_id,
     transparent,
     under,
@@ -28,7 +32,7 @@ from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals,
 from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.masking import masked
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
-from jobguard.runs.records.encoding import decode, decode_known
+from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.run import FINE, NOT_STARTED, Active, Attempt, Checkpoint, Done, Open, Verdict
 from jobguard.runs.state import Phase, RunState, states_of
 from jobguard.runs.transaction_parts import TOGETHER
@@ -215,14 +219,14 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
             for each in open_runs(client, keys, unended, stale)
             if each.nominal_time == occurrence.nominal
         ),
-        *(ended_run(keys, kv) for kv in done),
+        *ended_runs(done),
     ]
     if not known:
         raise NotFound(f"no run of {occurrence.job} is known for {occurrence.stamp}")
     return msgspec.structs.replace(
         known[0],
         progress=_progress(known[0], checkpoint),
-        history=[read_attempt(kv) for kv in attempts],
+        history=[read_attempt(kv, each) for kv in attempts for each in readable([kv], Attempt)],
         refusals=[each for each in read_refusals(refused) if each.run_id == known[0].id],
     )
 
@@ -236,8 +240,7 @@ def runs_beside(client: Client, id: str, *, stale: bool = False) -> tuple[Run | 
     )
     after = msgspec.structs.replace(every, key=this + b"\0", limit=int64(1))
     earlier, later = (
-        next((ended_run(keys, kv) for kv in kvs), None)
-        for kvs in read(client, [before, after], stale=stale).ranges
+        next(ended_runs(kvs), None) for kvs in read(client, [before, after], stale=stale).ranges
     )
     return earlier, later
 
@@ -269,13 +272,14 @@ def unended(client: Client, keys: Keys, job: str | None, stale: bool) -> tuple[l
 def open_runs(client: Client, keys: Keys, ranges: Sequence[Iterable[KeyValue]], stale: bool) -> list[Run]:
     """Return the runs that have not ended, latest first. `ranges` is the answer to `open_ranges`."""
     opened, running, active, hosts, once = ranges
-    states = states_of(keys, opened, running, active)
+    states = states_of(keys, opened, running, active, unreadable=lambda *_: None)
     unclear = [(run, key) for run, state in states.items() if (key := state.missing_attempt(keys))]
     for position in range(0, len(unclear), TOGETHER):
         part = unclear[position : position + TOGETHER]
         attempts = read(client, [RangeRequest(key=key) for _, key in part], stale=stale).ranges
         for (run, _), kvs in zip(part, attempts, strict=True):
-            states[run] = states[run].with_attempt(next(iter(kvs), None))
+            with suppress(msgspec.DecodeError):
+                states[run] = states[run].with_attempt(next(iter(kvs), None))
     found = [
         *(open_run(keys, state, state.open.record) for state in states.values() if state.open),
         *_runs_of_hosts(keys, hosts, once),
@@ -342,15 +346,14 @@ def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValu
     there: dict[str, list[KeyValue]] = {}
     for kv in hosts:
         there.setdefault(keys.parts(kv.key)[1], []).append(kv)
-    for each in once:
-        job = decode(each.value, OnceJob)
+    for job in readable(once, OnceJob):
         held = next((kv for kv in there.get(job.job, ()) if kv.key == holder_key(keys, job.job)), None)
         for run in job.runs:
             yield _run_of_host(keys, job, run, held if run is job.runs[0] else None, job.job in there)
 
 
 def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, has_hosts: bool) -> Run:
-    holder = decode(held.value, OnceHolder) if held else None
+    holder = first_readable([held], OnceHolder)
     if holder:
         why = f"{holder.where} runs it since {clock(holder.since)}."
     elif run.holder and not run.gave_up and not has_hosts:
@@ -421,9 +424,7 @@ class EndedRuns:
             piece, last = self.piece(size, position)
             for kv in piece:
                 position = (int(kv.mod_revision), kv.key)
-                done = decode(kv.value, Done)
-                if not verdicts or done.verdict in verdicts:
-                    found.append(done)
+                found += (each for each in readable([kv], Done) if not verdicts or each.verdict in verdicts)
                 if len(found) == limit:
                     return found, None if last and kv is piece[-1] else write_cursor(position)
             if last:
@@ -473,8 +474,8 @@ def write_cursor(position: Position) -> str:
     return opaque(f"{position[0]} {position[1].decode()}")
 
 
-def ended_run(keys: Keys, kv: KeyValue) -> Run:
-    return as_run(decode(kv.value, Done))
+def ended_runs(kvs: Iterable[KeyValue]) -> Iterator[Run]:
+    return map(as_run, readable(kvs, Done))
 
 
 def as_run(done: Done) -> Run:
@@ -526,7 +527,7 @@ def ending(done: Done) -> str:
             return f"Not started{because or ': another run of the job was running'}."
         case Verdict.MISSED:
             many = f" {done.count} runs" if done.count > 1 else ""
-            return f"Missed{many}{because or ': no beat led when it was due'}."
+            return f"Missed{many}: {_why_missed(done.reason)}."
         case Verdict.LATE:
             return f"Not started{because or ': no worker started it in time'}."
         case Verdict.EXPIRED:
@@ -545,6 +546,16 @@ def ending(done: Done) -> str:
             return f"The body finished{at}, but its claim was gone by then{because}."
 
 
+def _why_missed(reason: str) -> str:
+    """Explain a stored reason. A beat cannot lead without the store, and does not record which was down."""
+    reason = re.sub(
+        r"; catch_up is (.*)", r", and the job's catch_up policy (\1) does not include it", reason
+    )
+    if reason.startswith("no beat led") or not reason:
+        return f"{reason or 'no beat led when it was due'}. Either the beats or the store were down"
+    return reason
+
+
 def who(holder: Active) -> str:
     return f"{holder.worker or holder.host} pid {holder.pid}"
 
@@ -558,8 +569,7 @@ def clock(moment: datetime) -> str:
     return f"{moment:%H:%M:%S} UTC" if today else f"{moment:%Y-%m-%d %H:%M:%S} UTC"
 
 
-def read_attempt(kv: KeyValue) -> RunAttempt:
-    record = decode(kv.value, Attempt)
+def read_attempt(kv: KeyValue, record: Attempt) -> RunAttempt:
     return RunAttempt(
         attempt=record.n,
         retry=record.r,

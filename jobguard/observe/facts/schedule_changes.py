@@ -9,7 +9,7 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest, int64
-from jobguard.observe.consistent_reads import Page, cursor_text, opaque, read
+from jobguard.observe.consistent_reads import Page, cursor_text, first_readable, opaque, read
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
@@ -77,7 +77,8 @@ def latest(
         snapshot = read(client, [asked], stale=stale)
         revision = revision or snapshot.revision
         for kv in snapshot.ranges[0]:
-            if (made := read_as(decode(kv.value, Audit), int(kv.mod_revision))) is not None:
+            record = first_readable([kv], Audit)
+            if record and (made := read_as(record, int(kv.mod_revision))) is not None:
                 found.append(made)
             end = kv.key
             if len(found) == limit:

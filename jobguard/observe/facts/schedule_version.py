@@ -7,10 +7,10 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import NotFound, read
+from jobguard.observe.consistent_reads import NotFound, first_readable, read
 from jobguard.observe.facts.schedule_changes import latest
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Deploy as StoredDeploy
 from jobguard.runs.records.schedule import StoredSchedule
@@ -42,9 +42,9 @@ def deploy(client: Client, *, stale: bool = False) -> Deploy:
 
 def find_deploy(client: Client, *, stale: bool = False) -> Deploy | None:
     (found,) = read(client, [RangeRequest(key=Keys(client.namespace).deploy())], stale=stale).ranges
-    if not found:
+    record = first_readable(found, StoredDeploy)
+    if record is None:
         return None
-    record = decode(found[0].value, StoredDeploy)
     return Deploy(
         version=record.version,
         by=record.by,
@@ -68,9 +68,8 @@ def installed_versions(client: Client, *, limit: int = 10, stale: bool = False) 
     def installed(audit: Audit, revision: int) -> Installed | None:
         if audit.action != "install":
             return None
-        return Installed(
-            version=decode(audit.after.encode(), StoredSchedule).version, at=audit.at, by=audit.by
-        )
+        schedule = next(decode_known([audit.after.encode()], StoredSchedule), None)
+        return Installed(version=schedule.version, at=audit.at, by=audit.by) if schedule else None
 
     found: dict[int, Installed] = {}
     for each in latest(client, installed, limit=_ENTRIES, cursor=None, stale=stale).items:

@@ -13,7 +13,16 @@ from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import times_of
 from jobguard.jobs.window import split_window
-from jobguard.observe.consistent_reads import NotFound, Page, cut, opaque, read, transparent, under
+from jobguard.observe.consistent_reads import (
+    NotFound,
+    Page,
+    cut,
+    first_readable,
+    opaque,
+    read,
+    transparent,
+    under,
+)
 from jobguard.runs.keys import Keys
 from jobguard.runs.masking import masked
 from jobguard.runs.records.encoding import decode
@@ -76,6 +85,8 @@ def _stored(client: Client, job: str, stale: bool) -> tuple[KeyValue, KeyValue |
     planned, once, said = read(client, asked, stale=stale).ranges
     if not planned and not once:
         raise no_such_job(client, job, stale=stale)
+    if first_readable(planned or once, StoredSchedule) is None:
+        raise NotFound(f"the schedule of {job!r} cannot be read: a newer version wrote it, or it is damaged")
     return (planned or once)[0], said[0] if said else None
 
 
@@ -136,7 +147,11 @@ def schedules(
         and (among is None or name in among)
     ]
     names, following = cut(wanted, wanted, limit, cursor)
-    items = [_schedule(named[name], said.get(name)) for name in names]
+    items = [
+        _schedule(named[name], said.get(name))
+        for name in names
+        if first_readable([named[name]], StoredSchedule)
+    ]
     return Page(items=items, next_cursor=following, revision=snapshot.revision, stale=stale)
 
 
@@ -188,7 +203,7 @@ def _schedule(kv: KeyValue, said: KeyValue | None) -> Schedule:
 
 
 def _control(said: KeyValue | None) -> Control:
-    return decode(said.value, Control) if said else Control()
+    return first_readable([said], Control) or Control()
 
 
 def _words(definition: StoredSchedule) -> str:

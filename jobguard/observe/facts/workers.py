@@ -5,10 +5,9 @@ from datetime import datetime
 import msgspec
 
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import Page, read, under
+from jobguard.observe.consistent_reads import Page, read, readable, under
 from jobguard.observe.facts.locks import Lock, held_locks
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.worker import Worker
 
 
@@ -41,7 +40,7 @@ def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
     held: dict[str, list[Lock]] = {}
     for lock in held_locks(keys, contended, active):
         held.setdefault(lock.worker, []).append(lock)
-    known = (decode(kv.value, Worker) for kv in found)
+    known = readable(found, Worker)
     items = [
         WorkerAtWork(
             worker=each.worker,

@@ -55,10 +55,11 @@ def attention(
     jobs: Sequence[JobHealth],
     others: Iterable[OtherBeat] = (),
     schedulers: Schedulers | None = None,
+    unreadable: Sequence[str] = (),
 ) -> list[Concern]:
     """Return what is wrong: first with the store, then what is urgent, then what can wait.
 
-    `others` has the beats without jobguard.
+    `others` has the beats without jobguard. `unreadable` has the jobs with unreadable records.
     """
     sources = schedulers or Schedulers()
     led = any(each.election == "beat" for each in leaders)
@@ -67,7 +68,10 @@ def attention(
     held_up = [each for each in jobs if each.state == blocked]
     rest = [each for each in jobs if each.troubled and each.state != blocked]
     beats = _beats(leaders, held_up) if led or need_beat(jobs) else ()
-    found = map(_identified, (*beats, *_others(others), *_schedulers(sources, jobs, held_up)))
+    found = map(
+        _identified,
+        (*beats, *_others(others), *_schedulers(sources, jobs, held_up), *_unreadable(unreadable)),
+    )
     return [*map(_identified, store_concerns(cluster)), *sorted((*found, *_jobs(rest)), key=_order)]
 
 
@@ -160,6 +164,19 @@ def _schedulers(
         text = "A beat leads, but its schedule has no jobs."
         yield Concern(
             urgent=False, subject=SCHEDULE, state="empty", headline="The schedule is empty", text=text
+        )
+
+
+def _unreadable(jobs: Sequence[str]) -> Iterator[Concern]:
+    if jobs:
+        more = f" and {len(jobs) - 1} more" if len(jobs) > 1 else ""
+        yield Concern(
+            urgent=False,
+            subject=SCHEDULE,
+            state="unreadable records",
+            headline="Some records cannot be read",
+            text=f"The state of {jobs[0]}{more} is unknown: a record is damaged, or from a newer version.",
+            fix="upgrade jobguard here; if that does not help, see the leading beat's log",
         )
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from jobguard.client import Client
+from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import times_of
 from jobguard.observe.consistent_reads import Page, run_id, under
 from jobguard.observe.duration_text import duration
@@ -99,6 +100,7 @@ class HealthCheck:
         # Nothing changes for a job that does not run, until it has another summary or is due at another time.
         self._idle: dict[str, tuple[JobSummary, datetime | None, JobHealth]] = {}
         self.runs: list[Run] = []  # the runs that had not ended at the last look
+        self.unreadable: list[str] = []  # the jobs whose schedule, pause or open run could not be read then
 
     @property
     def leader(self) -> str:
@@ -119,6 +121,7 @@ class HealthCheck:
         opened, running, *_ = unended
         now = self._client.store_time()
         self.runs = open_runs(self._client, self._keys, unended, stale)
+        self.unreadable = self._unreadable(opened)
         going: dict[str, list[Run]] = {}
         for run in self.runs:
             if run.verdict == "running":
@@ -145,6 +148,18 @@ class HealthCheck:
         items = self._with_routes(items, stale)
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
         return Page(items=items, revision=snapshot.revision, stale=stale)
+
+    def _unreadable(self, opened: Sequence[KeyValue]) -> list[str]:
+        jobs = {
+            job
+            for each in self._lateness.known
+            if len(each.revisions) > len(each.records)
+            for job in each.revisions.keys() - each.records.keys()
+        }
+        if len(opened) > sum(run.trigger != "host" for run in self.runs):
+            shown = {self._keys.open(Occurrence(run.job, run.nominal_time)) for run in self.runs}
+            jobs |= {self._keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
+        return sorted(jobs)
 
     def _with_routes(self, jobs: list[JobHealth], stale: bool) -> list[JobHealth]:
         """Add what the workers report now to each job whose run no worker has started."""

@@ -170,7 +170,7 @@ class Lateness:
         if record.published:
             times = "once" if record.published == 1 else f"{record.published} times"
             queue = f" to queue {record.queue!r}" if record.queue else ""
-            return "not started", f"published {times}{queue}, and no worker has started it"
+            return "not started", f"published {times + queue}, and no worker has started it"
         schedule = self.schedules.records.get(record.job)
         if schedule and schedule.is_from_scheduler:
             return (

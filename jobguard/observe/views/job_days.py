@@ -7,11 +7,10 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import read
+from jobguard.observe.consistent_reads import first_readable, read
 from jobguard.observe.health.job_health import is_slower
 from jobguard.runs.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
 
 
 class LastDays(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,8 +33,8 @@ def last_days(client: Client, job: str, *, stale: bool = False) -> LastDays:
     keys = Keys(client.namespace)
     asked = [RangeRequest(key=keys.days(job)), RangeRequest(key=keys.summary(job))]
     ended, summary = read(client, asked, stale=stale).ranges
-    days = decode(ended[0].value, JobDays).days if ended else []
-    latest = decode(summary[0].value, JobSummary).today if summary else None
+    days = (first_readable(ended, JobDays) or JobDays()).days
+    latest = (first_readable(summary, JobSummary) or JobSummary()).today
     return compared(days, latest, datetime.now(UTC).date())
 
 

@@ -10,7 +10,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import int64
 from jobguard.jobs.preview import Fire
 from jobguard.observe.consistent_reads import Page, read, under
-from jobguard.observe.facts.runs import Run, clock, ended_run, open_ranges, open_runs, unended
+from jobguard.observe.facts.runs import Run, clock, ended_runs, open_ranges, open_runs, unended
 from jobguard.observe.facts.schedules import Schedule, schedule, schedules, upcoming_fires
 from jobguard.observe.views.job_days import LastDays, last_days
 from jobguard.runs.keys import Keys
@@ -128,6 +128,6 @@ def _runs(client: Client, names: list[str], stale: bool) -> list[tuple[list[Run]
     runs = []
     for name, done in zip(names, ended, strict=True):
         ours = [run for run in unended if run.job == name]
-        both = sorted((*(ended_run(keys, kv) for kv in done), *ours), key=lambda run: run.nominal_time)
+        both = sorted((*ended_runs(done), *ours), key=lambda run: run.nominal_time)
         runs.append((_started(ours), both[-LAST_RUNS:]))
     return runs

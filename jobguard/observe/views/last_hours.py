@@ -9,11 +9,10 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import read
-from jobguard.observe.facts.runs import Run, ended_run
+from jobguard.observe.consistent_reads import read, readable
+from jobguard.observe.facts.runs import Run, ended_runs
 from jobguard.observe.health.concern import Concern
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 
 BEFORE, AFTER = timedelta(hours=12), timedelta(hours=3)
@@ -83,7 +82,7 @@ def last_hours(
     )
     asked = [_ended_since(keys, job, start - _DAY) for job in names]
     *ended, entries = read(client, [*asked, changed], stale=stale).ranges
-    runs = {job: [ended_run(keys, kv) for kv in kvs] for job, kvs in zip(names, ended, strict=True)}
+    runs = {job: list(ended_runs(kvs)) for job, kvs in zip(names, ended, strict=True)}
     for run in going:
         if run.job in runs and run.started_at:
             runs[run.job].append(run)
@@ -114,7 +113,7 @@ def _ended_since(keys: Keys, job: str, start: datetime) -> RangeRequest:
 
 def _changes(entries: Sequence[KeyValue]) -> list[Changes]:
     """Fold what was changed at once, such as the jobs of a deploy. The latest come first."""
-    records = [decode(kv.value, Audit) for kv in entries]
+    records = readable(entries, Audit)
     found = []
     for _, together in groupby(records, lambda each: (each.by, each.action, each.reason, each.at.date())):
         first, *others = together

@@ -118,7 +118,12 @@ class FirstPage:
         leaders = election_leaders(keys, elections)
         locks = held_locks(keys, *held)
         concerns = attention(
-            store, leaders, health, other_beats(client, stale=stale), schedulers(client, stale=stale)
+            store,
+            leaders,
+            health,
+            other_beats(client, stale=stale),
+            schedulers(client, stale=stale),
+            self._health.unreadable,
         )
         due = {each.job: each.due_next for each in health if each.troubled}
         past = self._past.get(

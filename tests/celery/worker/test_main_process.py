@@ -120,8 +120,8 @@ def test_a_worker_that_ends_its_last_tasks_is_no_consumer_any_more(bench: Bench,
         found = bench.client.prefix(bench.keys.prefix("consumers")).kvs
         return [bench.keys.parts(kv.key)[1] for kv in found]
 
-    main.entry._worker = msgspec.structs.replace(main.entry._worker, broker="redis://old/0")
-    main.entry._written = (0, ())
+    until(lambda: main.entry._written[0], "it is listed")
+    main.entry._written = 0, msgspec.structs.replace(main.entry._written[1], broker="redis://old/0")
     until(lambda: brokers() == ["redis://old/0"], "it takes messages there")
     main.entry.takes_no_more()
     until(lambda: brokers() == [], "it takes none")
