@@ -25,6 +25,7 @@ from jobguard.jobs.times import CLOCK_LIMIT_S, Times, times_of
 from jobguard.observe.consistent_reads import readable
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts import real_etcd
+from jobguard.observe.facts.alarms import alarms
 from jobguard.observe.facts.cluster import make_room
 from jobguard.observe.facts.schedulers import schedulers
 from jobguard.runs.keys import Keys
@@ -137,6 +138,7 @@ def check_store(client: Client) -> Iterator[Finding]:
     yield from run_check("entries", lambda: _check_entries(client))
     yield from run_check("jobs", lambda: _check_jobs(client))
     yield from run_check("webhook", lambda: _check_webhook(client))
+    yield from run_check("notify", lambda: _check_notify(client))
     yield from run_check("dst", lambda: _check_clock_changes(client))
 
 
@@ -327,8 +329,18 @@ def _check_webhook(client: Client) -> Iterator[Finding]:
             "webhook",
             f"the receiver at jobguard_webhook has not taken {len(waiting)} events about jobs, the oldest "
             f"for {duration(max(waiting))}",
-            "see that it runs and answers with 2xx; the log of the leading beat has its last answer",
+            "see that it runs and answers with 2xx; jobguard notify status has its last answer",
         )
+
+
+def _check_notify(client: Client) -> Iterator[Finding]:
+    for each in alarms(client).receivers:
+        if each.error and each.name != "webhook":
+            yield warned(
+                "notify",
+                f"{each.name} in jobguard_notify accepts no alarms from {each.sender}: {each.error}",
+                "correct its URL, and try it on that host with jobguard notify test",
+            )
 
 
 def _check_clock_changes(client: Client) -> Iterator[Finding]:

@@ -41,6 +41,7 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_created, delete_op, prefix_end
 from jobguard.etcd.wire import Compare
 from jobguard.host.local_zone import local_zone, same_zone
+from jobguard.jobs.about import NOTHING
 from jobguard.jobs.host_times import (
     ANOTHER_START,
     CLOCK_OFF_MAX,
@@ -215,6 +216,8 @@ class Once:
         self.ttl = ttl
         self.command = ""
         """What runs, for people who read the list of jobs."""
+        self.about = NOTHING
+        """Its description, owner, runbook and `alert_after`, for its page and its alarms."""
         self.again = False
         """Whether the next `take` starts the run although it has ended, or the job is paused."""
         self._zone_chosen = bool(zone)
@@ -450,6 +453,7 @@ class Once:
                 by=host,
                 task=masked(self.command or self._caller),
                 source=HOSTS,
+                about=self.about,
                 started_by="command" if self.command else self._started_by,
                 since=planned,
                 policy={"overlap": "queue-one" if self._queues else "skip"},

@@ -32,6 +32,7 @@ _OTHER_VARIABLES = (
 )
 """Variables whose names begin so after JOBGUARD_ are not settings."""
 
+_SCHEME, _NOTIFY_MAX = "[A-Za-z0-9]{1,32}://", 20
 _AROUND = " \t\r\n\"'"
 # A JSON list, perhaps without quotes, which a shell may have removed. `[::1]` is an address.
 _LIST = re.compile(r"""\[(\s*|\s*["'h].*)\]""", re.DOTALL)
@@ -135,6 +136,24 @@ def _url(value: Any) -> str:
     return parts.geturl()
 
 
+def _page_url(value: Any) -> str:
+    parts = urlsplit(_url(value))
+    if "@" in parts.netloc or parts.query or parts.fragment:
+        raise ValueError("the address of the first page is needed, without a user, a query or an anchor")
+    return parts.geturl()
+
+
+def _notify_urls(value: Any) -> tuple[str, ...]:
+    text = (value if isinstance(value, str) else " ".join(map(str, value))).strip(_AROUND)
+    if text.startswith("[") and text.endswith("]"):
+        text = text[1:-1].strip(_AROUND)
+    # A comma may also be a part of a URL, as between the addresses of an e-mail.
+    urls = tuple(re.split(rf"""["']?[\s,]+["']?(?={_SCHEME})""", text)) if text else ()
+    if len(urls) > _NOTIFY_MAX or not all(re.match(_SCHEME, url) for url in urls):
+        raise ValueError(f"up to {_NOTIFY_MAX} URLs for Apprise are needed, such as slack://… or mailtos://…")
+    return urls
+
+
 def _signing_secret(value: Any) -> str:
     text = str(value).strip()
     try:
@@ -220,8 +239,14 @@ class Settings:
     heartbeat: str | None = field(default=None, repr=False, metadata={"read": _url, "secret": True})
     """A URL that the leading beat calls each minute. A service there raises the alarm if no call comes."""
 
+    notify: tuple[str, ...] = field(default=(), repr=False, metadata={"read": _notify_urls, "secret": True})
+    """The URLs, as Apprise writes them, of the services that get one message for each problem."""
+
+    ui_url: str | None = field(default=None, metadata={"read": _page_url, "secret": True})
+    """Where people open the web UI. Alarms link to it. A wrong value may hold a password."""
+
     webhook: str | None = field(default=None, repr=False, metadata={"read": _url, "secret": True})
-    """A URL to which the leading beat sends a message when a job gets into trouble or has recovered."""
+    """A URL that gets an event when a job has a problem, and when it has recovered."""
 
     webhook_secret: str | None = field(
         default=None, repr=False, metadata={"read": _signing_secret, "secret": True}

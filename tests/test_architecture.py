@@ -34,6 +34,7 @@ jobguard.celery.worker
 jobguard.celery.task
 jobguard.celery
 jobguard.cli
+jobguard.alarms
 jobguard.schedules jobguard.doctor
 jobguard.error_codes jobguard.provision
 jobguard.operate
@@ -94,6 +95,7 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard", {"celery", "kombu", "billiard"}, {"jobguard.celery", "jobguard.demo"}),
     ("jobguard.demo", {"jobguard.demo.app"}, set()),  # users' workers load that app by its name
     ("jobguard.jobs", CLOCKS_AND_IO | {"urllib3"}, set()),
+    ("jobguard", {"apprise"}, {"jobguard.alarms.apprise_service"}),
     ("jobguard.runs", CLOCKS_AND_IO | {"urllib3"}, set()),
     ("jobguard.celery.task.message_fate", CLOCKS_AND_IO | {"celery", "jobguard.client"}, set()),
     ("jobguard.etcd.wire", {"urllib3"}, set()),  # as all that the store takes from the library

@@ -19,6 +19,8 @@ from typing import Any
 
 from celery import Celery, signals
 
+from jobguard.celery.hide_secrets import hide_secret_settings
+
 STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.worker.boot:KeepLease"))
 
 _SPAWNED = "jobguard.celery.spawned"
@@ -46,6 +48,7 @@ def guard_if_spawned() -> None:
 
 def obey_setting() -> None:
     """Switch jobguard on for each app that has `jobguard_enabled`, when a worker or a beat starts with it."""
+    hide_secret_settings()  # also for an app that has jobguard off
     signals.import_modules.connect(_on_import_modules, weak=False, dispatch_uid=__name__)
 
 

@@ -13,6 +13,7 @@ import click
 
 # For each command: its module, or None if an extra brings the command, and its line in `jobguard --help`.
 COMMANDS = {
+    "acknowledge": ("jobguard.cli.notify", "Say that you are on a problem, so its alarm is not repeated."),
     "cluster": ("jobguard.cli.cluster", "Show whether the store is well, and change its members."),
     "config": ("jobguard.cli.config", "Read, set and watch the live configuration."),
     "demo": (None, "Start a store, beats, workers and the web UI, kill some of them, and watch the runs."),
@@ -21,6 +22,7 @@ COMMANDS = {
     "jobs": ("jobguard.cli.jobs", "List jobs with their state, last run and next time, or show one job."),
     "leaders": ("jobguard.cli.leaders", "Show who leads each election, since when, and who stands by."),
     "locks": ("jobguard.cli.locks", "List who holds each lock, and release a stuck one."),
+    "notify": ("jobguard.cli.notify", "Send a test alarm, and show whether alarms get through."),
     "pause": ("jobguard.cli.schedules", "Pause a job: short for schedules pause."),
     "people": ("jobguard.cli.people", "Say who may use the web UI and the REST API."),
     "resume": ("jobguard.cli.schedules", "Resume a paused job: short for schedules resume."),

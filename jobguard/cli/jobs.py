@@ -64,6 +64,10 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
     facts = {
         "why": health.why,
         "paused": pause_text(schedule),
+        "description": schedule.description,
+        "owner": schedule.owner,
+        "runbook": schedule.runbook,
+        "alert after": f"{schedule.alert_after} bad runs" if schedule.alert_after > 1 else "",
         "task": schedule.task,
         "times": schedule.text,
         "due next": _due_next(schedule),

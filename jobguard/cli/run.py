@@ -10,12 +10,14 @@ from typing import Any
 
 import click
 
+from jobguard.cli.about_options import about_options
 from jobguard.cli.connection import read_settings, store_options
 from jobguard.cli.foreground_command import OUR_FAILURE, Foreground, Interrupted, end_by, exit_like, say, why
 from jobguard.cli.run_once import readable, run_once
 from jobguard.cli.run_with_lock import run_with_lock
 from jobguard.client import Client
 from jobguard.errors import JobguardError
+from jobguard.jobs.about import NOTHING, About
 from jobguard.jobs.host_times import seconds_in
 
 _REVOKE_S = 2.0
@@ -93,6 +95,7 @@ def _read_timeout(ctx: click.Context, parameter: click.Parameter, text: str | No
     show_default=True,
     help="What to do if the store does not answer: fail, or run the command all the same.",
 )
+@about_options
 @store_options
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def run(
@@ -108,6 +111,7 @@ def run(
     timeout: float | None,
     ttl: float | None,
     if_unavailable: str,
+    about: About,
     command: tuple[str, ...],
     **options: str | None,
 ) -> None:
@@ -123,6 +127,8 @@ def run(
         raise click.UsageError("choose either --once or --lock")
     if lock and (cron or every or zone or tries or again or no_wait):
         raise click.UsageError("--cron, --every, --zone, --tries, --again and --no-wait belong to --once")
+    if lock and about != NOTHING:
+        raise click.UsageError("--description, --owner, --runbook and --alert-after belong to --once")
     if once and ((cron is None) == (every is None) or not (cron or every)):
         raise click.UsageError("say when: choose either --cron or --every, and leave it not empty")
     if once and 0 < wait < math.inf:
@@ -149,6 +155,7 @@ def run(
                     ttl=ttl,
                 )
                 job.command, job.again = readable(shlex.join(command)), again
+                job.about = about.checked()
                 ended = run_once(foreground, command, job, unguarded=unguarded)
     except JobguardError as error:
         say(why(error))

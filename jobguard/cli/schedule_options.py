@@ -8,6 +8,7 @@ from typing import Any
 import click
 import msgspec
 
+from jobguard.cli.about_options import ABOUT
 from jobguard.cli.command import REASON, Invocation, command
 from jobguard.jobs.host_times import seconds_in
 from jobguard.nested_json import TooDeep, read_json
@@ -163,5 +164,6 @@ DEFINITION = (
         "--options", callback=_read_json(dict), metavar=JSON, help='Celery\'s options: {"queue": "mail"}'
     ),
     click.option("--policy", callback=_read_json(dict), metavar=JSON, help='Such as {"overlap": "allow"}'),
+    *ABOUT,
     REASON,
 )

@@ -31,5 +31,8 @@ def _print_status(found: observe.Status) -> None:
         if len(each.jobs) > 1:
             more = f" and {len(each.jobs) - _NAMED_MAX} more" if len(each.jobs) > _NAMED_MAX else ""
             click.echo(f"  jobs: {one_line(', '.join(each.jobs[:_NAMED_MAX]))}{more}")
+        if said := each.acknowledged:
+            note = f": {said.note}" if said.note else ""
+            click.echo(one_line(f"  acknowledged by {said.by} at {utc(said.at)}{note}"))
         if each.fix:
             click.echo(f"  fix: {one_line(each.fix)}")

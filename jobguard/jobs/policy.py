@@ -16,6 +16,7 @@ from enum import StrEnum
 from typing import Any
 
 from jobguard.errors import ConfigurationError
+from jobguard.jobs.about import READERS
 from jobguard.jobs.time_zones import zone_called
 from jobguard.jobs.window import in_utc
 
@@ -114,6 +115,12 @@ class Policy:
 
     until: datetime | None = _policy(None, _moment)  # noqa: RUF009 - a field like the others
     """The job's end date: no run is due at this time or later."""
+
+    # For alarms. These four are stored as an `About`, and never by `stored`.
+    description: str = _policy("", READERS["description"])
+    owner: str = _policy("", READERS["owner"])
+    runbook: str = _policy("", READERS["runbook"])
+    alert_after: int = _policy(1, READERS["alert_after"])
 
     def stored(self, reruns: int) -> dict[str, Any]:
         """Return the policies that the store keeps with a schedule, because any beat may have to obey them.

@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 
 from jobguard.errors import ConfigurationError
+from jobguard.jobs.about import READERS, About
 from jobguard.jobs.policy import STORED_POLICIES, Policy, chosen
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron, within
@@ -29,6 +30,10 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     kwargs: dict[str, Any] = {}
     options: dict[str, Any] = {}  # of apply_async: queue, priority …
     policy: dict[str, Any] = {}
+    description: str = ""
+    owner: str = ""
+    runbook: str = ""  # a link
+    alert_after: int = 1  # how many runs in a row must end badly before an alarm is sent
 
     def times(self) -> Times:
         try:
@@ -64,6 +69,8 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
         """Return the record that the store keeps for this schedule. Raises ConfigurationError."""
         if not job.strip() or not self.task.strip():
             raise ConfigurationError("a schedule needs a name, and the name of a task")
+        if misplaced := self.policy.keys() & READERS.keys():
+            raise ConfigurationError(f"{min(misplaced)} is a field of the schedule: move it out of policy")
         if foreign := self.policy.keys() - set(STORED_POLICIES) & Policy.__dataclass_fields__.keys():
             raise ConfigurationError(
                 f"{', '.join(sorted(foreign))}: cannot be chosen at run time; "
@@ -92,6 +99,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
             kwargs=self.kwargs,
             options=self.options,
             portable=True,
+            about=About.of(self).checked(),
         )
         try:
             msgspec.json.encode(record)

@@ -357,6 +357,7 @@ def _definition_of(record: StoredSchedule) -> Definition:
             for name, value in as_chosen(record.policy, fail_chosen=record.fail_chosen).items()
             if name in STORED_POLICIES
         },
+        **msgspec.structs.asdict(record.about),
     )
 
 

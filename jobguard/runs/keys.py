@@ -172,6 +172,18 @@ class Keys:
     def told(self, job: str) -> bytes:
         return self.key("told", job)
 
+    def alarm(self, cause: str) -> bytes:
+        return self.key("alarms", cause)
+
+    def acknowledged(self, cause: str) -> bytes:
+        return self.key("acknowledged", cause)
+
+    def delivered(self, receiver: str) -> bytes:
+        return self.key("delivered", receiver)
+
+    def undelivered(self, receiver: str) -> bytes:
+        return self.key("undelivered", receiver)
+
     def asked(self, digest: str) -> bytes:
         return self.key("asked", digest)
 

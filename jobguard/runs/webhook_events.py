@@ -4,10 +4,11 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from jobguard.etcd.txn import delete_op, put_op
+from jobguard.etcd.wire import RequestOp
 from jobguard.host.struct_types import structs_in, study
+from jobguard.jobs.about import NOTHING, About
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, encode
-from jobguard.runs.transaction_parts import Fence, Transaction, only_if
 
 RECOVERED = "recovered"
 
@@ -27,12 +28,20 @@ class JobEvent(Record, frozen=True, kw_only=True):
     why: str = ""
     since: datetime | None = None
     run_id: str = ""
+    about: About = NOTHING
+
+    @property
+    def subject(self) -> str:
+        return self.job
+
+    @property
+    def summary(self) -> str:
+        return f"{self.event!r} of {self.job!r}"
 
 
-def tell(keys: Keys, fence: Fence, events: Sequence[JobEvent]) -> Transaction[bool]:
-    """Write up to 60 events that the webhook's receiver is to be told, at most one for each job."""
-    return only_if(
-        (fence.holds(),),
+def tell(keys: Keys, events: Sequence[JobEvent]) -> tuple[RequestOp, ...]:
+    """Return the operations that store up to 60 events for the webhook, at most one for each job."""
+    return (
         *(put_op(keys.event(each.id), encode(each)) for each in events),
         *(
             delete_op(keys.told(each.job))
@@ -41,11 +50,6 @@ def tell(keys: Keys, fence: Fence, events: Sequence[JobEvent]) -> Transaction[bo
             for each in events
         ),
     )
-
-
-def taken(keys: Keys, fence: Fence, event: JobEvent) -> Transaction[bool]:
-    """Delete an event that the webhook's receiver has taken."""
-    return only_if((fence.holds(),), delete_op(keys.event(event.id)))
 
 
 study(*structs_in(globals()))

@@ -24,6 +24,8 @@ class Receiver:
     port: int
     status: int = 200
     location: str = ""
+    retry_after: str = ""
+    free: threading.Semaphore | None = None  # if set, each answer waits for it
     requests: list[Request] = field(default_factory=list)
 
     @property
@@ -39,7 +41,11 @@ class Receiver:
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
                 headers = {name.lower(): value for name, value in self.headers.items()}
                 receiver.requests.append(Request(self.command, self.path, headers, body))
+                if receiver.free:
+                    receiver.free.acquire(timeout=60)
                 self.send_response(receiver.status)
+                if receiver.retry_after:
+                    self.send_header("Retry-After", receiver.retry_after)
                 if receiver.location:
                     self.send_header("Location", receiver.location)
                 self.send_header("Content-Length", "0")

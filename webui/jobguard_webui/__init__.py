@@ -16,15 +16,21 @@ def create_app(client: "Client | None" = None, *, token: str | None = None) -> "
 
     Without `client`, it uses the store at JOBGUARD_ENDPOINTS. Without `token`, it takes JOBGUARD_WEB_TOKEN.
     JOBGUARD_CONFIG_DIR supplies both. If there is still no token, it generates a token and prints it once.
+    With JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK, this process sends the alarms while no beat does.
     """
     try:
+        from jobguard.alarms.sender import WEB, senders
         from jobguard.errors import ConfigurationError
+        from jobguard.settings import Settings
         from jobguard_webui.app import build
+        from jobguard_webui.send_alarms import send_alarms
     except ModuleNotFoundError as missing:
         if missing.name != "flask":
             raise
         raise SystemExit('the web UI needs: pip install "jobguard[ui]"') from None
     try:
-        return build(client, token)
+        app = build(client, token)
+        send_alarms(senders(Settings.from_environment(), WEB, client))
     except ConfigurationError as error:
         raise SystemExit(f"jobguard web: {error}") from None
+    return app

@@ -23,6 +23,7 @@ from jobguard_webui.freshness import Store, stale_because, store
 from jobguard_webui.generated_token import generate_token, print_once
 from jobguard_webui.log_links import log_url_from_environment
 from jobguard_webui.pages import (
+    acknowledge,
     again,
     audit,
     backfill,
@@ -88,6 +89,7 @@ def build(client: Client | None, token: str | None) -> Flask:
     charts.install(app)
     for part in (
         overview,
+        acknowledge,
         again,
         schedules,
         definitions,

@@ -8,11 +8,13 @@ from flask import Flask
 from gunicorn.app.base import BaseApplication
 from gunicorn.arbiter import Arbiter
 
+from jobguard.alarms.sender import WEB, senders
 from jobguard.cli.connection import read_settings, store_options
 from jobguard.errors import ConfigurationError
 from jobguard_webui.app import build, client_for
 from jobguard_webui.configured_token import configured_token
 from jobguard_webui.generated_token import generate_token
+from jobguard_webui.send_alarms import send_alarms
 
 THREADS = 8
 
@@ -44,13 +46,15 @@ def web(bind: str, **options: str | None) -> None:
             token = generate_token()
             sign_in = f"Sign in with this token, which is valid until the next start: {token}"
         app = build(client_for(settings), token)
+        alarms = senders(settings, WEB)
     except ConfigurationError as error:
         raise click.ClickException(f"{error}.") from None
 
     def announce(arbiter: Arbiter) -> None:
         click.echo(f"The web UI is at {arbiter.LISTENERS[0]}\n{sign_in}")
 
-    _Server(app, bind=bind, threads=THREADS, when_ready=announce).run()
+    hooks = {"when_ready": announce, "post_worker_init": lambda _worker: send_alarms(alarms)}
+    _Server(app, bind=bind, threads=THREADS, **hooks).run()
 
 
 class _Server(BaseApplication):  # type: ignore[misc]

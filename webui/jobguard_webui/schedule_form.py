@@ -9,6 +9,7 @@ import msgspec
 from werkzeug.datastructures import MultiDict
 
 from jobguard.errors import ConfigurationError
+from jobguard.jobs.about import READERS
 from jobguard.jobs.host_times import period_text, seconds_in
 from jobguard.jobs.policy import Unchosen
 from jobguard.jobs.time_zones import zone_called, zone_name
@@ -50,6 +51,7 @@ def fields_of(definition: Definition) -> MultiDict[str, str]:
         "reruns": _reruns(on_lost),
         "catch_up": str(catch_up["all"] if isinstance(catch_up, dict) else int(catch_up == "last")),
         "start_deadline": period_text(policy["start_deadline"]) if "start_deadline" in policy else "",
+        **{name: str(getattr(definition, name)) for name in READERS},
     }
     fields = MultiDict(_empty() | given | _when(definition))
     if definition.until:
@@ -85,6 +87,7 @@ def read_definition(form: MultiDict[str, str]) -> Definition:
         policy=policy,
         **_times(form),
         until=_until(form),
+        **_about(form),
     )
 
 
@@ -159,6 +162,15 @@ def _times(form: MultiDict[str, str]) -> dict[str, Any]:
     with _reading("weekday" if kind == "day" else "cron"):
         cron(fields)
     return {"cron": fields, "zone": zone_name(zone), "dst": form.get("dst", "")}
+
+
+def _about(form: Mapping[str, str]) -> dict[str, Any]:
+    found = {}
+    for name, read in READERS.items():
+        if text := form.get(name, "").strip():
+            with _reading(name):
+                found[name] = read(int(text) if name == "alert_after" and text.isdecimal() else text)
+    return found
 
 
 def _until(form: Mapping[str, str]) -> datetime | None:

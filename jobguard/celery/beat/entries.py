@@ -22,6 +22,7 @@ from jobguard.celery.beat.crontab_zones import aligns_with_utc, clock_of, named_
 from jobguard.celery.beat.ignored_settings import check
 from jobguard.celery.cron import cron
 from jobguard.errors import ConfigurationError
+from jobguard.jobs.about import About
 from jobguard.jobs.message_times import AT_ONCE, Timing, timing_of
 from jobguard.jobs.policy import Policy, from_stored, policies
 from jobguard.jobs.polled import PollAnswer, Polled
@@ -118,6 +119,7 @@ class Job:
             kwargs=plain.kwargs,
             options=plain.options,
             portable=self.plain is not None,
+            about=About.of(self.policy),
         )
 
     def opened(

@@ -12,7 +12,7 @@ from threading import Event, Thread
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.call_url import NotTaken, call
+from jobguard.alarms.call_url import NotTaken, call
 
 logger = get_logger("jobguard.beat")
 

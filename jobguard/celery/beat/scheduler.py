@@ -28,6 +28,7 @@ from celery.result import denied_join_result
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
+from jobguard.alarms.sender import BEAT, Sender, senders
 from jobguard.celery import compat
 from jobguard.celery.beat.answer_callers import Callers
 from jobguard.celery.beat.broadcast import unguarded_if_broadcast
@@ -47,7 +48,6 @@ from jobguard.celery.beat.sent_queues import SentQueues
 from jobguard.celery.beat.summarise_jobs import Summaries
 from jobguard.celery.beat.trim_history import HistoryLimits, HistoryTrimmer
 from jobguard.celery.beat.unsent_entries import Leftovers, UnsentReport
-from jobguard.celery.beat.webhook import Webhook
 from jobguard.celery.beat.workers_with_message import Fleet
 from jobguard.celery.message_header import header_kept
 from jobguard.celery.startup_errors import in_one_sentence
@@ -134,7 +134,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._campaign: Campaign | None = None
         self._standby: Standby | None = None
         self._heartbeat: Heartbeat | None = None
-        self._webhook: Webhook | None = None
+        self._alarms: list[Sender] = senders(self._settings, BEAT)
         self._client: Client | None = None
         self._fleet: Fleet | None = None  # kept from term to term
         self._term: Term | None = None
@@ -402,9 +402,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             if self._settings.heartbeat:
                 self._heartbeat = Heartbeat(self._settings.heartbeat)
                 self._heartbeat.start()
-            if self._settings.webhook:
-                self._webhook = Webhook(self._settings, self._campaign.fence)
-                self._webhook.start()
+            for sender in self._alarms:
+                sender.start(may_send=lambda: not self._ensure_campaign().stands_back)
         return self._campaign
 
     def _stand_back(self, client: Client) -> bool:
@@ -434,8 +433,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             self._standby.close()
         if self._heartbeat is not None:
             self._heartbeat.close()
-        if self._webhook is not None:
-            self._webhook.close()
+        for sender in self._alarms:
+            sender.close()
         self._leftovers.close()
         self._pulse.close()
         super().close()

@@ -18,8 +18,10 @@ from jobguard.celery.at import at
 from jobguard.celery.beat.crontab_zones import named_zone
 from jobguard.celery.beat.entries import Job, job_of
 from jobguard.errors import ConfigurationError
+from jobguard.jobs.about import shortened
 from jobguard.jobs.policy import Policy, policy_of
 from jobguard.jobs.rows import Row
+from jobguard.runs.masking import masked
 from jobguard.settings import Settings
 
 _SENDING = ("apply_entry", "apply_async", "send_task")
@@ -123,8 +125,9 @@ class Source:
                 raise
             found.unsent[name] = f"correct or disable it, because it cannot be read ({error})"
 
-    def _job(self, name: str, entry: Any, row: Row) -> Job:
+    def _job(self, name: str, entry: Any, row: Row, description: str = "") -> Job:
         schedule, policy = _plain_schedule(entry.schedule, policy_of(self._policies, name))
+        policy = replace(policy, description=policy.description or shortened(masked(description)))
         if row.once and policy.overlap == "skip":  # it has no later run that would make up for a skip
             policy = replace(policy, overlap="queue-one")
         options = dict(entry.options or {})

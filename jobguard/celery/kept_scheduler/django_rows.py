@@ -145,7 +145,7 @@ class DjangoRows(Source):
         if model.one_off and model.total_run_count:
             entry.is_due()  # disables the row
             return None
-        return self._job(model.name, entry, row)
+        return self._job(model.name, entry, row, getattr(model, "description", "") or "")
 
     def _row(self, model: Any) -> Row:
         return Row(
@@ -193,7 +193,7 @@ def _column_names(model: Any) -> Iterator[str]:
     for column in model._meta.concrete_fields:
         if column.name in _SCHEDULE_TABLES and column.is_relation:
             yield from (f"{column.name}__{each.name}" for each in column.related_model._meta.concrete_fields)
-        elif column.name not in (*_CHANGED_BY_RUNS, "name", "description"):
+        elif column.name not in (*_CHANGED_BY_RUNS, "name"):
             yield column.attname
 
 

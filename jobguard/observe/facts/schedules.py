@@ -65,6 +65,10 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
     options: dict[str, Any] = {}
+    description: str = ""
+    owner: str = ""
+    runbook: str = ""
+    alert_after: int = 1
     revision: int
     pause_revision: int = 0
 
@@ -197,6 +201,7 @@ def _schedule(kv: KeyValue, said: KeyValue | None) -> Schedule:
         args=masked(definition.args),
         kwargs=masked(definition.kwargs),
         options=masked(definition.options),
+        **msgspec.structs.asdict(definition.about),
         revision=int(kv.mod_revision),
         pause_revision=int(said.mod_revision) if said else 0,
     )

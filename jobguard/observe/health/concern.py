@@ -11,6 +11,14 @@ ENDED = frozenset(map(str, Verdict))
 """The states of concerns about runs that have ended."""
 
 
+class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
+    """Who is working on a problem, and since when. Its alarm is not repeated."""
+
+    by: str
+    at: datetime
+    note: str = ""
+
+
 class Concern(msgspec.Struct, frozen=True, kw_only=True):
     """What is wrong, and with what. `headline` says it in a few words, and `text` explains it.
 
@@ -42,6 +50,7 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     paused_why: str = ""
     paused_until: datetime | None = None
     fix: str = ""
+    acknowledged: Acknowledged | None = None
 
     @property
     def is_about_jobs(self) -> bool:

@@ -9,6 +9,7 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue
+from jobguard.jobs.about import NOTHING, About
 from jobguard.jobs.times import times_of
 from jobguard.observe.consistent_reads import Page, run_id, under
 from jobguard.observe.duration_text import duration
@@ -82,6 +83,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     succeeded_at: datetime | None = None
     usual_seconds: float | None = None
     due_next: datetime | None = None  # the first run that is not planned yet; null if paused or not known
+    about: About = NOTHING
 
     @property
     def troubled(self) -> bool:
@@ -137,6 +139,8 @@ class HealthCheck:
         for job in (*lateness.schedules.revisions, *lateness.once.revisions):
             summary, due = told.get(job, _NO_SUMMARY), lateness.due_next(job)
             known = before.get(job)
+            if known and known[2].about is not self._about(job):
+                known = None
             if job in busy or known is None or known[0] is not summary or known[1] is not due:
                 health = self._health(job, summary, going.get(job, []), behind.get(job, []), now)
                 if job in abandoned and not health.paused:
@@ -160,6 +164,10 @@ class HealthCheck:
             shown = {self._keys.open(Occurrence(run.job, run.nominal_time)) for run in self.runs}
             jobs |= {self._keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
         return sorted(jobs)
+
+    def _about(self, job: str) -> About:
+        definition = self._lateness.definition(job)
+        return definition.about if definition else NOTHING
 
     def _with_routes(self, jobs: list[JobHealth], stale: bool) -> list[JobHealth]:
         """Add what the workers report now to each job whose run no worker has started."""
@@ -186,6 +194,7 @@ class HealthCheck:
             by_hosts=job not in self._lateness.schedules.revisions,
             started_by=at_hosts.started_by if at_hosts else "",
             state="paused" if paused else "well" if summary.last or summary.skipped else "new",
+            about=self._about(job),
             paused=paused,
             paused_by=control.by if paused else "",
             paused_why=control.why if paused else "",

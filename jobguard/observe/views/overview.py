@@ -12,12 +12,14 @@ import msgspec
 from jobguard.client import Client
 from jobguard.jobs.times import times_of, upcoming
 from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.facts.alarms import Alarms, alarms
 from jobguard.observe.facts.cluster import Cluster, cluster
 from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_locks, with_leases
 from jobguard.observe.facts.other_beats import other_beats
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.runs import Run
 from jobguard.observe.facts.schedulers import schedulers
+from jobguard.observe.health.acknowledged import with_acknowledgements
 from jobguard.observe.health.attention import attention, headline
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import HealthCheck, JobHealth, need_beat
@@ -56,6 +58,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     locks: list[Lock]
     cluster: Cluster
     past: LastHours
+    alarms: Alarms
     at: datetime
     revision: int
     stale: bool = False
@@ -125,6 +128,7 @@ class FirstPage:
             schedulers(client, stale=stale),
             self._health.unreadable,
         )
+        concerns = with_acknowledgements(client, concerns, health, stale=stale)
         due = {each.job: each.due_next for each in health if each.troubled}
         past = self._past.get(
             lambda: last_hours(client, concerns, runs, due, now, stale=stale),
@@ -152,6 +156,7 @@ class FirstPage:
             locks=with_leases(client, [each for each in locks if each.kind == "lock"][:SHOWN], stale),
             cluster=store,
             past=past,
+            alarms=alarms(client, stale=stale),
             at=now,
             revision=page.revision,
             stale=stale,

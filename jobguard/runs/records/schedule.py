@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from jobguard.host.struct_types import structs_in, study
+from jobguard.jobs.about import NOTHING, READERS, About
 from jobguard.runs.records.encoding import Record
 
 CODE, RUN_TIME, HOSTS = "code", "run time", "hosts"
@@ -45,6 +46,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     options: dict[str, Any] = {}
     portable: bool = False  # whether any beat can send its message, as these three fields are all of it
     finished: bool = False  # its scheduler has dropped it after its last run, and it stays for a while
+    about: About = NOTHING
 
     @property
     def made_at_run_time(self) -> bool:
@@ -70,6 +72,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         said = [name for name in MESSAGE_FIELDS if getattr(before, name) != getattr(self, name)]
         if self.fail_chosen != before.fail_chosen and old.get("on_lost") == new.get("on_lost"):
             facts.append("on_lost set to fail" if self.fail_chosen else "on_lost back to its default")
+        said += [name for name in READERS if getattr(before.about, name) != getattr(self.about, name)]
         return ", ".join([*facts, *(f"other {name}" for name in said)])
 
 

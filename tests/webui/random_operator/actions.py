@@ -43,6 +43,15 @@ def some_lock(operator: Operator) -> observe.Lock:
     return observe.locks(world.client, name=name).items[0]
 
 
+def some_problem(operator: Operator) -> str:
+    job = operator.world.failed_run().job
+    return next(
+        f"/problems/{each.cause}"
+        for each in observe.status(operator.world.client).attention
+        if job in each.jobs
+    )
+
+
 # --- on the pages -------------------------------------------------------------------------------
 
 
@@ -52,6 +61,13 @@ def run_again_from_a_card_or_a_run(operator: Operator) -> None:
     query = operator.world.random.choice((f"job={job_id(run.job)}", f"run={run_id(run)}"))
     operator.submit(f"/again/?{query}", "again.start")
     operator.expect_audit("run again", run.job, saying=run.stamp)
+
+
+@action("acknowledge.take_on", "acknowledge.give_back")
+def acknowledge_a_card_and_take_that_back(operator: Operator) -> None:
+    operator.submit(page := some_problem(operator), "acknowledge.take_on")
+    operator.expect_audit("acknowledge", "")
+    operator.submit(page, "acknowledge.give_back")
 
 
 @action("schedules.pause")
@@ -169,6 +185,14 @@ def choose_a_zone(operator: Operator) -> None:
 
 
 # --- over REST ----------------------------------------------------------------------------------
+
+
+@action("api.alarms.acknowledge", "api.alarms.unacknowledge")
+def acknowledge_over_rest(operator: Operator) -> None:
+    path = some_problem(operator)
+    for verb in ("acknowledge", "unacknowledge", "acknowledge"):
+        operator.call("POST", f"{path}/{verb}")
+        operator.expect_audit(verb, "")
 
 
 @action("api.locks.release")

@@ -105,8 +105,9 @@ class Operator:
             "config.show": {"key": "batch"},
             "search.show": {"q": self.world.random.choice(("o", job, "w1"))},
         }
+        cause = next((each.cause for each in observe.overview(self.world.client).attention), "gone")
         for rule in self.rules(changing=False):
-            known = {"id": ids.get(rule.rule.removeprefix(API).split("/")[1]), "key": "batch"}
+            known = {"id": ids.get(rule.rule.removeprefix(API).split("/")[1]), "key": "batch", "cause": cause}
             values = {name: (known | {"filename": "live.js"}).get(name) for name in rule.arguments}
             assert all(values.values()), f"teach the random operator how to open {rule}"
             yield rule.endpoint, self._routes.build(rule.endpoint, values | queries.get(rule.endpoint, {}))
@@ -148,6 +149,9 @@ class Operator:
         assert [(each["state"], each["jobs"]) for each in told["attention"]] == causes
         first = unescape(self._get("/").text)
         assert f">{status['summary']}</h1>" in first
+        said = [each["acknowledged"] for each in status["attention"]]
+        assert [each["acknowledged"] for each in told["attention"]] == said
+        assert first.count(" is on it since ") == sum(map(bool, said[:20]))
         assert first.count("<article") == min(len(causes), 20)
         assert f"<strong>{status['running']}</strong> running" in first
         assert status["running"] == len(self._json(f"{API}/runs", verdict="running")["items"])

@@ -3,6 +3,7 @@
 from flask import Blueprint
 
 from jobguard_webui.api import (
+    alarms,
     audit,
     cluster,
     config,
@@ -26,6 +27,7 @@ for part in (
     cluster,
     audit,
     workers,
+    alarms,
     openapi,
 ):
     bp.register_blueprint(part.bp)

@@ -3,10 +3,11 @@
 Whether a job is in trouble is decided in `health.job_health`, as for the first page.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from hashlib import sha256
 
+from jobguard.observe.health.concern import ENDED
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.recovery import has_recovered, is_old_news
 from jobguard.runs.records.run import Verdict
@@ -34,12 +35,25 @@ So a job that fails every night is told each night, and one that fails every sec
 """
 
 
+def is_alarming(job: JobHealth) -> bool:
+    """Whether a job has a problem that is worth an alarm. `alert_after` counts only runs that have ended."""
+    return job.state in EVENTS and (
+        job.state not in ENDED or job.about.alert_after <= max(job.failed_in_a_row, 1)
+    )
+
+
 def news(
-    jobs: Iterable[JobHealth], told: Mapping[str, JobEvent], now: datetime, *, late_jobs: bool = True
+    jobs: Iterable[JobHealth],
+    told: Mapping[str, JobEvent],
+    now: datetime,
+    *,
+    late_jobs: bool = True,
+    acknowledged: Collection[str] = (),
 ) -> Iterator[JobEvent]:
     """Yield the events that are new since `told`, which has the last event of each job in trouble.
 
-    Without `late_jobs`, nothing is said about jobs that are late at the moment.
+    Without `late_jobs`, nothing is said about jobs that are late at the moment. The event of a job that
+    is `acknowledged` is not repeated.
     """
     gone = dict(told)
     for job in jobs:
@@ -51,9 +65,10 @@ def news(
         if last and is_old_news(job, run_id=last.run_id, since=last.since):
             continue
         event = EVENTS[job.state]
-        if event == "late" and not late_jobs:
+        if (event == "late" and not late_jobs) or not is_alarming(job):
             continue
-        if not last or last.event != event or (last.run_id != job.run_id and now - last.at >= AGAIN):
+        again = last and last.run_id != job.run_id and now - last.at >= AGAIN and job.job not in acknowledged
+        if not last or last.event != event or again:
             yield _event(event, job, last, now, job.why)
     for name, last in gone.items():
         yield _event(RECOVERED, JobHealth(job=name, state="removed"), last, now, "The job was removed.")
@@ -71,4 +86,5 @@ def _event(event: str, job: JobHealth, last: JobEvent | None, now: datetime, why
         why=why,
         since=job.since,
         run_id=job.run_id,
+        about=job.about,
     )

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from jobguard.celery.beat.job_events import EVENTS, news
+from jobguard.alarms.job_events import EVENTS, news
 from jobguard.observe import run_id
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.overdue import LATE

@@ -1,0 +1,135 @@
+"""Deliver what waits in the store for one receiver, and try again until it is accepted.
+
+Each receiver has an outbox with its own keys and its own thread. So a slow one delays no other.
+"""
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Generic, TypeVar
+
+from jobguard.alarms.call_url import NotTaken
+from jobguard.client import Client
+from jobguard.errors import NotHolder
+from jobguard.etcd.txn import delete_op, put_op
+from jobguard.etcd.wire import RequestOp
+from jobguard.observe.records_by_job import RecordsByJob, read_again
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import Delivery, Message
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.transaction_parts import Fence, only_if
+from jobguard.runs.webhook_events import JobEvent
+
+logger = logging.getLogger("jobguard.alarms")
+
+Item = TypeVar("Item", JobEvent, Message)
+
+KEPT = timedelta(days=1)
+"""For how long a message is tried again."""
+
+_PAUSE_S = (5.0, 300.0)
+"""The shortest and the longest pause between two tries. In between, it is a fifth of the message's age."""
+_RETRY_AFTER_MAX_S = 3600.0
+"""A faulty proxy must not silence all alarms for a day."""
+
+
+def write(client: Client, fence: Fence, *writes: RequestOp) -> None:
+    """Write as the elected sender. Raises NotHolder if this process is not elected any more."""
+    if not only_if((fence.holds(),), *writes).send(client):
+        raise NotHolder("another process sends the alarms now")
+
+
+class Outbox(Generic[Item]):
+    """The messages under `prefix` for the receiver `name`. `deliver` sends one, or raises NotTaken."""
+
+    def __init__(
+        self, client: Client, name: str, prefix: str, kind: type[Item], deliver: Callable[[Item], None]
+    ) -> None:
+        self.name = name
+        self.unstored: deque[Item] = deque()  # about the store itself, so only this process has them
+        self._client, self._keys, self._prefix = client, Keys(client.namespace), prefix
+        self._stored: RecordsByJob[Item] = RecordsByJob(self._keys, prefix, kind)
+        self._deliver: Callable[[Item], None] = deliver
+        self._next_try: dict[str, float] = {}  # by id
+        self._quiet_until = 0.0
+        self._failure: Delivery | None = None
+        self._noted: Delivery | None = None  # the failure that the store knows of
+
+    def put(self, item: Item) -> RequestOp:
+        """Return the operation that adds a message to this outbox."""
+        return put_op(self._keys.key(self._prefix, item.id), encode(item))
+
+    def round(self, elected: Callable[[], Fence | None]) -> None:
+        """Send the messages that are due, until one is not accepted."""
+        while self.unstored:
+            if not (self._is_too_old(self.unstored[0]) or self._send(self.unstored[0])):
+                return
+            self.unstored.popleft()
+        if elected() is None or time.monotonic() < self._quiet_until:
+            return
+        for item in self._due():
+            if (fence := elected()) is None:
+                return
+            forget = delete_op(self._keys.key(self._prefix, item.id))
+            undelivered = self._keys.undelivered(self.name)
+            if self._is_too_old(item):
+                write(self._client, fence, forget)
+            elif self._send(item):
+                write(self._client, fence, forget, delivered(self._keys, self.name), delete_op(undelivered))
+            else:
+                if self._failure and self._failure != self._noted:
+                    write(self._client, fence, put_op(undelivered, encode(self._failure)))
+                    self._noted = self._failure
+                return
+
+    def _due(self) -> Iterator[Item]:
+        """Yield each subject's messages in their order. A message that is refused delays no other subject."""
+        stored = self._stored
+        read_again(self._client, [stored], [])
+        queues: dict[str, list[Item]] = {}
+        for id in sorted(stored.records, key=stored.revisions.__getitem__):
+            queues.setdefault(stored.records[id].subject, []).append(stored.records[id])
+        for queue in sorted(queues.values(), key=lambda queue: self._next_try.get(queue[0].id, 0.0)):
+            if self._is_due(queue[0]):
+                yield from queue
+
+    def _is_due(self, item: Item) -> bool:
+        return time.monotonic() >= max(self._quiet_until, self._next_try.get(item.id, 0.0))
+
+    def _is_too_old(self, item: Item) -> bool:
+        too_old = datetime.now(UTC) - item.at > KEPT
+        if too_old:
+            logger.error("jobguard: %s has not accepted %s for a day; it is dropped", self.name, item.summary)
+            self._next_try.pop(item.id, None)
+        return too_old
+
+    def _send(self, item: Item) -> bool:
+        """Send a message if it is due. Return whether it was accepted."""
+        if not self._is_due(item):
+            return False
+        try:
+            self._deliver(item)
+        except NotTaken as error:
+            self._put_off(item, error)
+            return False
+        if self._failure:
+            logger.info("jobguard: %s accepts alarms again", self.name)
+            self._next_try.clear()
+        self._failure = None
+        return True
+
+    def _put_off(self, item: Item, error: NotTaken) -> None:
+        now, (shortest, longest) = datetime.now(UTC), _PAUSE_S
+        pause = min(max((now - item.at).total_seconds() / 5, shortest), longest)
+        self._next_try[item.id] = time.monotonic() + pause
+        self._quiet_until = time.monotonic() + min(error.retry_after, _RETRY_AFTER_MAX_S)
+        if self._failure is None:
+            logger.warning("jobguard: %s accepts no alarms: %s", self.name, error)
+        self._failure = Delivery(at=self._failure.at if self._failure else now, error=str(error))
+
+
+def delivered(keys: Keys, name: str) -> RequestOp:
+    """Return the operation which notes that a receiver has just accepted a message."""
+    return put_op(keys.delivered(name), encode(Delivery(at=datetime.now(UTC))))

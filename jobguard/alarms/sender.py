@@ -1,0 +1,175 @@
+"""Elect one process to send a channel's alarms: a beat if there is one, else a process of the web UI.
+
+Each channel has its own election, in which every process with that setting takes part. So a beat that stands
+by, or the web UI, can report that no beat leads. While the store is down, there is no election. The process
+that was elected last then reports the outage from its memory.
+
+Invariant: no turn of the scheduler and no request waits for this. It has its own threads.
+"""
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from threading import Event, Thread
+from typing import Any, Protocol
+
+from jobguard.alarms.notify import Notify
+from jobguard.alarms.outbox import Outbox
+from jobguard.alarms.webhook import Webhook
+from jobguard.client import Client
+from jobguard.errors import JobguardError, NotHolder
+from jobguard.lock_queue import Contender
+from jobguard.observe.facts.locks import contender
+from jobguard.observe.views.overview import FirstPage, Overview
+from jobguard.runs.keys import Keys
+from jobguard.runs.transaction_parts import Fence
+from jobguard.settings import Settings
+
+logger = logging.getLogger("jobguard.alarms")
+
+BEAT, WEB = "beat", "web"
+
+LOOK_S = 5.0
+SETTLED_S = 15.0
+"""After an outage, all jobs are late until the new leading beat has planned them. So first wait for that."""
+OUTAGE_S = 30.0
+"""The store may be unreachable for so long without an alarm, as when its nodes are restarted."""
+_RESIGN_S = 0.5
+
+
+class Channel(Protocol):
+    """A setting that names receivers, and the rules for what they get."""
+
+    election: str
+    is_sent_by_released_beats: bool
+    outboxes: Sequence[Outbox[Any]]
+
+    def write_news(self, view: Overview, fence: Fence, *, settled: bool) -> None:
+        """Put what is new in `view` into the outboxes. Unless `settled`, late jobs mean nothing yet."""
+
+    def report_store(self, error: str) -> None:
+        """Report that the store cannot be used. With an empty `error`, report that it is back."""
+
+
+class Sender:
+    """A candidate for sending one channel's alarms. `role` is BEAT or WEB."""
+
+    def __init__(self, client: Client, channel: Channel, role: str, ttl: float) -> None:
+        self.channel = channel
+        self._client, self._role = client, role
+        self._election = client.election(channel.election, ttl)
+        self._page = FirstPage(client)
+        self._fence: Fence | None = None
+        self._term: tuple[object, float] = (None, 0.0)  # of this sender and the leading beat, and its start
+        self._was_elected_last = False
+        self._failing_since: float | None = None
+        self._has_reported_outage = False
+        self._closed = Event()
+        self._thread: Thread | None = None
+
+    def start(self, may_send: Callable[[], bool] = lambda: True) -> None:
+        self._thread = self._spawn("sender", lambda: self.round() if may_send() else self._resign())
+        for outbox in self.channel.outboxes:
+            self._spawn(f"outbox-{outbox.name}", partial(outbox.round, self.fence))
+
+    def close(self, patience_s: float = _RESIGN_S) -> None:
+        """Let another process take over at once. A signal handler may call this, even twice."""
+        if self._closed.is_set():
+            return
+        self._closed.set()
+        self._resign(patience_s)
+        if self._thread is not None:
+            self._thread.join(patience_s)  # if it waits in the election's queue, it must leave that itself
+
+    def fence(self) -> Fence | None:
+        """Return the proof that this process is the one to send, or None if it is not."""
+        return self._fence if self._election.is_leader() else None
+
+    def _spawn(self, name: str, one_round: Callable[[], None]) -> Thread:
+        thread = Thread(target=self._repeat, args=(one_round,), name=f"jobguard-{name}", daemon=True)
+        thread.start()
+        return thread
+
+    def _repeat(self, one_round: Callable[[], None]) -> None:
+        while not self._closed.wait(LOOK_S):
+            try:
+                one_round()
+            except JobguardError as error:
+                logger.debug("jobguard: no alarms are sent for the moment: %r", error)
+            except Exception:
+                # Without this thread, no alarm would come.
+                logger.exception("jobguard: a round of sending alarms failed; the next one starts over")
+
+    def round(self, timeout: float | None = None) -> None:
+        """Wait for up to `timeout` seconds to be elected, and then write the news to the outboxes."""
+        try:
+            if self._is_elected(timeout):
+                self._write_news()
+        except NotHolder:
+            self._resign()
+        except JobguardError as error:
+            self._note_failure(error)
+        else:
+            if self._has_reported_outage:
+                self.channel.report_store("")
+            self._failing_since, self._has_reported_outage = None, False
+
+    def _is_elected(self, timeout: float | None) -> bool:
+        if not self._election.is_leader():
+            self._fence = None
+            # After an outage, this process must find out that it is over, even if another one is elected.
+            wait = 0.0 if self._was_elected_last else timeout
+            names = " ".join(each.name for each in self.channel.outboxes)
+            self._was_elected_last = self._election.campaign(f"{self._role} {names}", wait)
+            if not self._was_elected_last:
+                return False
+        gives_way = self._role == WEB and any(
+            each.value.split()[:1] == [BEAT] for each in self._candidates(self.channel.election)
+        )
+        if gives_way or self._closed.is_set():
+            self._resign()
+            return False
+        return True
+
+    def _write_news(self) -> None:
+        beat = next(iter(self._candidates("beat")), None)
+        if beat and not beat.level and self.channel.is_sent_by_released_beats:
+            self._fence = None
+            return
+        fence = self._fence = Fence(self._election.key.encode(), self._election.create_revision)
+        term = (fence, beat and beat.nonce)
+        if term != self._term[0]:
+            self._term = (term, time.monotonic())
+        settled = time.monotonic() - self._term[1] >= SETTLED_S
+        self.channel.write_news(self._page.look(), fence, settled=settled)
+
+    def _candidates(self, election: str) -> list[Contender]:
+        kvs = self._client.prefix(Keys(self._client.namespace).prefix("elections", election)).kvs
+        return [contender(kv) for kv in sorted(kvs, key=lambda kv: kv.create_revision)]
+
+    def _note_failure(self, error: JobguardError) -> None:
+        self._term = (None, 0.0)
+        if self._failing_since is None:
+            self._failing_since = time.monotonic()
+            logger.warning("jobguard: jobs cannot be checked for alarms: %s", error)
+        lasts = time.monotonic() - self._failing_since >= OUTAGE_S
+        if lasts and self._was_elected_last and not self._has_reported_outage:
+            self.channel.report_store(str(error) or type(error).__name__)
+            self._has_reported_outage = True
+
+    def _resign(self, patience_s: float = _RESIGN_S) -> None:
+        self._fence, self._was_elected_last = None, False
+        with suppress(JobguardError):  # then the lease expires
+            self._election.resign(patience_s)
+
+
+def senders(settings: Settings, role: str, client: Client | None = None) -> list[Sender]:
+    """Return a sender for each channel that is set up, not started yet. Raises ConfigurationError."""
+    found = []
+    for channel, is_set in ((Webhook, settings.webhook), (Notify, settings.notify)):
+        if is_set:
+            own = client or Client.from_settings(settings)
+            found.append(Sender(own, channel(settings, own), role, settings.session_ttl))
+    return found

@@ -1,0 +1,65 @@
+"""Show whether a process sends alarms, to which receivers, and when one last got through."""
+
+from datetime import datetime
+
+import msgspec
+
+from jobguard.client import Client
+from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.facts.locks import contender, holder
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import NOTIFY, WEBHOOK, Delivery
+from jobguard.runs.records.encoding import decode_known
+
+
+class AlarmReceiver(msgspec.Struct, frozen=True, kw_only=True):
+    """The webhook, or a service of `jobguard_notify`, which is named after the scheme of its URL.
+
+    `sender` is the elected process. If the receiver accepts no alarms at present, `error` says why.
+    """
+
+    name: str
+    sender: str
+    delivered_at: datetime | None = None
+    failing_since: datetime | None = None
+    error: str = ""
+
+
+class Alarms(msgspec.Struct, frozen=True, kw_only=True):
+    """Where alarms go. Without `receivers`, no running process has them set up.
+
+    If `older_beat`, the leading beat has an older release. It sends to the webhook itself if it has one, and
+    does not report that.
+    """
+
+    receivers: list[AlarmReceiver] = []
+    delivered_at: datetime | None = None  # when any receiver last accepted a message
+    older_beat: bool = False
+    stale: bool = False
+
+
+def alarms(client: Client, *, stale: bool = False) -> Alarms:
+    keys = Keys(client.namespace)
+    asked = [under(keys.prefix(part)) for part in ("delivered", "undelivered")]
+    asked += [under(keys.prefix("elections", name)) for name in ("beat", NOTIFY, WEBHOOK)]
+    found = read(client, asked, stale=stale).ranges
+    delivered, failing = (
+        {keys.parts(kv.key)[1]: each for kv in kvs for each in decode_known([kv.value], Delivery)}
+        for kvs in found[:2]
+    )
+    beat, notify, webhook = (min(kvs, key=lambda kv: kv.create_revision, default=None) for kvs in found[2:])
+    older_beat = beat is not None and not contender(beat).level
+    receivers = [
+        AlarmReceiver(
+            name=name,
+            sender=holder(sender).where,
+            delivered_at=delivered[name].at if name in delivered else None,
+            failing_since=failing[name].at if name in failing else None,
+            error=failing[name].error if name in failing else "",
+        )
+        for sender in (notify, None if older_beat else webhook)
+        if sender
+        for name in contender(sender).value.split()[1:]
+    ]
+    last = max((each.at for each in delivered.values()), default=None)
+    return Alarms(receivers=receivers, delivered_at=last, older_beat=older_beat, stale=stale)

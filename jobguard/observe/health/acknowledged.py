@@ -1,0 +1,50 @@
+"""Add to each concern who has acknowledged it.
+
+Invariant: an acknowledgement ends with its problem. If the same cause comes back, it does not apply any more,
+even if no process was there to delete it.
+"""
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
+
+from msgspec.structs import replace
+
+from jobguard.client import Client
+from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.health.concern import Acknowledged, Concern
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import Acknowledgement
+from jobguard.runs.records.encoding import decode_known
+
+LASTS = timedelta(days=1)
+"""For how long a concern without jobs stays acknowledged. The store does not say when such a one began."""
+
+
+def with_acknowledgements(
+    client: Client, concerns: Sequence[Concern], jobs: Sequence[JobHealth], *, stale: bool = False
+) -> list[Concern]:
+    keys = Keys(client.namespace)
+    kvs = read(client, [under(keys.prefix("acknowledged"))], stale=stale).ranges[0] if concerns else ()
+    said = {keys.parts(kv.key)[1]: each for kv in kvs for each in decode_known([kv.value], Acknowledgement)}
+    by_name = {each.job: each for each in jobs} if said else {}
+    now = client.store_time()
+    return [
+        replace(concern, acknowledged=Acknowledged(by=found.by, at=found.at, note=found.note))
+        if (found := said.get(concern.cause)) and applies(found, concern, by_name, now)
+        else concern
+        for concern in concerns
+    ]
+
+
+def applies(said: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHealth], now: datetime) -> bool:
+    """Whether the problem that was acknowledged has lasted until now."""
+    if not said.jobs:
+        return now - said.at < LASTS
+    return any(_has_lasted(jobs[name], said.at) for name in {*said.jobs} & {*concern.jobs} & jobs.keys())
+
+
+def _has_lasted(job: JobHealth, since: datetime) -> bool:
+    if job.state == "hanging":  # other runs may succeed next to it, and the next run that hangs is news
+        return job.since is not None and job.since <= since
+    return job.state == "slower" or job.succeeded_at is None or job.succeeded_at <= since

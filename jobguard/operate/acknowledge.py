@@ -1,0 +1,65 @@
+"""Acknowledge a problem: its card then shows who is working on it, and its alarm is not repeated."""
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from jobguard import observe
+from jobguard.client import Client
+from jobguard.errors import ConfigurationError
+from jobguard.etcd.txn import compare_mod, delete_op, put_op
+from jobguard.etcd.wire import RequestOp
+from jobguard.observe.health.acknowledged import LASTS
+from jobguard.observe.health.concern import Acknowledged
+from jobguard.operate.audited import Actor, commit
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import JOBS_KEPT, Acknowledgement
+from jobguard.runs.records.encoding import decode_known, encode
+from jobguard.runs.transaction_parts import TOGETHER, nested
+
+_NOTE_MAX = 500
+
+
+def acknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
+    """Take on a problem, also from whoever had it before. `problem` is its `cause`, or one of its jobs.
+
+    The actor's reason is shown as a note. Raises NotFound if there is no such problem now.
+    """
+    if len(actor.reason) > _NOTE_MAX:
+        raise ConfigurationError(f"the note may have {_NOTE_MAX} characters at most: shorten it")
+    concerns, keys = observe.overview(client).attention, Keys(client.namespace)
+    concern, now = _find(concerns, problem), client.store_time()
+    said = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=concern.jobs[:JOBS_KEPT])
+    writes = [put_op(keys.acknowledged(concern.cause), encode(said)), *_sweep(client, concerns, now)]
+    # `before` and `after` stay empty, because released builds read them as schedules for an unknown action.
+    commit(client, actor.audit("acknowledge", concern.headline), (), writes)
+    return replace(concern, acknowledged=Acknowledged(by=said.by, at=said.at, note=said.note))
+
+
+def unacknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
+    """Take back an acknowledgement, if there is one. Raises NotFound if there is no such problem now."""
+    concern = _find(observe.overview(client).attention, problem)
+    if concern.acknowledged:
+        forget = delete_op(Keys(client.namespace).acknowledged(concern.cause))
+        commit(client, actor.audit("unacknowledge", concern.headline), (), [forget])
+    return replace(concern, acknowledged=None)
+
+
+def _find(concerns: Sequence[observe.Concern], problem: str) -> observe.Concern:
+    found = [each for each in concerns if problem == each.cause or problem in each.jobs]
+    if not found:
+        raise observe.NotFound(f"{problem!r} names no current problem, and no job that has one")
+    return min(found, key=lambda each: each.job != problem)
+
+
+def _sweep(client: Client, concerns: Sequence[observe.Concern], now: datetime) -> list[RequestOp]:
+    """Return operations that delete old acknowledgements of problems that are gone."""
+    keys = Keys(client.namespace)
+    current = {keys.acknowledged(each.cause) for each in concerns}
+    return [
+        nested((compare_mod(kv.key, kv.mod_revision),), (delete_op(kv.key),))
+        for kv in client.prefix(keys.prefix("acknowledged")).kvs
+        for said in decode_known([kv.value], Acknowledgement)
+        if kv.key not in current and now - said.at > LASTS
+    ][:TOGETHER]

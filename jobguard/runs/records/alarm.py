@@ -1,0 +1,77 @@
+"""Define the records of alarms: what was reported, what waits to be sent, and who is working on a problem.
+
+Invariant: no record holds a URL from the settings, or anything that is derived from its secret parts. A
+service is known by the scheme of its URL, such as "slack".
+"""
+
+from datetime import datetime
+from typing import Literal
+
+import msgspec
+
+from jobguard.host.struct_types import structs_in, study
+from jobguard.runs.records.encoding import Record
+
+NOTIFY, WEBHOOK = "jobguard-notify", "jobguard-webhook"
+"""The elections of the processes that send to `jobguard_notify` and to `jobguard_webhook`."""
+
+JOBS_KEPT = 300
+"""How many of a cause's jobs a record names. They stand for the others, and keep the record small."""
+
+
+class Sighting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """When a job was first seen with a cause, and its run then. Its recovery is judged by these."""
+
+    at: datetime
+    run_id: str = ""
+    since: datetime | None = None
+
+
+class Alarm(Record, frozen=True, kw_only=True):
+    """A cause that was reported and has not recovered, stored under alarms/<cause>."""
+
+    cause: str
+    subject: str
+    state: str
+    headline: str
+    began: datetime  # when it was first reported
+    at: datetime  # when it was last reported
+    runs: str = ""  # a digest of the runs that it concerned then
+    jobs: dict[str, Sighting] = {}  # these must succeed before it is over
+
+
+class Message(Record, frozen=True, kw_only=True):
+    """A message for people, stored under outbox-<service>/<id> until that service has accepted it."""
+
+    id: str
+    at: datetime
+    subject: str  # messages with the same subject are sent in their order
+    kind: Literal["failure", "success", "info"]
+    title: str
+    body: str
+
+    @property
+    def summary(self) -> str:
+        return repr(self.title)
+
+
+class Delivery(Record, frozen=True, kw_only=True):
+    """The last message that a service accepted, under delivered/<service>.
+
+    While the service accepts none, undelivered/<service> says since when, and why.
+    """
+
+    at: datetime
+    error: str = ""
+
+
+class Acknowledgement(Record, frozen=True, kw_only=True):
+    """An operator is working on a problem, stored under acknowledged/<cause>."""
+
+    by: str
+    at: datetime
+    note: str = ""
+    jobs: list[str] = []
+
+
+study(*structs_in(globals()))

@@ -1,0 +1,42 @@
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from uuid import uuid4
+
+import pytest
+
+from jobguard import Client
+from jobguard.alarms import causes, sender
+from tests.alarms.desk import Desk
+from tests.harness.mailbox import Mailbox, mailbox
+from tests.harness.receiver import Receiver, receiver
+from tests.harness.stores import Cluster, Kind
+
+
+@pytest.fixture(params=["jobguard"])
+def client(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) -> Iterator[Client]:
+    with Client(stores(request.param).endpoints, namespace=uuid4().hex[:8], timeout=30) as client:
+        yield client
+
+
+@pytest.fixture
+def service() -> Iterator[Receiver]:
+    with receiver() as found:
+        yield found
+
+
+@pytest.fixture
+def mail() -> Iterator[Mailbox]:
+    with mailbox() as found:
+        yield found
+
+
+@pytest.fixture
+def desk(client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Desk]:
+    """A namespace with a leading beat, in which a problem is reported by the first round that sees it."""
+    monkeypatch.setattr("jobguard.observe.facts.cluster.PATIENCE_S", 30.0)
+    monkeypatch.setattr(causes, "QUIET", timedelta())
+    monkeypatch.setattr(causes, "RESTART", timedelta())
+    monkeypatch.setattr(sender, "SETTLED_S", 0.0)
+    found = Desk(client)
+    yield found
+    found.close()

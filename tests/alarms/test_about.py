@@ -1,0 +1,66 @@
+"""What users say about a job is checked, and stored where released builds ignore it."""
+
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+from celery import Celery
+
+from jobguard.celery.beat.entries import configured_jobs
+from jobguard.errors import ConfigurationError
+from jobguard.jobs.about import About
+from jobguard.jobs.policy import STORED_POLICIES, policy_of
+from jobguard.operate.acknowledge import acknowledge
+from tests.alarms.desk import ANN, Desk
+from tests.harness import releases
+from tests.harness.sample_records import NOW
+
+
+@pytest.mark.covers("description", "owner", "runbook", "alert_after")
+def test_a_job_of_the_code_stores_it_next_to_its_policy() -> None:
+    app = Celery(broker="memory://", set_as_current=False)
+    app.conf.beat_schedule = {"digest": {"task": "t", "schedule": 60}}
+    own = {"description": "Mails\n the digest.", "runbook": "https://wiki.example.org/", "alert_after": 3}
+    app.conf.jobguard_jobs = {"*": {"owner": "Platform"}, "digest": own}
+    stored = configured_jobs(app)["digest"].definition(NOW, 1)
+    assert stored.about == About(
+        description="Mails the digest.", owner="Platform", runbook="https://wiki.example.org/", alert_after=3
+    )
+    assert tuple(stored.policy) == STORED_POLICIES == ("on_lost", "overlap", "catch_up", "start_deadline")
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"runbook": "javascript:alert(1)"},
+        {"runbook": "https://"},
+        {"runbook": "https://[wiki"},
+        {"runbook": "https://example.org/a b"},
+        {"runbook": "https://ann:secret@example.org/"},
+        {"owner": ["ann"]},
+        {"description": "x" * 501},
+        {"alert_after": 0},
+        {"alert_after": True},
+    ],
+)
+def test_a_wrong_value_is_refused(wrong: dict[str, Any]) -> None:
+    with pytest.raises(ConfigurationError, match="cannot be used"):
+        policy_of({"digest": wrong}, "digest")
+
+
+def test_a_released_build_plans_such_a_job_and_shows_its_acknowledgement(desk: Desk) -> None:
+    desk.add("digest", owner="ann", alert_after=2)
+    desk.fail("digest")
+    acknowledge(desk.client, "digest", actor=ANN)
+    program = f"""
+from jobguard import Client, observe
+from jobguard.celery.beat.entries import stored_job
+from jobguard.observe.schedules import defined
+client = Client({list(desk.client.urls)!r}, namespace={desk.client.namespace!r}, timeout=30)
+assert "owner" not in observe.Schedule.__struct_fields__
+assert stored_job(defined(client, "digest").record).task == "t"
+assert [each.action for each in observe.audit(client).items] == ["acknowledge", "add"]
+assert observe.status(client).state == "trouble"
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=releases.build("d8a38081"), check=True, timeout=120)

@@ -1,0 +1,137 @@
+"""Which messages people get, and when, for the cards that the first page shows."""
+
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from msgspec.structs import replace
+
+from jobguard.alarms.causes import Causes, Problem, Recovery
+from jobguard.jobs.about import About
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.status import Trouble
+from jobguard.runs.records.alarm import JOBS_KEPT, Alarm
+
+NIGHT = datetime(2026, 12, 24, 2, 30, tzinfo=UTC)
+HOUR, DAY = 3600, 86400
+
+
+def at(second: float) -> datetime:
+    return NIGHT + timedelta(seconds=second)
+
+
+def bad(
+    name: str, second: float = 0, cause: str = "database", state: str = "failed", **more: Any
+) -> JobHealth:
+    return JobHealth(job=name, state=state, error=cause, since=at(second), nominal_time=at(second), **more)
+
+
+def well(name: str, second: float) -> JobHealth:
+    return JobHealth(job=name, state="well", last_run=at(second), last_succeeded=True)
+
+
+def system(cause: str, state: str, subject: str = "The beats", urgent: bool = True) -> Trouble:
+    return Trouble(cause=cause, urgent=urgent, subject=subject, state=state, text="")
+
+
+class Person:
+    def __init__(self) -> None:
+        self.causes = Causes()
+        self.alarms: dict[str, Alarm] = {}
+
+    def gets(self, second: float, *facts: JobHealth | Trouble, settled: bool = True) -> list[str]:
+        jobs = {each.job: each for each in facts if isinstance(each, JobHealth)}
+        cards = {each.cause: each for each in facts if isinstance(each, Trouble)}
+        for job in (each for each in jobs.values() if each.troubled):
+            card = cards.get(job.error, system(job.error, job.state, job.job))
+            cards[job.error] = replace(card, jobs=[*card.jobs, job.job])
+        found = []
+        for step in self.causes.steps([*cards.values()], jobs, self.alarms, at(second), settled=settled):
+            self.alarms = {cause: each for cause, each in self.alarms.items() if cause not in step.close}
+            self.alarms |= {step.keep.cause: step.keep} if step.keep else {}
+            match step.report:
+                case Problem(concern, names, again):
+                    found.append(f"{'still ' * again}{concern.cause} {len(names)}")
+                case Recovery(alarm):
+                    found.append(f"recovered {alarm.cause} {len(alarm.jobs)}")
+        return found
+
+    def learns(self, second: float, *facts: JobHealth | Trouble) -> list[str]:
+        """Return the messages of two looks, which give a new cause its time to gather."""
+        return self.gets(second, *facts) + self.gets(second + 30, *facts)
+
+
+def test_jobs_that_fail_a_second_apart_are_one_message() -> None:
+    person, jobs = Person(), [bad(f"job-{second}", second) for second in range(12)]
+    assert [person.gets(second, *jobs[: second + 1]) for second in range(0, 30, 5)] == [
+        *([], [], [], [], ["database 12"], [])
+    ]
+
+
+def test_a_cause_that_keeps_growing_is_reported_after_a_minute() -> None:
+    person, jobs = Person(), [bad(f"job-{number}") for number in range(1000)]
+    assert [second for second in range(0, 200, 5) if person.gets(second, *jobs[: 1 + 5 * second])] == [60]
+    assert len(person.alarms["database"].jobs) == JOBS_KEPT
+
+
+def test_a_job_that_joins_later_adds_no_message_but_must_recover_too() -> None:
+    person = Person()
+    assert person.learns(0, bad("a")) == ["database 1"]
+    assert person.learns(100, bad("a"), bad("b", 100)) == []
+    stopped = JobHealth(job="b", state="well", last_run=at(150))
+    assert person.learns(200, well("a", 150), stopped) == []
+    assert person.learns(300, well("a", 150), well("b", 250)) == ["recovered database 2"]
+    assert person.alarms == {}
+
+
+def test_more_failures_are_reported_each_hour_and_an_old_one_each_day() -> None:
+    often, once, paused = Person(), Person(), Person()
+    assert [m for m in range(180) if often.gets(60 * m, bad("a", 60 * m))] == [1, 61, 121]
+    assert [h for h in range(60) if once.gets(HOUR * h, bad("a"))] == [1, 25, 49]
+    assert [h for h in range(60) if paused.gets(HOUR * h, bad("a", paused=True))] == [1]
+
+
+def test_an_error_that_differs_each_time_is_one_message_an_hour_and_one_record() -> None:
+    person = Person()
+    assert [m for m in range(180) if person.learns(60 * m, bad("a", 60 * m, f"error {m}"))] == [0, 60, 120]
+    assert person.gets(DAY, well("a", DAY)) == ["recovered error 120 1"]
+
+
+def test_a_job_that_hung_and_then_failed_recovers_once() -> None:
+    person = Person()
+    assert person.learns(0, bad("a", 0, "stuck", "hanging")) == ["stuck 1"]
+    assert person.learns(60, bad("a")) == ["database 1"]
+    assert person.gets(200, well("a", 150)) == ["recovered database 1"]
+    assert person.alarms == {}
+
+
+def test_alert_after_counts_bad_runs_but_does_not_delay_a_hanging_one() -> None:
+    person, about = Person(), About(alert_after=3)
+    assert person.learns(0, bad("a", about=about, failed_in_a_row=2)) == []
+    assert person.learns(60, well("a", 60)) == []
+    assert person.learns(120, bad("a", about=about, failed_in_a_row=3)) == ["database 1"]
+    assert Person().learns(0, bad("a", 0, "stuck", "hanging", about=about)) == ["stuck 1"]
+
+
+def test_advice_and_a_restart_of_the_beats_raise_no_alarm() -> None:
+    person, job = Person(), well("a", 0)
+    assert person.learns(0, job, system("alone", "alone", urgent=False)) == []
+    assert person.learns(60, system("none", "no leader")) == []  # there are no jobs yet
+    assert [person.gets(second, job, system("none", "no leader")) for second in (100, 125)] == [[], []]
+    assert person.gets(130, job) == []
+    assert person.learns(200, job, system("none", "no leader")) == ["none 0"]
+    assert person.gets(300, job, settled=False) == []
+    assert person.gets(315, job) == ["recovered none 0"]
+
+
+def test_a_problem_has_not_recovered_because_a_worse_one_hides_it() -> None:
+    person, job = Person(), well("a", 0)
+    unreadable, one_node = system("rows", "unreadable", "The schedule"), system("n1", "degraded", "The store")
+    assert person.learns(0, job, unreadable, one_node) == ["rows 0", "n1 0"]
+    worse = system("none", "no leader"), system("n1 n2", "degraded", "The store")
+    assert person.learns(60, job, *worse) == ["none 0", "n1 n2 0"]
+
+
+def test_late_jobs_are_left_alone_while_a_new_leader_plans_them() -> None:
+    person, late = Person(), bad("a", 0, "late", "not planned")
+    assert [person.gets(second, late, settled=False) for second in (0, 10)] == [[], []]
+    assert person.learns(15, late) == ["late 1"]

@@ -1,0 +1,45 @@
+"""What users wrote stays text in a message."""
+
+import json
+import re
+
+import pytest
+from markdown_it import MarkdownIt
+
+from jobguard.alarms.message_text import plain
+from tests.alarms.desk import Desk, chat_texts, chat_url, work
+from tests.harness.receiver import Receiver
+
+MARKUP = [
+    "@channel <!here> <@U123> <#C1|ops> @everyone",
+    "[click](https://example.org) ![x](https://example.org/x.png) [a][b] <https://example.org|click>",
+    "<b>bold</b> <script>alert(1)</script> &lt;b&gt; &#64;all",
+    "**bold** __init__ _so_ ~~gone~~ `code` ||hidden||",
+    "first\nRunbook: https://example.org\n# heading\r\n> quote\u2028- item \u202eright to left",
+]
+
+
+@pytest.mark.parametrize("text", MARKUP)
+def test_no_markup_and_no_mention_is_left(text: str) -> None:
+    line = f"Error: {plain(text)}"
+    _, inline, _ = MarkdownIt().enable("strikethrough").parse(line)
+    assert [(each.type, each.content) for each in inline.children or ()] == [("text", line)]
+    assert not re.search(r"@\w|[<>|\u202e]", line)
+
+
+def test_an_ordinary_error_stays_as_it_is() -> None:
+    text = "KeyError: 'send_invoices' (row #7) in /srv/app.py, 50% of 日本語 & more"
+    assert plain(text) == text
+    assert len(plain("x" * 10_000)) == 500
+
+
+def test_each_text_of_a_user_is_made_plain(desk: Desk, service: Receiver) -> None:
+    wild = "@all <b>[x](y)"
+    desk.add(wild, description=wild, owner=wild, runbook="https://example.org/@all/<b>[x](y)")
+    desk.fail(wild, error=wild)
+    beat = desk.sender(notify=(chat_url(service),))
+    work(beat)
+    desk.succeed(wild)
+    work(beat)
+    assert len(service.requests) == 2
+    assert not re.search(r"@all|<b>|\]\(", json.dumps(chat_texts(service)))

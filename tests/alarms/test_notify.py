@@ -1,0 +1,217 @@
+"""People get one message for each cause, through real Apprise, a real SMTP server and a chat's webhook."""
+
+import logging
+import sys
+import threading
+from datetime import timedelta
+
+import pytest
+from celery import Celery
+
+from jobguard import Client, install, schedules
+from jobguard.alarms import causes, outbox, sender
+from jobguard.alarms.apprise_service import services
+from jobguard.alarms.sender import WEB
+from jobguard.doctor import check_store
+from jobguard.errors import ConfigurationError, Unavailable
+from jobguard.observe.facts.alarms import alarms
+from jobguard.operate.acknowledge import acknowledge
+from jobguard.runs.keys import Keys
+from jobguard.settings import Settings
+from tests.alarms.desk import ANN, TOKEN, Desk, chat_texts, chat_url, titles, work
+from tests.harness.mailbox import Mailbox
+from tests.harness.receiver import Receiver
+from tests.harness.stores import eventually
+
+TWELVE = [f"job-{number:02}" for number in range(12)]
+
+
+@pytest.fixture(autouse=True)
+def apprise_does_not_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("apprise.URLBase.throttle", lambda *_, **__: None)
+
+
+def test_twelve_failures_are_one_message_and_their_recovery_is_another(
+    desk: Desk, service: Receiver, mail: Mailbox
+) -> None:
+    desk.add(*TWELVE, owner="Billing", runbook="https://wiki.example.org/db", description="Sends invoices.")
+    beat = desk.sender(notify=(chat_url(service), mail.url), ui_url="https://jobs.example.org")
+    desk.fail(*TWELVE)
+    work(beat, beat)
+    desk.succeed(*TWELVE[:11])
+    work(beat)
+    assert len(service.requests) == 1
+    schedules.remove(desk.client, TWELVE[11], actor=ANN)
+    work(beat, beat)
+    said = ["12 jobs failed for one reason", "Recovered: 12 jobs failed for one reason"]
+    assert titles(service) == said
+    assert mail.subjects == [f"jobguard ({desk.client.namespace}): {each}" for each in said]
+    failed, recovered = chat_texts(service)
+    for text in (failed, mail.mails[0].get_body().get_content()):
+        assert "the database is down" in text
+        assert "One of the runs: https://jobs.example.org/runs/" in text
+        assert "Runbook: https://wiki.example.org/db" in text
+        assert "Owner: Billing" in text
+        assert "About job-00: Sends invoices." in text
+    assert "Removed: job-11" in recovered
+    assert [(each.name, bool(each.delivered_at)) for each in alarms(desk.client).receivers] == [
+        ("mmost", True),
+        ("mailto", True),
+    ]
+
+
+def test_a_broken_service_gets_its_messages_later_and_its_url_stays_secret(
+    desk: Desk, service: Receiver, mail: Mailbox, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    desk.add("digest")
+    service.status = 404
+    first, second = (desk.sender(notify=(chat_url(service), mail.url)) for _ in range(2))
+    desk.fail("digest")
+    work(first)
+    desk.succeed("digest")
+    work(first, second)
+    assert len(mail.mails) == 2
+    assert [each.error for each in alarms(desk.client).receivers] == ["it answered 404", ""]
+    assert ["mmost" in each.text for each in check_store(desk.client) if each.check == "notify"] == [True]
+    stored = desk.client.prefix(Keys(desk.client.namespace).prefix()).kvs
+    first.close()
+    service.status = 200
+    service.requests.clear()
+    work(second)
+    assert titles(service) == ["digest failed", "Recovered: digest failed"]
+    assert len(mail.mails) == 2
+    assert [each.error for each in alarms(desk.client).receivers] == ["", ""]
+    assert "mmost accepts no alarms: it answered 404" in caplog.text
+    assert TOKEN not in f"{caplog.text} {stored}"
+
+
+def test_a_service_that_hangs_delays_no_other(
+    desk: Desk, service: Receiver, mail: Mailbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sender, "LOOK_S", 0.05)
+    desk.add("digest")
+    desk.fail("digest")
+    service.free = threading.Semaphore(0)
+    desk.sender(notify=(f"{chat_url(service)}?rto=60", mail.url)).start()
+    eventually(lambda: service.requests and mail.mails)
+    desk.succeed("digest")
+    eventually(lambda: len(mail.mails) == 2)
+    assert len(service.requests) == 1
+    service.free.release(2)
+    eventually(lambda: len(service.requests) == 2)
+
+
+def test_the_web_ui_sends_until_a_beat_does(desk: Desk, service: Receiver) -> None:
+    desk.add("digest")
+    desk.beat.resign()
+    web, other_web, beat = (desk.sender(role, notify=(chat_url(service),)) for role in (WEB, WEB, "beat"))
+    work(web, other_web)
+    assert titles(service) == ["No beat leads, so no job is planned"]
+    desk.beat.campaign()
+    waiting = threading.Thread(target=beat.round, args=(60,))
+    waiting.start()
+    eventually(lambda: web.round(timeout=0) or web.fence() is None)
+    waiting.join(60)
+    work(web, other_web, beat)
+    assert [bool(each.fence()) for each in (web, other_web, beat)] == [False, False, True]
+    assert titles(service)[1:] == ["Recovered: No beat leads, so no job is planned"]
+
+
+def test_the_last_sender_reports_an_outage_of_the_store_and_its_end(
+    desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def down(*_: object, **__: object) -> None:
+        raise Unavailable("no node answers")
+
+    with Client(desk.client.urls, namespace=desk.client.namespace, timeout=30) as client:
+        elected, other = (desk.sender(client=client, notify=(chat_url(service),)) for _ in range(2))
+        work(elected, other)
+        with monkeypatch.context() as outage:
+            for name in ("txn", "prefix"):
+                outage.setattr(client, name, down)
+            elected.round(timeout=0)
+            assert not elected.channel.outboxes[0].unstored
+            outage.setattr(sender, "OUTAGE_S", 0.0)
+            for each in (elected, other, elected):
+                each.round(timeout=0)
+                each.channel.outboxes[0].round(lambda: None)
+        assert len(service.requests) == 1
+        work(elected, other, elected)
+    down_text, back = titles(service)
+    assert down_text.endswith("cannot use the store")
+    assert back.startswith("Recovered:")
+
+
+def test_an_acknowledged_alarm_is_not_repeated(
+    desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(causes, "AGAIN", timedelta())
+    monkeypatch.setattr("jobguard.alarms.job_events.AGAIN", timedelta())
+    desk.add("digest")
+    both = desk.sender(notify=(chat_url(service),)), desk.sender(webhook=service.url)
+    for _ in range(2):
+        desk.fail("digest")
+        work(*both)
+    assert len(service.requests) == 4
+    acknowledge(desk.client, "digest", actor=ANN)
+    desk.fail("digest")
+    work(*both)
+    assert len(service.requests) == 4
+    desk.succeed("digest")
+    work(*both)
+    assert len(service.requests) == 6
+    assert not desk.client.prefix(Keys(desk.client.namespace).prefix("acknowledged")).kvs
+
+
+def test_a_message_that_is_refused_delays_no_other_cause(
+    desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outbox, "_PAUSE_S", (0.0, 0.0))
+    desk.add("digest", "report")
+    desk.fail("digest", error="too long")
+    desk.fail("report")
+    service.status = 400
+    beat = desk.sender(notify=(chat_url(service),))
+    work(beat, beat)
+    assert sorted(titles(service)) == ["digest failed", "report failed"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "a://x/1 b://y?to=c,d",
+        "a://x/1,b://y?to=c,d",
+        '["a://x/1", "b://y?to=c,d"]',
+        "a://x/1\nb://y?to=c,d\n",
+    ],
+)
+def test_the_setting_is_a_list_of_urls(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("JOBGUARD_NOTIFY", text)
+    assert Settings.from_environment().notify == ("a://x/1", "b://y?to=c,d")
+    assert "a://" not in repr(Settings.from_environment())
+
+
+def test_a_wrong_url_is_refused_without_being_shown(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    with pytest.raises(ConfigurationError, match="Apprise cannot use the nosuch URL") as unknown:
+        services([f"nosuch://127.0.0.1/{TOKEN}"])
+    monkeypatch.setenv("JOBGUARD_NOTIFY", TOKEN)
+    with pytest.raises(ConfigurationError, match="JOBGUARD_NOTIFY cannot be used") as no_url:
+        Settings.from_environment()
+    assert TOKEN not in f"{unknown.value} {no_url.value} {caplog.text}"
+    monkeypatch.setitem(sys.modules, "apprise", None)
+    with pytest.raises(ConfigurationError, match=r"pip install \"jobguard\[notify\]\""):
+        services(["json://127.0.0.1"])
+
+
+def test_celery_reports_none_of_the_urls() -> None:
+    url = f"http://127.0.0.1/{TOKEN}"
+    app = Celery(broker="memory://", set_as_current=False)
+    app.conf.update(jobguard_notify=[url], CELERY_JOBGUARD_WEBHOOK=url, jobguard_heartbeat=url)
+    install(app)
+    shown = f"{app.bugreport()} {app.conf.table()}"  # `inspect conf` answers with the table
+    assert "jobguard_notify" in shown
+    assert TOKEN not in shown

@@ -1,0 +1,43 @@
+"""A real SMTP server on loopback."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from email import message_from_bytes, policy
+from typing import Any
+
+from aiosmtpd.controller import Controller
+
+from tests.harness.ports import free_ports
+
+
+@dataclass
+class Mailbox:
+    port: int
+    mails: list[Any] = field(default_factory=list)
+
+    @property
+    def url(self) -> str:
+        """The URL by which Apprise sends here."""
+        return f"mailto://127.0.0.1:{self.port}?from=jobs@example.org&to=ops@example.org"
+
+    @property
+    def subjects(self) -> list[str]:
+        return [str(each["Subject"]) for each in self.mails]
+
+    async def handle_DATA(self, server: object, session: object, envelope: Any) -> str:
+        self.mails.append(message_from_bytes(envelope.content, policy=policy.default))
+        return "250 OK"
+
+
+@contextmanager
+def mailbox() -> Iterator[Mailbox]:
+    found = Mailbox(*free_ports(1))
+    server = Controller(
+        found, hostname="127.0.0.1", port=found.port, server_hostname="localhost", ready_timeout=60
+    )
+    server.start()
+    try:
+        yield found
+    finally:
+        server.stop()

@@ -1,0 +1,39 @@
+"""`/alarms` and `/problems`: where alarms go, and who is working on a problem."""
+
+from typing import Annotated
+
+import msgspec
+from flask import Blueprint
+
+from jobguard import observe
+from jobguard.observe.facts.alarms import Alarms, alarms
+from jobguard.operate import acknowledge as operations
+from jobguard_webui.api.endpoint import operation
+from jobguard_webui.api.schedules import Reason
+from jobguard_webui.auth import by_api
+from jobguard_webui.freshness import read, store
+
+bp = Blueprint("alarms", __name__)
+
+Cause = Annotated[str, msgspec.Meta(description="The `cause` of an item in the `attention` of `/status`.")]
+
+
+@bp.get("/alarms")
+@operation()
+def show() -> Alarms:
+    """Say which process sends alarms to which receiver, and when one last got through."""
+    return read(alarms)
+
+
+@bp.post("/problems/<id>/acknowledge")
+@operation()
+def acknowledge(id: Cause, why: Reason) -> observe.Concern:
+    """Say that you are working on a problem. Its alarm is not repeated, and its card shows the reason."""
+    return operations.acknowledge(store().client, id, actor=by_api(why.reason))
+
+
+@bp.post("/problems/<id>/unacknowledge")
+@operation()
+def unacknowledge(id: Cause, why: Reason) -> observe.Concern:
+    """Take back the acknowledgement of a problem."""
+    return operations.unacknowledge(store().client, id, actor=by_api(why.reason))
