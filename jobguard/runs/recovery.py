@@ -35,6 +35,7 @@ RETRY_GRACE = timedelta(seconds=30)  # how late the message of a retry may come
 DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last moment
 LEASE_EXPIRED = "its lease expired, so its worker died or was cut off"
 NO_WORKER = "no worker started it before its start_deadline"
+NOT_PUBLISHED = "it could not be published"
 _LOOK_AGAIN = timedelta(seconds=5)
 _RERUN_S = (0, 10, 60, 300, 600)  # the pause before each rerun
 RERUNS = 3  # of a resumable run that makes no progress, if `on_lost` names no number
@@ -174,7 +175,7 @@ def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: da
 
 def _late(record: Open, workers: Workers) -> Step:
     if record.published == 0 and not record.unguarded:
-        turn = "its turn did not come" if record.overlap == "wait" else "it could not be published"
+        turn = "its turn did not come" if record.overlap == "wait" else NOT_PUBLISHED
         return End(Verdict.LATE, f"{turn} before its start_deadline")
     return _unstarted(record, workers, Verdict.LATE, NO_WORKER)
 

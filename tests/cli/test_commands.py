@@ -104,7 +104,7 @@ def test_a_run_is_shown_with_its_attempts(client: Client, run: Run) -> None:
     rejected(client, which)
     shown = run("runs", "show", "digest", which.stamp).stdout.splitlines()
     assert shown[0] == f"digest of {which.stamp}: running"
-    assert shown[1].startswith("celery@w1 pid 4242 runs attempt 1 since ")
+    assert shown[1].startswith("celery@w1 pid 4242 has been running attempt 1 since ")
     heads, attempt = shown[3:5]
     assert heads.split() == ["ATTEMPT", "OUTCOME", "ON", "TOKEN", "TASK", "ID", "CLAIMED", "ENDED", "ERROR"]
     (told,) = json.loads(run("runs", "show", "digest", which.stamp, "-o", "json").stdout)["history"]

@@ -218,7 +218,9 @@ def test_its_runs_are_shown_like_all_others(client: Client) -> None:
     with client.once("backup", **NIGHTLY) as turn:
         (going,) = runs(client).items
         assert (going.verdict, going.fencing_token) == ("running", turn.fencing_token)
-        assert run(client, going.id).why.startswith(f"{socket.gethostname()} pid {os.getpid()} runs it since")
+        assert run(client, going.id).why.startswith(
+            f"{socket.gethostname()} pid {os.getpid()} has been running it since"
+        )
         (well,) = job_health(client).items
         assert (well.state, well.running) == ("new", 1)
     (well,) = job_health(client).items

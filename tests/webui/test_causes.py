@@ -16,7 +16,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import BROADCAST, Active, Open, Verdict
 from jobguard.runs.records.schedule import Unsent
 from jobguard.runs.records.worker import Worker, task_digests
-from jobguard.runs.recovery import NO_WORKER
+from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, put
 
 ANN = Actor(by="ann", via="test", reason="asked for")
@@ -135,6 +135,14 @@ def test_a_dropped_run_keeps_its_cause_and_stays_urgent(client: Client) -> None:
     after = trouble(client)
     assert (after.cause, after.urgent, after.headline) == (before.cause, True, "digest did not run")
     assert after.text.endswith("No worker consumes queue 'reports'.")
+
+
+@pytest.mark.usefixtures("led")
+def test_a_run_that_the_broker_never_took_keeps_its_cause(client: Client) -> None:
+    record, before = waits(client, published=0, published_at=None), trouble(client)
+    client.delete(Keys(client.namespace).open(record.occurrence))
+    ended(client, record.ended(Verdict.LATE, reason=NOT_PUBLISHED, finished=NOW, nonce="n"))
+    assert (trouble(client).cause, "broker" in trouble(client).fix) == (before.cause, True)
 
 
 @pytest.mark.usefixtures("led")

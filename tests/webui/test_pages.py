@@ -77,7 +77,7 @@ def test_a_run_shows_its_attempts_and_why(client: Client, pages: FlaskClient, ap
     (run,) = api.get("/api/v1/runs").json["items"]
     assert (run["verdict"], run["attempts"]) == ("running", 2)
     page = pages.get(f"/runs/{run['id']}").text
-    assert "celery@w1 pid 4242 runs attempt 2" in page
+    assert "celery@w1 pid 4242 has been running attempt 2" in page
     whole = api.get(f"/api/v1/runs/{run['id']}").json
     assert [(one["attempt"], one["host"]) for one in whole["history"]] == [(2, "worker-1")]
 

@@ -56,7 +56,7 @@ def test_one_choice_holds_on_all_pages(client: Client, pages: FlaskClient) -> No
             assert "UTC</time>" not in page, path
         for path in ("/runs/", f"/runs/{run}", "/locks/", path_of("digest")):
             assert re.search(f">{DAY}{began:%H:%M}", pages.get(path).text), path
-    since = f"runs attempt 1 since {DAY}{NOW.astimezone(KOLKATA):%H:%M:%S}\\."
+    since = f"running attempt 1 since {DAY}{NOW.astimezone(KOLKATA):%H:%M:%S}\\."
     assert re.search(since, pages.get(f"/runs/{run}").text)
 
 

@@ -355,7 +355,7 @@ def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValu
 def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, has_hosts: bool) -> Run:
     holder = first_readable([held], OnceHolder)
     if holder:
-        why = f"{holder.where} runs it since {clock(holder.since)}."
+        why = f"{holder.where} has been running it since {clock(holder.since)}."
     elif run.holder and not run.gave_up and not has_hosts:
         why = ABANDONED
     elif run.holder:
@@ -385,7 +385,7 @@ def standing(record: Open, phase: Phase, holder: Active | None) -> str:
     """Say in a sentence where an open run stands. `holder` is the process that claimed it last."""
     attempt = f"attempt {record.n}" + (f", retry {record.r}" if record.r else "")
     if phase is Phase.RUNNING and holder:
-        return f"{who(holder)} runs {attempt} since {clock(holder.since)}."
+        return f"{who(holder)} has been running {attempt} since {clock(holder.since)}."
     if phase is Phase.LAPSED and holder:
         return f"{who(holder)} lost its claim on {attempt}; the leading beat decides."
     if phase is Phase.RETRYING and record.retry_at:

@@ -15,6 +15,7 @@ from jobguard.observe.facts.routes import Route
 from jobguard.observe.facts.runs import ABANDONED, occurrence_of
 from jobguard.observe.health.concern import ENDED, Concern
 from jobguard.observe.views.overview import Overview, overview
+from jobguard.runs.recovery import NOT_PUBLISHED
 
 _BY_STATE = {
     "not planned": "jobguard doctor",
@@ -95,6 +96,8 @@ def _fix(concern: Concern, store: Cluster) -> str:
             else f"to give the run up: jobguard runs stop {job}"
         )
         return f"{_fix_route(concern.route)}; {then}"
+    if concern.state == "late" and concern.error.startswith(NOT_PUBLISHED):
+        return f"{_BY_STATE['not published']}; then: jobguard runs again"
     if concern.state in _BY_STATE:
         return _BY_STATE[concern.state]
     if not concern.jobs:

@@ -16,7 +16,8 @@ from jobguard.client import Client
 from jobguard.jobs.message_times import timing_of
 from jobguard.observe.health.overdue import Lateness
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.recovery import Workers
 from jobguard.settings import Settings
@@ -153,6 +154,23 @@ def test_a_standby_beat_reports_a_leader_that_does_nothing(
     assert "is not planned" in caplog.text
     assert "leads, and has not planned it" in caplog.text
     assert caplog.text.count("leads; this beat stands by") == 1
+
+
+def test_a_run_names_the_queue_to_which_its_message_was_routed(bench: Bench) -> None:
+    with Celery("beats", broker="memory://", set_as_current=False) as app:
+        app.conf.jobguard_endpoints = [bench.store.url]
+        app.conf.jobguard_namespace = bench.namespace
+        app.conf.task_routes = {"t": {"queue": "reports"}}
+        app.conf.beat_schedule = {"work": {"task": "t", "schedule": 0.5}}
+        scheduler = Scheduler(app)
+
+        def published() -> list[Open]:
+            scheduler.tick()
+            opened = bench.client.prefix(bench.keys.prefix("open", "work")).kvs
+            return [record for kv in opened if (record := decode(kv.value, Open)).published]
+
+        assert until(published, "a run is published")[0].queue == "reports"
+        scheduler.close()
 
 
 def test_a_beat_does_not_name_itself_as_the_other_leader(

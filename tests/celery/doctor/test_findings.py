@@ -403,6 +403,8 @@ def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch
     ]
     unconsumed = "no worker that answers consumes queue reports, which gets the runs of report"
     assert unconsumed in [each.text for each in found["queues"]]
+    entry = decode(bench.client.get(bench.keys.worker("w1@test")).value, Worker)
+    assert (entry.queues, entry.knows("run_once"), entry.knows("digets")) == (("celery",), True, False)
     assert "set differently on w1@test (celery.beat:PersistentScheduler)" in said(found, "schedulers")[1]
 
 

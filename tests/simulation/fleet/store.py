@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from email.utils import formatdate
 from functools import lru_cache
 from operator import attrgetter
+from types import SimpleNamespace
 from typing import Any
 
 from jobguard.etcd import wire
@@ -46,6 +47,7 @@ class Store:
     """One cluster. It takes the place of a `Node` for the request handlers."""
 
     lease_ttl_min = _TTL_MIN_S
+    backup_schedule = SimpleNamespace(status=lambda: None)  # it makes no backups
 
     def __init__(self, kernel: Kernel, cluster_id: int = 7001) -> None:
         self.kernel = kernel
