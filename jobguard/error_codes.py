@@ -48,7 +48,10 @@ _LOOK_FIRST = "Look at the current state before you try again."
 _FIND_THE_STORE = (
     "See that a majority of its nodes runs, and that JOBGUARD_ENDPOINTS (or --endpoints) names them."
 )
-_LOG_IN = "Set JOBGUARD_USERNAME and JOBGUARD_PASSWORD to those of a user who may do it."
+_LOG_IN = (
+    "Set JOBGUARD_USERNAME and JOBGUARD_PASSWORD to those of a user who may do it, or give --config-dir the "
+    "folder admin."
+)
 
 # The first class that matches an error decides.
 KINDS: tuple[tuple[type[JobguardError], ProblemKind], ...] = tuple(

@@ -76,9 +76,13 @@ def add_host(word: str, out: Path) -> None:
         with Client.from_settings(Settings.from_folder(str(out / ADMIN))) as client:
             found = client.members()
             running = [(each.name, url) for each in found if each.name for url in each.peerURLs]
+            if (host.name, host.peer_url) in running:
+                folders.add_endpoint(out, host.client_url)
+                click.echo(f"{host.name} is a member already, and {out / APP} names it.")
+                return
             for name, url in running:
                 if name == host.name or url == host.peer_url:
-                    raise ConfigurationError(f"{name} at {url} is a member already")
+                    raise ConfigurationError(f"the member {name} at {url} has this name or this address")
             folders.create_for_added(out, host, [f"{name}={url}" for name, url in running])
             if not any(host.peer_url in each.peerURLs for each in found):
                 members.add(client, [host.peer_url])

@@ -4,7 +4,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from jobguard.errors import ConfigurationError
@@ -47,7 +47,8 @@ def replace_file(path: Path, content: bytes) -> None:
     with explained(), tempfile.TemporaryDirectory(dir=path.parent) as folder:
         new, old = Path(folder, path.name), path.stat()
         create_file(new, content)
-        os.chown(new, old.st_uid, old.st_gid)
+        with suppress(PermissionError):  # `chown -R user` leaves a group that the user is not in
+            os.chown(new, old.st_uid, old.st_gid)
         new.chmod(old.st_mode)
         new.replace(path)
 

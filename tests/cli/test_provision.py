@@ -161,6 +161,14 @@ def test_renew_replaces_expired_certificates_and_nothing_else(
     assert stat.S_IMODE((out / "db1" / "node.pem").stat().st_mode) == 0o640
 
 
+def test_a_file_whose_group_we_cannot_give_is_replaced(out: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def not_permitted(*_: object) -> None:
+        raise PermissionError(1, "Operation not permitted")
+
+    monkeypatch.setattr("os.chown", not_permitted)
+    assert jobguard("cluster", "renew", "--out", out).exit_code == 0
+
+
 def test_renew_does_not_sign_a_strangers_certificate(out: Path) -> None:
     (out / "s3" / "node.pem").write_bytes(certificates.Authority.create().issue("db1")[0])
     before = contents(out)

@@ -174,8 +174,11 @@ def certificates_are_renewed_and_a_host_is_added(site: Site) -> None:
     with site.client("app") as app:
         assert len(app.urls) == 4
         eventually(lambda: [each.isLearner for each in app.members()] == [False] * 4, 60, "the fourth votes")
-    again = site.jobguard("cluster", "add-host", f"{ADDED}:{site.port}", "--out", site.out)
-    assert "is a member already" in again.stderr
+    assert "a member already" in site.succeeds(
+        "cluster", "add-host", f"{ADDED}:{site.port}", "--out", site.out
+    )
+    taken = site.jobguard("cluster", "add-host", f"s5={ADDED}:{site.port}", "--out", site.out)
+    assert ("has this name or this address" in taken.stderr, (site.out / "s5").exists()) == (True, False)
 
 
 def a_backup_is_restored_with_its_users(site: Site) -> None:
