@@ -14,7 +14,6 @@ app = Celery("proj", broker=REDIS, backend=REDIS)
 app.conf.beat_schedule = {"digest": {"task": "proj.send_digest", "schedule": 10.0}}
 
 app.conf.beat_scheduler = "jobguard"
-app.conf.jobguard_endpoints = os.environ.get("JOBGUARD_ENDPOINTS", "http://127.0.0.1:2379").split(",")
 jobguard.install(app)
 
 # If the worker dies, start the run again. This is safe, because fencing rejects late writes.

@@ -15,5 +15,4 @@ CELERY_BROKER_URL = CELERY_RESULT_BACKEND = os.environ.get("REDIS_URL", "redis:/
 CELERY_BEAT_SCHEDULE = {"digest": {"task": "shop.send_digest", "schedule": 10.0}}
 
 CELERY_BEAT_SCHEDULER = "jobguard"
-CELERY_JOBGUARD_ENDPOINTS = os.environ.get("JOBGUARD_ENDPOINTS", "http://127.0.0.1:2379").split(",")
 CELERY_JOBGUARD_JOBS = {"digest": {"on_lost": "rerun"}}

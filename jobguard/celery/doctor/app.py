@@ -190,6 +190,7 @@ def _unset(app: Celery) -> Iterator[Finding]:
             key is None
             or app.conf.get(f"jobguard_{name}") is not None
             or f"JOBGUARD_{name.upper()}" in os.environ
+            or getattr(Settings.from_app(app), name) != getattr(Settings(), name)  # from a config folder
         ):
             continue
         default = getattr(Settings(), name)
