@@ -38,8 +38,9 @@ from jobguard.errors import (
     Unavailable,
 )
 from jobguard.etcd.client import EtcdClient
-from jobguard.etcd.txn import compare_created, delete_op, prefix_end
+from jobguard.etcd.txn import compare_created
 from jobguard.etcd.wire import Compare
+from jobguard.history.after_run import trim_after_run
 from jobguard.host.local_zone import local_zone, same_zone
 from jobguard.jobs.about import NOTHING
 from jobguard.jobs.host_times import (
@@ -74,8 +75,6 @@ _PAUSE_S = 0.5  # after the store has not answered
 _FINISH_S = (
     300.0  # how long the end of a run is written again: nobody can take over without the store, either
 )
-_KEPT = 1000  # verdicts of each job, as the beats keep them
-_TRIMMED = 50  # at a time
 
 
 @dataclass(frozen=True, slots=True)
@@ -595,16 +594,8 @@ class Once:
                 sent = True
                 log.info("%s: its end is not written yet: %s", self.name, failure)
                 time.sleep(_PAUSE_S)
-        self._trim()
+        trim_after_run(self.client, self.name)
         return ending is None or ending.again
-
-    def _trim(self) -> None:
-        """Delete the oldest verdicts of this job, since perhaps no beat does."""
-        prefix = self._keys.prefix("done", self.name)
-        with suppress(JobguardError):  # the next run tries again
-            oldest = self.client.range(prefix, prefix_end(prefix), limit=_TRIMMED, keys_only=True)
-            if oldest.count >= _KEPT + _TRIMMED:
-                self.client.txn((), [delete_op(kv.key) for kv in oldest.kvs])
 
     def _do(self, step: Transaction[T]) -> T:
         return step.send(self.client)

@@ -25,11 +25,12 @@ from apscheduler.executors.base import BaseExecutor
 from jobguard.apscheduler.in_loop import Interrupted, run_in_loop
 from jobguard.apscheduler.known_jobs import KnownJobs
 from jobguard.apscheduler.names import Work
-from jobguard.apscheduler.start import REMEMBERED, Start, forget_ended_jobs
+from jobguard.apscheduler.start import Start
 from jobguard.apscheduler.triggers import Timetable
 from jobguard.blocks import check_arguments
 from jobguard.client import Client, shared
 from jobguard.errors import ConfigurationError, JobguardError, OutcomeUnknown, Unavailable
+from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs
 from jobguard.once import Ended, Turn
 from jobguard.runs.masking import error_text
 from jobguard.settings import Settings

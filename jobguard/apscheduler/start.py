@@ -13,12 +13,11 @@ from jobguard.apscheduler.names import Work
 from jobguard.apscheduler.triggers import Timetable
 from jobguard.blocks import Wait
 from jobguard.client import Client
-from jobguard.etcd.txn import compare_mod, delete_op, prefix_end
+from jobguard.history.one_offs import has_ended
 from jobguard.jobs.times import At
 from jobguard.once import Ended, Once, Turn, _Start
 from jobguard.runs import once
-from jobguard.runs.keys import Keys, stamp
-from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.keys import stamp
 from jobguard.runs.records.run import Verdict
 from jobguard.session import Session
 
@@ -26,11 +25,6 @@ log = logging.getLogger("jobguard.apscheduler")
 
 TOGETHER = timedelta(minutes=1)
 """Processes that ask for a run at start-up within this time get the same one."""
-
-REMEMBERED = timedelta(days=7)
-"""How long the store keeps a job that has no further run. Programs may add a one-off job for each order."""
-
-_PAGE = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +99,7 @@ class Start(Once):
         known = now.job.record if now.job else None
         if known is None:
             return None
-        if known.text != self._times.text and self.following and not _has_ended(known):
+        if known.text != self._times.text and self.following and not has_ended(known):
             self._other_times = known.text
         is_near = known.latest_run != self.planned and abs(known.latest_run - self.planned) <= TOGETHER
         return known.latest_run if self._at_start_up and is_near and not me.seen else None
@@ -133,21 +127,3 @@ class Start(Once):
             left.done,
             undone=verdict not in (Verdict.RAN, Verdict.FAILED),
         )
-
-
-def forget_ended_jobs(client: Client, now: datetime) -> None:
-    """Delete the jobs whose last run was planned more than `REMEMBERED` ago, with their verdicts."""
-    keys = Keys(client.namespace)
-    begin, end = keys.prefix("once"), prefix_end(keys.prefix("once"))
-    while page := client.range(begin, end, limit=_PAGE).kvs:
-        for kv in page:
-            job = next(decode_known([kv.value], once.OnceJob), None)
-            if job and _has_ended(job) and not job.runs and now - job.latest > REMEMBERED:
-                verdicts = keys.prefix("done", job.job)
-                deletes = [delete_op(kv.key), delete_op(verdicts, prefix_end(verdicts))]
-                client.txn([compare_mod(kv.key, kv.mod_revision)], deletes)
-        begin = page[-1].key + b"\0"
-
-
-def _has_ended(job: once.OnceJob) -> bool:
-    return job.fingerprint == At(job.latest).fingerprint

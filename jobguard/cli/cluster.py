@@ -9,6 +9,7 @@ from jobguard.cli import provision, users
 from jobguard.cli.command import Invocation, command, print_table
 from jobguard.cli.members import member
 from jobguard.operate import members
+from jobguard.operate.make_room import make_room
 
 
 @click.group()
@@ -68,3 +69,21 @@ def transfer_leadership(call: Invocation, which: str) -> None:
     heir = members.find(call.client, which)
     members.transfer_leadership(call.client, heir)
     call.answer({"leader": f"{int(heir.ID):x}"}, lambda: click.echo(f"{heir.name} leads."))
+
+
+@command(
+    cluster, name="make-room", reads=False, epilog="Example: jobguard cluster make-room --namespace shop"
+)
+def make_room_command(call: Invocation) -> None:
+    """Make a full store accept writes again.
+
+    It deletes the namespace's history beyond its budget, old successes first. It also compacts and
+    defragments a full etcd and clears its alarm, which needs root.
+    """
+    room = make_room(call.client)
+    uncounted = (
+        f" {room.unsummarised} were successes that no summary counted yet." if room.unsummarised else ""
+    )
+    used = f"{room.used_bytes / (1 << 20):.1f} MiB are in use"
+    text = f"Deleted {room.deleted} old verdicts.{uncounted} The store accepts writes; {used}."
+    call.answer(room, lambda: click.echo(text))

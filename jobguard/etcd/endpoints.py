@@ -208,7 +208,7 @@ class Endpoints:
     def page(self, path: str, patience: float) -> HttpAnswer:
         """GET a plain page from the first node that answers within `patience` seconds. Raises Unavailable."""
         text = ""
-        for node in self.nodes:
+        for node in (*self.nodes[self._preferred :], *self.nodes[: self._preferred]):
             try:
                 return node.page(path, time.monotonic() + patience)
             except NotConnected as error:

@@ -1,18 +1,18 @@
-"""Build the transactions by which the leading beat summarises and trims the history."""
+"""Build the transactions that summarise and trim the history."""
 
 from collections.abc import Mapping, Sequence
 
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, delete_prefix_op, prefix_end, put_op
-from jobguard.etcd.wire import KeyValue
+from jobguard.etcd.wire import Compare, KeyValue, RequestOp
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.job_summary import JobDays, JobSummary, Summarised
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.keys import RUN_RECORDS, Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.transaction_parts import Fence, Led, Seen, Transaction, nested, only_if, put_as_leader
 
 
 def trim(
-    keys: Keys, fence: Fence, occurrences: Sequence[Occurrence], *, forget_job: bool = False
+    keys: Keys, fence: Fence | None, occurrences: Sequence[Occurrence], *, forget_job: bool = False
 ) -> Transaction[bool]:
     """Delete the records of up to 60 ended runs of one job, and its summary if the job is to be forgotten.
 
@@ -24,12 +24,16 @@ def trim(
     # When an operator removes a schedule, a copy stays under removed/<job> for the runs that are still open.
     unused = nested((nothing_open,), (delete_op(keys.removed(job)),))
     return only_if(
-        (fence.holds(),),
-        *(delete_op(keys.done(each)) for each in occurrences),
-        *(delete_prefix_op(keys.attempts(each)) for each in occurrences),
+        (fence.holds(),) if fence else (),
+        *(_delete_run(keys, each) for each in occurrences),
         *((delete_op(keys.summary(job)), delete_op(keys.days(job))) if forget_job else ()),
         unused,
     )
+
+
+def _delete_run(keys: Keys, run: Occurrence) -> RequestOp:
+    # A stamp ends in Z, so it is no prefix of another. Nested operations do not add up to etcd's limit.
+    return nested((), tuple(delete_prefix_op(keys.key(part, run.job, run.stamp)) for part in RUN_RECORDS))
 
 
 def summarise(
@@ -44,16 +48,34 @@ def summarise(
 
     If that verdict is gone, the store was restored from an older backup, and nothing is written.
     """
-    return put_as_leader(
-        fence,
-        keys.summarised(),
-        Summarised(revision=int(newest.mod_revision)),
-        [compare_mod(keys.summarised(), seen.mod_revision), compare_mod(newest.key, newest.mod_revision)],
-        [
-            *(put_op(keys.summary(job), encode(each)) for job, each in summaries.items()),
-            *(put_op(keys.days(job), encode(each)) for job, each in days.items()),
-        ],
-    )
+    mark = Summarised(revision=int(newest.mod_revision))
+    unchanged, writes = _counted_as_seen(keys, seen, newest), _put_summaries(keys, summaries, days)
+    return put_as_leader(fence, keys.summarised(), mark, unchanged, writes)
+
+
+def summarise_on_host(
+    keys: Keys,
+    seen: Seen[Summarised],
+    newest: KeyValue,
+    summaries: Mapping[str, JobSummary],
+    days: Mapping[str, JobDays],
+) -> Transaction[bool]:
+    """Replace summaries as `summarise` does, in a process that is no leading beat."""
+    mark = put_op(keys.summarised(), encode(Summarised(revision=int(newest.mod_revision))))
+    return only_if(_counted_as_seen(keys, seen, newest), mark, *_put_summaries(keys, summaries, days))
+
+
+def _counted_as_seen(keys: Keys, seen: Seen[Summarised], newest: KeyValue) -> list[Compare]:
+    return [compare_mod(keys.summarised(), seen.mod_revision), compare_mod(newest.key, newest.mod_revision)]
+
+
+def _put_summaries(
+    keys: Keys, summaries: Mapping[str, JobSummary], days: Mapping[str, JobDays]
+) -> list[RequestOp]:
+    return [
+        *(put_op(keys.summary(job), encode(each)) for job, each in summaries.items()),
+        *(put_op(keys.days(job), encode(each)) for job, each in days.items()),
+    ]
 
 
 def forget(fence: Fence, entries: Sequence[bytes]) -> Transaction[bool]:

@@ -13,6 +13,10 @@ from jobguard.etcd import txn
 
 _TASK_IDS = uuid.UUID("6ba6d1f5-6d9f-5b0e-9a4f-0f2b5d8f4c11")
 
+RUN_RECORDS = ("done", "attempts", "checkpoints")
+"""The keys that a run leaves behind are <one of these>/<job>/<nominal>, or below that. They count against the
+history's budget, and are deleted together."""
+
 
 @dataclass(frozen=True, slots=True, order=True)
 class Occurrence:
@@ -165,6 +169,9 @@ class Keys:
 
     def summarised(self) -> bytes:
         return self.key("summarised")
+
+    def history(self) -> bytes:
+        return self.key("history")
 
     def event(self, id: str) -> bytes:
         return self.key("events", id)

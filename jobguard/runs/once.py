@@ -89,6 +89,11 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
         """The latest run that has begun, or was skipped."""
         return self.latest - _lead(self.fingerprint)
 
+    @property
+    def refuses_until(self) -> datetime:
+        """No run due until then can start. Only its verdict keeps a later run from starting again."""
+        return self.latest_run - _CLOCKS_APART
+
 
 def _lead(fingerprint: str) -> timedelta:
     """Return how far `latest` is ahead of the latest run, so that hosts of release 0.1.0 leave the job.
@@ -313,7 +318,7 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
         return Refuse(f"a Celery beat plans a job called {me.job.job!r}: choose another name")
     if me.seen:
         return Leave("it has ended")
-    if known and not me.again and me.nominal <= known.latest_run - _CLOCKS_APART:
+    if known and not me.again and me.nominal <= known.refuses_until:
         return Leave(f"a later run has begun, {stamp(known.latest_run)}")
     if now.control and now.control.skips(me.nominal) and not me.again:
         reason = f"the job was paused by {now.control.by}: {now.control.why}"

@@ -17,9 +17,9 @@ from apscheduler.schedulers.background import BackgroundScheduler
 import jobguard
 from jobguard import schedules
 from jobguard.apscheduler import Interrupted, OnceExecutor
-from jobguard.apscheduler.start import forget_ended_jobs
 from jobguard.client import Client
 from jobguard.errors import Unavailable
+from jobguard.history.one_offs import forget_ended_jobs
 from jobguard.observe.facts import schedules as stored
 from jobguard.observe.facts.runs import runs
 from jobguard.observe.health import overdue

@@ -58,6 +58,16 @@ def test_short_of_space_all_history_is_compacted_once_a_second_at_most() -> None
     assert retention.take(PRESSED_EVERY_S * 2, 702, 702, pressed=True) is None
 
 
+def test_above_half_of_the_quota_only_recent_history_stays() -> None:
+    retention = HistoryRetention(age_s=3600.0, revisions=1_000_000, crowded_s=60.0)
+    for second in range(150):
+        retention.note(float(second), 10 * second)
+    assert retention.take(150.0, 1500, -1, pressed=False) is None
+    retention.crowded = True
+    assert retention.take(150.0, 1500, -1, pressed=False) == 600
+    assert retention.take(151.0, 1510, 600, pressed=False) is None
+
+
 def test_a_new_leader_does_not_know_the_age_of_history_and_keeps_it() -> None:
     retention = HistoryRetention(age_s=60.0, revisions=0)
     retention.note(1000.0, 5000)

@@ -39,6 +39,7 @@ from jobguard.celery.beat.entries import Job, jobs, stored_entry
 from jobguard.celery.beat.heartbeat import Heartbeat
 from jobguard.celery.beat.ignored_settings import check, without_effect
 from jobguard.celery.beat.install_definitions import Definitions
+from jobguard.celery.beat.keep_budget import BudgetKeeper
 from jobguard.celery.beat.overdue_log import Standby
 from jobguard.celery.beat.plan_and_publish import Leader, OwnMessage, Sent
 from jobguard.celery.beat.recover_runs import Upkeep
@@ -152,6 +153,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._pulse = Pulse(self._settings.namespace)
         self._namespace_owner = NamespaceOwner(app, self._settings, self._own_jobs)
         self._leftovers = Leftovers(app, self._settings, lambda: self._term is not None)
+        self._budget = BudgetKeeper(self._settings, lambda: self._term is not None)
         self._loaded_at = boottime()
         self._registered: datetime | None = None
         self._schedule_filename = kwargs.get("schedule_filename")
@@ -399,6 +401,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             self._campaign = Campaign(self._settings, owner.before_leading, owner.is_unsure, source)
             self._standby = Standby(self._settings, lambda: self._term is not None, self._stand_back)
             self._standby.start()
+            self._budget.start()
             if self._settings.heartbeat:
                 self._heartbeat = Heartbeat(self._settings.heartbeat)
                 self._heartbeat.start()
@@ -436,6 +439,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         for sender in self._alarms:
             sender.close()
         self._leftovers.close()
+        self._budget.close()
         self._pulse.close()
         super().close()
 

@@ -245,8 +245,8 @@ def advice(members: Sequence[Member]) -> Iterator[str]:
         )
     if has_alarm(members, "NOSPACE"):
         yield (
-            "make room, because nothing is written until then: free the disk, delete keys, or raise "
-            "--quota-backend-bytes; the alarm goes by itself"
+            "make room, because nothing is written until then: jobguard cluster make-room deletes old "
+            "history. Or free the disk, or raise --quota-backend-bytes; the alarm goes by itself"
         )
     if has_alarm(members, "CORRUPT"):
         yield "the data of one member differs: remove the member that the alarm names, and add it again empty"
@@ -266,7 +266,10 @@ def etcd_advice(members: Sequence[Member], revision: int, *, serves: bool) -> It
     if not serves and not any(each.state == "leader" for each in members):
         yield "if most of them are lost for good, restore etcd from a snapshot: etcdutl snapshot restore"
     if has_alarm(members, "NOSPACE"):
-        yield f"make room, because nothing is written until then: {make_room(revision)}"
+        yield (
+            "make room, because nothing is written until then: jobguard cluster make-room. If jobguard's "
+            f"history is not the cause: {make_room(revision)}"
+        )
     if has_alarm(members, "CORRUPT"):
         yield "the data of one member differs: remove the member that the alarm names, and add it again empty"
     if len([each for each in members if not each.learner]) < 3:

@@ -53,6 +53,7 @@ def _member(node: Node) -> Iterator[str]:
     yield _counter("etcd_server_health_success", counts.healthy, "Answers of /health that were healthy.")
     yield _counter("etcd_server_health_failures", counts.unhealthy, "Answers of /health that were not.")
     yield _gauge("etcd_server_quota_backend_bytes", node.config.quota_backend_bytes, "The file's quota.")
+    yield _gauge("jobguard_quota_used_bytes", status.quota_used, "Bytes that count against the quota.")
     yield _info(
         "etcd_server_version", f'server_version="{ETCD_VERSION}"', "The etcd that this member is like."
     )

@@ -61,3 +61,4 @@ class NodeStatus:
     applied_index: int
     errors: tuple[str, ...]
     is_learner: bool
+    quota_used: int = 0  # bytes

@@ -1,6 +1,7 @@
 """Keep the space that this member takes within limits: old revisions, the Raft log, and keys and values.
 
-- Old revisions are compacted, by age and by number. The leader proposes that, so all members compact alike.
+- Old revisions are compacted, by age and by number, and early once half of the quota is used. The leader
+  proposes that, so all members compact alike.
 - Old log entries are forgotten. Each member does that by itself.
 - An alarm goes up when keys, values and their history take more space than this member may use. While it is
   on, the state machine of every member rejects writes that take more space.
@@ -30,6 +31,9 @@ log = logging.getLogger("jobguard_store.quota")
 NOTES = 60  # how many notes of time and revision are kept within the age limit
 SLACK = 10  # a tenth more revisions than may stay gather first, or each write would need a compaction
 PRESSED_EVERY_S = 1.0
+# Above this part of the quota, history stays only for so long as it would take to write the quota at this
+# speed, in bytes per second, and at most for a minute.
+CROWDED_AT, FAST_WRITES, CROWDED_S_MAX = 0.5, 8 << 20, 60.0
 
 # In bytes, about: what an entry's own objects take besides its data.
 ENTRY_WEIGHT = 200
@@ -51,15 +55,21 @@ class HistoryRetention:
     shorter.
     """
 
-    def __init__(self, age_s: float, revisions: int) -> None:
+    def __init__(self, age_s: float, revisions: int, crowded_s: float = CROWDED_S_MAX) -> None:
         self._age_s = age_s  # 0: no limit
         self._revisions = revisions  # how many may stay; 0: no limit
         self._notes: deque[tuple[float, int]] = deque()
         self._old = 0  # the newest revision that is known to be too old
         self._taken = 0
         self._pressed_at = float("-inf")
+        self.crowded = False  # whether this member uses more than CROWDED_AT of its quota
+        self._crowded_s = crowded_s
+        self._recent = (float("-inf"), 0)  # a time within the last `crowded_s`, and its revision
+        self._not_recent = 0  # a revision that is at least `crowded_s` old
 
     def note(self, now: float, revision: int) -> None:
+        if now - self._recent[0] >= self._crowded_s:
+            self._not_recent, self._recent = self._recent[1], (now, revision)
         if not self._age_s:
             return
         if not self._notes or now - self._notes[-1][0] >= self._age_s / NOTES:
@@ -73,7 +83,7 @@ class HistoryRetention:
         `revision` is the newest one, and `compacted` the last one that is compacted already. If `pressed`, a
         member is short of space, and all history may go.
         """
-        goal = self._old
+        goal = max(self._old, self._not_recent if self.crowded else 0)
         if self._revisions and revision - compacted > self._revisions + self._revisions // SLACK:
             goal = max(goal, revision - self._revisions)
         if pressed and now - self._pressed_at >= PRESSED_EVERY_S:
@@ -142,9 +152,13 @@ class Space:
     ) -> None:
         loaded = opened.loaded
         applied = loaded.entries[: loaded.applied_index - loaded.base.index]
-        self.history = HistoryRetention(config.auto_compaction_retention_s, config.auto_compaction_revisions)
+        crowded_s = min(max(config.quota_backend_bytes / FAST_WRITES, PRESSED_EVERY_S), CROWDED_S_MAX)
+        self.history = HistoryRetention(
+            config.auto_compaction_retention_s, config.auto_compaction_revisions, crowded_s
+        )
         self.log = LogTrimming(config.snapshot_count, loaded.base.index, applied)
         self.sizes = opened.database.sizes()
+        self.used = max(self.sizes.in_use - self.log.weight, 0)  # the bytes that count against the quota
         self._database = opened.database
         self._machine = loaded.machine
         self._raft = raft
@@ -169,7 +183,8 @@ class Space:
         self.sizes = await asyncio.to_thread(self._database.sizes)
         # Only keys, values and their history count. Free pages are given back to the file system. The Raft
         # log has a limit of its own, and would not shrink if a user deleted keys.
-        in_use = self.sizes.in_use - self.log.weight
+        self.used = in_use = max(self.sizes.in_use - self.log.weight, 0)
+        self.history.crowded = 0 < CROWDED_AT * self._quota < in_use
         change = self._alarm_change(in_use)
         if change is None or self._proposing:
             return

@@ -134,6 +134,7 @@ class Node:
         return NodeStatus(
             db_size=replica.space.sizes.total,
             db_size_in_use=replica.space.sizes.in_use,
+            quota_used=replica.space.used,
             leader=raft.leader,
             raft_index=raft.commit_index,
             raft_term=replica.durable_term,

@@ -24,7 +24,7 @@ from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.call_limits import Completed
-from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.job_summary import JobSummary, Summarised
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import Header
@@ -1098,7 +1098,8 @@ def ended(stage: Stage, minutes: Iterable[int], job: str = "work", **facts: Any)
     for minute in minutes:
         then = START - timedelta(minutes=minute)
         done = msgspec.structs.replace(record, nominal=then, **{"finished": then, **facts})
-        stage.client.put(stage.keys.done(done.occurrence), msgspec.json.encode(done))
+        revision = stage.client.put(stage.keys.done(done.occurrence), msgspec.json.encode(done)).revision
+    stage.client.put(stage.keys.summarised(), encode(Summarised(revision=int(revision))))
 
 
 def left(stage: Stage, job: str = "work") -> list[int]:

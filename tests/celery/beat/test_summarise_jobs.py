@@ -79,7 +79,7 @@ def test_each_verdict_is_counted_once_also_by_the_next_leader(stage: Stage) -> N
 def test_a_summary_that_cannot_be_written_makes_no_other_count_twice(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(summarise_jobs, "TOGETHER", 1)
+    monkeypatch.setattr("jobguard.history.summarise.TOGETHER", 1)
     summaries, write = Summaries(stage.term()), Summaries._write
     end(stage, ("a", 0))
     last = end(stage, ("b", 0))

@@ -63,6 +63,8 @@ class Store:
 
     def handle(self, path: str, body: bytes) -> tuple[int, bytes]:
         """Answer a request at this moment. Returns the HTTP status and the body."""
+        if path == "/metrics":  # this store has no quota
+            return 200, b"etcd_server_quota_backend_bytes 0\njobguard_quota_used_bytes 0\n"
         try:
             if not self.quorum and b'"serializable":true' not in body:
                 raise NoLeader

@@ -1,0 +1,95 @@
+"""Make a full store accept writes again, by deleting the history that exceeds the namespace's budget."""
+
+import time
+
+import msgspec
+
+from jobguard.client import Client
+from jobguard.errors import JobguardError, NotPermitted
+from jobguard.etcd.space import Space, compact, defragment, disarm, read_space, space_alarms
+from jobguard.history.budget import SHRUNK_TO, summarise_if_possible, weighed
+from jobguard.runs.history_budget import budget
+
+_ALARM_GOES_S = 10.0  # after our store has last shrunk
+_ROOMY = 0.9  # of the quota
+
+
+class Room(msgspec.Struct, frozen=True, kw_only=True):
+    """What `make_room` did. `unsummarised` of the deleted verdicts are missing from the jobs' statistics."""
+
+    deleted: int
+    unsummarised: int
+    used_bytes: int
+    quota_bytes: int
+
+
+class StillFull(JobguardError):
+    """The store still rejects writes. The text says what else to do."""
+
+
+def make_room(client: Client) -> Room:
+    """Shrink the history step by step, until the store accepts writes. Raises StillFull."""
+    space, deleted, unsummarised = _space(client), 0, 0
+    is_full = bool(space_alarms(client))
+    # Until old revisions are gone, it is not known how much the other data takes. A full store accepts no
+    # summaries, so the last resort is to delete successes that they do not count.
+    for others_count, last_resort in ((False, False), (True, False), (True, True)) if space.quota else ():
+        summarise_if_possible(client)
+        shrink = weighed(client)
+        shrink.unsummarised_too = last_resort
+        limit = budget(space.quota, int(space.used - shrink.size) if others_count else 0)
+        if shrink.size > limit:
+            shrink.to(SHRUNK_TO * limit)
+        deleted += shrink.deleted
+        unsummarised += shrink.deleted if last_resort else 0
+        if is_full and (shrink.deleted or not others_count):
+            is_full = not (_free_etcd(client) if space.is_etcd else _alarm_goes(client))
+        space = _space(client)
+        if not is_full:
+            break
+    if is_full:
+        raise StillFull(
+            f"The store is still full after {deleted} verdicts of the namespace {client.namespace} were "
+            "deleted. Run this command in its other namespaces, free the nodes' disks, or raise "
+            "--quota-backend-bytes"
+        )
+    return Room(deleted=deleted, unsummarised=unsummarised, used_bytes=space.used, quota_bytes=space.quota)
+
+
+def _space(client: Client) -> Space:
+    space = read_space(client)
+    if space is None:
+        raise JobguardError("The store's page /metrics does not show its quota: name a node, not a proxy")
+    return space
+
+
+def _alarm_goes(client: Client) -> bool:
+    """Wait while our store compacts, which it does by itself. Return whether its alarm has gone."""
+    least, until = _space(client).used, time.monotonic() + _ALARM_GOES_S
+    while space_alarms(client):
+        if time.monotonic() > until:
+            return False
+        time.sleep(0.2)
+        if (used := _space(client).used) < least:
+            least, until = used, time.monotonic() + _ALARM_GOES_S
+    return True
+
+
+def _free_etcd(client: Client) -> bool:
+    """Compact and defragment a real etcd, and clear its alarm if that made room. Return whether it did."""
+    # A member may announce a port for gRPC alone, so its address counts only if the caller named too few.
+    members = [each.clientURLs[0] for each in client.members() if each.clientURLs]
+    try:
+        compact(client, client.range(client.key(""), count_only=True).revision, wait=True)
+        for url in client.urls if len(client.urls) >= len(members) else members:
+            with client.at([url]) as node:
+                defragment(node)
+        space = _space(client)
+        if space.used > _ROOMY * space.quota:
+            return False
+        disarm(client)
+    except NotPermitted:
+        raise StillFull(
+            "Only root may free the space in etcd: run this command again with --username root"
+        ) from None
+    return True

@@ -1,0 +1,182 @@
+"""What goes first when the history exceeds its budget, and what never goes."""
+
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+
+from jobguard.client import Client, put_op
+from jobguard.history.budget import weighed
+from jobguard.history.one_offs import REMEMBERED, remove_finished
+from jobguard.history.summarise import catch_up
+from jobguard.operate.definition import Definition
+from jobguard.runs.history_budget import budget, weight
+from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.keys import Keys
+from jobguard.runs.once import OnceJob
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.schedule import Cursor
+from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind
+
+THEN = datetime(2020, 1, 1, tzinfo=UTC)
+MINUTE = timedelta(minutes=1)
+
+
+@pytest.fixture(params=PLUGINS_KINDS)
+def client(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) -> Iterator[Client]:
+    with Client(stores(request.param).endpoints, namespace=request.node.nodeid[-60:], timeout=30) as client:
+        yield client
+
+
+def ended(client: Client, job: str, minutes: range, verdict: Verdict = Verdict.RAN, **facts: Any) -> None:
+    """Write the verdicts and attempts of runs that were due so many minutes after THEN."""
+    keys, writes = Keys(client.namespace), []
+    for minute in minutes:
+        at = THEN + minute * MINUTE
+        done = Done(job=job, nominal=at, verdict=verdict, nonce="x", finished=at, **facts)
+        writes += [
+            put_op(keys.done(done.occurrence), encode(done)),
+            put_op(keys.attempt(done.occurrence, 1), "{}"),
+        ]
+    for position in range(0, len(writes), 100):
+        client.txn(success=writes[position : position + 100])
+
+
+def planned(client: Client, job: str, until: int = 10_000, *, once_at: int | None = None) -> None:
+    keys = Keys(client.namespace)
+    times = Definition(task="t", every_seconds=60)
+    if once_at is not None:
+        times = Definition(task="t", at=THEN + once_at * MINUTE)
+    client.put(keys.schedule(job), encode(times.record(job, by="ada", since=THEN)))
+    client.put(keys.cursor(job), encode(Cursor(nominal=THEN + until * MINUTE, nonce="x")))
+
+
+def left(client: Client, job: str, part: str = "done") -> list[int]:
+    keys = Keys(client.namespace)
+    return [
+        (keys.occurrence(kv.key).nominal - THEN) // MINUTE for kv in client.prefix(keys.prefix(part, job)).kvs
+    ]
+
+
+def names(client: Client, part: str) -> list[str]:
+    keys = Keys(client.namespace)
+    return [keys.parts(kv.key)[1] for kv in client.prefix(keys.prefix(part)).kvs]
+
+
+def shrunk(client: Client, to: float) -> None:
+    catch_up(client)
+    shrink = weighed(client)
+    shrink.to(to * shrink.size)
+
+
+@pytest.mark.parametrize("namespaces", [1, 2, 5, 40])
+def test_namespaces_that_share_a_store_leave_it_room(namespaces: int) -> None:
+    quota, sizes = 2 << 30, [0] * namespaces
+    for turn in range(100 * namespaces):
+        sizes[turn % namespaces] = budget(quota, sum(sizes) - sizes[turn % namespaces])
+    assert sum(sizes) < 0.96 * quota
+    assert max(sizes) <= quota / 4
+    assert min(sizes) > 0.9 * max(sizes)
+
+
+def test_the_weight_is_close_without_reading_everything(client: Client) -> None:
+    ended(client, "a", range(150))
+    ended(client, "a/b", range(70), output="x" * 2000)
+    for number in range(30):
+        ended(client, f"small {number}", range(2))
+    exact = sum(map(weight, client.prefix(Keys(client.namespace).prefix()).kvs))
+    shrink = weighed(client)
+    assert shrink.size == pytest.approx(exact, rel=0.02)
+    assert sorted(each.verdicts for each in shrink.jobs) == [*[2] * 30, 70, 150]
+
+
+def test_old_successes_of_the_largest_history_go_first(client: Client) -> None:
+    for job in ("often", "yearly"):
+        planned(client, job)
+    ended(client, "yearly", range(20))
+    ended(client, "often", range(5), Verdict.FAILED)
+    ended(client, "often", range(5, 6), trigger="manual")
+    ended(client, "often", range(6, 200))
+    shrunk(client, 0.5)
+    assert left(client, "yearly") == list(range(20))
+    often = left(client, "often")
+    assert 60 < len(often) <= 90
+    assert often == [*range(6), *range(206 - len(often), 200)] == left(client, "often", "attempts")
+
+
+def test_failures_go_only_when_no_old_success_is_left(client: Client) -> None:
+    for job in ("broken", "fine"):
+        planned(client, job)
+    ended(client, "broken", range(100), Verdict.FAILED)
+    ended(client, "fine", range(50))
+    shrunk(client, 0.8)
+    assert len(left(client, "broken")) == 100
+    shrunk(client, 0.5)
+    assert left(client, "fine") == list(range(40, 50))
+    assert 30 < len(left(client, "broken")) < 55
+
+
+def test_what_prevents_a_duplicate_or_is_not_summarised_never_goes(client: Client) -> None:
+    keys = Keys(client.namespace)
+    planned(client, "planned")
+    planned(client, "ran without the store", until=26)
+    record = Definition(task="t", every_seconds=60).record("cron", by="h1", since=THEN)
+    once = OnceJob(
+        **{name: getattr(record, name) for name in record.__struct_fields__}, latest=THEN + 29 * MINUTE
+    )
+    client.put(keys.once("cron"), encode(once))
+    client.put(keys.completed("a call"), "{}")
+    for job in ("planned", "ran without the store", "cron", "removed"):
+        ended(client, job, range(30))
+    catch_up(client)
+    ended(client, "uncounted", range(30))
+    weighed(client).to(0)
+    assert left(client, "planned") == [29]
+    assert left(client, "ran without the store") == [27, 28, 29]
+    assert left(client, "cron") == [28, 29]
+    assert left(client, "removed") == []
+    assert left(client, "uncounted") == list(range(30))
+    assert names(client, "completed") == ["a call"]
+    assert "removed" not in names(client, "summaries")
+    summary = client.get(keys.summary("cron"))
+    assert summary
+    assert decode(summary.value, JobSummary).ended == {"ran": 30}
+
+
+def test_a_large_audit_log_loses_its_oldest_entries(client: Client) -> None:
+    keys = Keys(client.namespace)
+    entries = [keys.audit(THEN + minute * MINUTE, "x") for minute in range(100)]
+    client.txn(success=[put_op(key, "x" * 1000) for key in entries])
+    shrunk(client, 0.81)
+    assert [kv.key for kv in client.prefix(keys.prefix("audit")).kvs] == entries[-20:]
+
+
+def test_a_one_off_is_removed_a_week_after_its_success(client: Client) -> None:
+    keys = Keys(client.namespace)
+    for job in ("ran", "failed", "imported", "started again", "only triggered"):
+        planned(client, job, until=0 if job == "only triggered" else 5, once_at=5)
+        ended(client, job, range(5, 6), Verdict.FAILED if job == "failed" else Verdict.RAN)
+    planned(client, "regular")
+    ended(client, "regular", range(1))
+    client.put(keys.imported("redbeat", "imported"), "{}")
+    client.put(keys.key("open", "started again", "2020-01-02T00:00:00.000001Z"), "{}")
+    remove_finished(client, THEN + REMEMBERED, REMEMBERED, 2 * REMEMBERED)
+    assert "ran" in names(client, "schedules")
+    remove_finished(client, THEN + REMEMBERED + 6 * MINUTE, REMEMBERED, 2 * REMEMBERED)
+    staying = ["failed", "imported", "only triggered", "regular", "started again"]
+    assert names(client, "schedules") == names(client, "cursors") == staying
+    assert left(client, "ran") == [5]
+
+
+def test_finished_one_offs_go_before_failures_do(client: Client) -> None:
+    planned(client, "broken")
+    ended(client, "broken", range(20), Verdict.FAILED)
+    for number in range(20):
+        planned(client, f"order {number}", once_at=number)
+        ended(client, f"order {number}", range(number, number + 1))
+    shrunk(client, 0.75)
+    assert names(client, "schedules") == ["broken"]
+    assert len(left(client, "broken")) == 20
+    assert (left(client, "order 0"), left(client, "order 19")) == ([], [19])
