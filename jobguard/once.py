@@ -25,7 +25,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 import msgspec
 
 from jobguard.blocks import Wait, check_arguments, refuse_generator
-from jobguard.celery.current import RUN, Run, within
+from jobguard.celery.current import RUN, HandedOver, Run, within
 from jobguard.errors import (
     Compacted,
     ConfigurationError,
@@ -54,8 +54,9 @@ from jobguard.jobs.host_times import (
     planned_time,
     step_before,
 )
+from jobguard.progress import StoredProgress
 from jobguard.runs import once
-from jobguard.runs.keys import Keys, stamp
+from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.masking import error_text, kept_text, masked
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import HOSTS
@@ -114,7 +115,13 @@ class Turn:
     """This process runs the job. Call `finish` when the work is done or has failed."""
 
     def __init__(
-        self, owner: "Once", me: once.Candidate, session: Session, token: int, warning: str = ""
+        self,
+        owner: "Once",
+        me: once.Candidate,
+        session: Session,
+        token: int,
+        warning: str = "",
+        found: once.Situation | None = None,
     ) -> None:
         self._owner = owner
         self._me = me
@@ -126,6 +133,18 @@ class Turn:
         """When the run was due, in UTC: the same on all hosts."""
         self.warning = warning
         """What is odd about this start, if anything."""
+        keys, last = Keys(owner.client.namespace), found and found.checkpoint
+        self.progress = StoredProgress(
+            client=owner.client,
+            keys=keys,
+            run=Occurrence(me.job.job, me.nominal),
+            claim=once.holder_key(keys, me.job.job),
+            token=token,
+            check=self.check,
+            lost=found.job.record.runs[0].lost if found and found.job else 0,
+            found=last.record if last else None,
+            revision=last.mod_revision if last else 0,
+        )
 
     @property
     def guard(self) -> Compare:
@@ -156,6 +175,7 @@ class Turn:
             fencing_token=self.fencing_token,
             cluster_id=self.cluster_id,
             check_held=self.check,
+            progress=self.progress,
         )
         outer = RUN.get(run)
         with within(RUN, run if isinstance(outer, _OwnRun) else outer):
@@ -219,6 +239,8 @@ class Once:
         """Its description, owner, runbook and `alert_after`, for its page and its alarms."""
         self.again = False
         """Whether the next `take` starts the run although it has ended, or the job is paused."""
+        self.start_over = False
+        """Whether a run that is started `again` ignores its last checkpoint."""
         self._zone_chosen = bool(zone)
         self._zone = zone or local_zone()
         check_arguments("once", name, ttl)
@@ -287,6 +309,9 @@ class Once:
                 awaited = inspect.iscoroutinefunction(call.func)
                 with turn.as_current(), nullcontext() if awaited else turn._stack_readable(sys._getframe()):
                     result = function()
+            except HandedOver:  # the Celery task around this call continues on another worker
+                turn.lose()
+                raise
             except BaseException as error:
                 retried = isinstance(error, Exception) and not wait.cancelled
                 final = isinstance(error, KeyboardInterrupt)
@@ -338,6 +363,9 @@ class Once:
     def _exit(self, failure: BaseException | None) -> None:
         turn, self._turn, self._start = self._turn, None, None
         assert turn
+        if isinstance(failure, HandedOver):
+            turn.lose()
+            return
         try:
             turn.finish(
                 error=error_text(failure) if failure else "", final=isinstance(failure, KeyboardInterrupt)
@@ -467,6 +495,7 @@ class Once:
             survived=start.survived,
             work=self._work,
             again=self.again,
+            start_over=self.start_over,
         )
 
     def _wait_for_turn(self, start: _Start, me: once.Candidate, session: Session, wait: Wait) -> Turn | Ended:
@@ -487,7 +516,7 @@ class Once:
                 if isinstance(step, once.Run):
                     start.former = me.nonce
                     me = replace(me, token=step.token, holder=now.holder_of(me.nominal) or holder)
-                    return Turn(self, me, session, step.token, self._oddity(start))
+                    return Turn(self, me, session, step.token, self._oddity(start), now)
                 start.stood_by |= now.holder_of(me.nominal) is not None
                 start.began = start.began or now.began(me.nominal)
                 start.other_work = now.other_work(me)

@@ -4,6 +4,8 @@
 
     def test_digest(jobguard_run):
         send_digest.apply()                     # in the task, jobguard.current() returns a run
+        assert jobguard_run.checkpoints == [1, 2, 3]
+        jobguard_run.given(last_checkpoint=2)   # as if an earlier attempt had come so far
         jobguard_run.lose()                     # from here on, the run's check() raises LockLost
 
     def test_import(jobguard_client):
@@ -13,19 +15,21 @@ Without pytest, use `node()` and `fake_run()`.
 """
 
 import itertools
+import json
 import os
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
 from threading import Event
+from typing import Any
 
 import pytest
 
@@ -33,6 +37,7 @@ from jobguard.celery import current
 from jobguard.celery.current import Run
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError, LockLost
+from jobguard.runs.checkpoints import Position
 
 _START_S = 60.0
 _tokens = itertools.count(1)  # as with a real store, a later run has a larger token
@@ -89,14 +94,44 @@ def _wait_until_it_serves(url: str, process: "subprocess.Popen[bytes]", log: Pat
                 return
 
 
+@dataclass(slots=True)
+class _FakeProgress:
+    check: Callable[[], None] = lambda: None
+    stored: list[Any] = field(default_factory=list)
+    earlier: str = "null"  # JSON, so that the body gets a copy of its own
+    succeeded: datetime | None = None
+
+    def checkpoint(self, value: object, done: int | None, total: int | None) -> None:
+        position = Position.of(value, done, total)
+        self.check()
+        self.stored.append(json.loads(position.value))
+
+    def last_checkpoint(self) -> Any:
+        return json.loads(self.earlier)
+
+    def last_success(self) -> datetime | None:
+        return self.succeeded
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FakeRun(Run):
     """A run that exists in no store, for a task body that a test calls itself."""
 
     _lost: Event = field(default_factory=Event, repr=False)
+    progress: _FakeProgress = field(default_factory=_FakeProgress, repr=False, compare=False)
+
+    @property
+    def checkpoints(self) -> list[Any]:
+        """The values that bodies have passed to `checkpoint`, in order."""
+        return self.progress.stored
+
+    def given(self, *, last_checkpoint: object = None, last_success: datetime | None = None) -> None:
+        """Set what bodies read from now on, as if an earlier attempt and an earlier run had left it."""
+        self.progress.earlier = Position.of(last_checkpoint, None, None).value
+        self.progress.succeeded = last_success
 
     def lose(self) -> None:
-        """Make `check()` raise LockLost from now on, as if another worker had taken over the run."""
+        """Make `check` and `checkpoint` raise LockLost, as if another worker had taken over the run."""
         self._lost.set()
 
 
@@ -126,6 +161,7 @@ def fake_run(
         cluster_id=1,
         check_held=check_held,
         _lost=lost,
+        progress=_FakeProgress(check_held),
     )
     held = current.Held(
         name=job, fencing_token=run.fencing_token, cluster_id=run.cluster_id, check_held=check_held

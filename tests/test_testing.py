@@ -117,3 +117,21 @@ def test_the_fixtures_in_a_project_of_their_own(tmp_path: Path) -> None:
         check=False,
     )
     assert "3 passed" in done.stdout, done.stdout + done.stderr
+
+
+def test_a_body_stores_checkpoints_and_resumes_where_the_test_says() -> None:
+    def body() -> object:
+        run = jobguard.current()
+        for step in range((run.last_checkpoint or 0) + 1, 4):
+            run.checkpoint(step)
+        return run.last_success
+
+    with fake_run() as run:
+        assert (body(), run.checkpoints) == (None, [1, 2, 3])
+        run.given(last_checkpoint=2, last_success=run.nominal_time)
+        assert (body(), run.checkpoints) == (run.nominal_time, [1, 2, 3, 3])
+        with pytest.raises(jobguard.ConfigurationError, match="must be JSON"):
+            run.checkpoint(run.nominal_time)
+        run.lose()
+        with pytest.raises(jobguard.LockLost):
+            body()

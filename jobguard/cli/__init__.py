@@ -14,6 +14,7 @@ import click
 # For each command: its module, or None if an extra brings the command, and its line in `jobguard --help`.
 COMMANDS = {
     "acknowledge": ("jobguard.cli.notify", "Say that you are on a problem, so its alarm is not repeated."),
+    "checkpoint": ("jobguard.cli.checkpoint", "Store how far a command of `run --once` has come."),
     "cluster": ("jobguard.cli.cluster", "Show whether the store is well, and change its members."),
     "config": ("jobguard.cli.config", "Read, set and watch the live configuration."),
     "demo": (None, "Start a store, beats, workers and the web UI, kill some of them, and watch the runs."),

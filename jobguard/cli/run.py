@@ -65,6 +65,7 @@ def _read_timeout(ctx: click.Context, parameter: click.Parameter, text: str | No
 @click.option("--zone", help="The time zone of these times, such as Europe/Berlin. [default: this host's]")
 @click.option("--tries", type=click.IntRange(1), help="How often to try a run that fails. [default: 1]")
 @click.option("--again", is_flag=True, help="Start the latest run again, although it has ended.")
+@click.option("--start-over", is_flag=True, help="With --again: do not resume at its last checkpoint.")
 @click.option("--no-wait", is_flag=True, help="Do not stand by while another host runs the job.")
 @click.option("--lock", metavar="NAME", help="Or run while this lock is held, so one at a time.")
 @click.option(
@@ -105,6 +106,7 @@ def run(
     zone: str | None,
     tries: int | None,
     again: bool,
+    start_over: bool,
     no_wait: bool,
     lock: str | None,
     wait: float,
@@ -131,6 +133,8 @@ def run(
         raise click.UsageError("--description, --owner, --runbook and --alert-after belong to --once")
     if once and ((cron is None) == (every is None) or not (cron or every)):
         raise click.UsageError("say when: choose either --cron or --every, and leave it not empty")
+    if start_over and not again:
+        raise click.UsageError("--start-over belongs to --again")
     if once and 0 < wait < math.inf:
         raise click.UsageError("with --once, --wait takes no time")
     # A renewal that fails is repeated, so it does not concern those who read the command's output.
@@ -154,9 +158,9 @@ def run(
                     tries=tries or 1,
                     ttl=ttl,
                 )
-                job.command, job.again = readable(shlex.join(command)), again
                 job.about = about.checked()
-                ended = run_once(foreground, command, job, unguarded=unguarded)
+                job.command, job.again, job.start_over = readable(shlex.join(command)), again, start_over
+                ended = run_once(foreground, command, job, options, unguarded=unguarded)
     except JobguardError as error:
         say(why(error))
         sys.exit(OUR_FAILURE)

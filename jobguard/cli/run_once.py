@@ -5,11 +5,12 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from threading import Timer
 
+from jobguard.cli import checkpoint
 from jobguard.cli.foreground_command import (
     CUT_SHORT,
     OUR_FAILURE,
@@ -33,10 +34,18 @@ _PAUSE_S = 0.5
 _SILENT_S = 5.0
 
 
-def run_once(foreground: Foreground, command: Sequence[str], job: Once, *, unguarded: bool) -> CommandEnded:
+def run_once(
+    foreground: Foreground,
+    command: Sequence[str],
+    job: Once,
+    store: Mapping[str, str | None],
+    *,
+    unguarded: bool,
+) -> CommandEnded:
     """Run the command if it is this host's turn. Returns exit code 0 if another start has the work.
 
-    `unguarded` says to run it if the store does not answer, although other hosts may do the same.
+    `store` has the options that say where the store is. `unguarded` says to run the command if the store does
+    not answer, although other hosts may do the same.
     """
     try:
         found = job.take()
@@ -44,13 +53,13 @@ def run_once(foreground: Foreground, command: Sequence[str], job: Once, *, ungua
         if not unguarded:
             raise
         say(f"the command runs, perhaps on other hosts, too, as --if-unavailable says: {why(error)}")
-        ended = foreground.run(command, _environment(job, None), until=lambda: math.inf, ttl=job.ttl)
+        ended = foreground.run(command, _environment(job, None, store), until=lambda: math.inf, ttl=job.ttl)
         return _cut_short(ended) if ended.cut_short else ended
     failed = None
     while isinstance(found, Turn):
         if found.warning and not failed:
             say(found.warning)
-        ended = _run(foreground, command, job, found)
+        ended = _run(foreground, command, _environment(job, found, store), found)
         if ended.stopped:
             lost = found.session.why_lost
             say(f"the command was stopped: {f'its lease is lost: {lost}' if lost else ended.stopped}")
@@ -108,15 +117,15 @@ def _cut_short(ended: CommandEnded) -> CommandEnded:
     return replace(ended, exit_code=OUR_FAILURE, signal=0)
 
 
-def _run(foreground: Foreground, command: Sequence[str], job: Once, turn: Turn) -> CommandEnded:
+def _run(foreground: Foreground, command: Sequence[str], env: dict[str, str], turn: Turn) -> CommandEnded:
     session = turn.session
-    env = _environment(job, turn)
     return foreground.run(command, env, until=lambda: session.deadline, ttl=session.ttl, tail=_OUTPUT_KEPT)
 
 
-def _environment(job: Once, turn: Turn | None) -> dict[str, str]:
+def _environment(job: Once, turn: Turn | None, store: Mapping[str, str | None]) -> dict[str, str]:
     planned = turn.planned if turn else job.due()
-    return environment(turn, JOBGUARD_ONCE=job.name, JOBGUARD_PLANNED=f"{planned:%Y-%m-%dT%H:%M:%SZ}")
+    named = {"JOBGUARD_ONCE": job.name, "JOBGUARD_PLANNED": f"{planned:%Y-%m-%dT%H:%M:%SZ}"}
+    return environment(turn, **named, **checkpoint.variables(turn, store))
 
 
 def _failure(command: Sequence[str], ended: CommandEnded) -> str:

@@ -162,12 +162,14 @@ def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, t
 @click.option(
     "--confirm", type=click.IntRange(1), metavar="COUNT", help="Start them, if there are still this many."
 )
+@click.option("--start-over", is_flag=True, help="Do not resume at the last checkpoint.")
 @REASON
 def again(
     call: Invocation,
     job: str | None,
     due: datetime | None,
     confirm: int | None,
+    start_over: bool,
     reason: str,
     verdict: tuple[str, ...],
     **filters: Any,
@@ -177,19 +179,21 @@ def again(
     With JOB, its latest run starts again, or the run that was due at DUE. Without JOB, all jobs are meant
     whose latest run ended badly. They are only listed until you --confirm their number.
 
-    A run keeps its planned time, so a task that works on that time does the same work. It may have done a
-    part of that already.
+    A run keeps its planned time, so a task that works on that time does the same work. A resumable run
+    continues at its last checkpoint. Any other run repeats the work that it has done already.
     """
     wanted = Wanted(verdict=list(verdict), **filters)
     if job:
         if confirm or wanted != Wanted():
             raise click.UsageError("the options to find runs go without JOB")
         which = run_id(Occurrence(job, due)) if due else _latest_bad_run(call, job)
-        started = repeat_of(call.client, which, actor=by_cli(reason))
+        started = repeat_of(call.client, which, actor=by_cli(reason), start_over=start_over)
         answer = {"job": job, "nominal_time": started.nominal, "run_id": run_id(started)}
-        call.answer(answer, lambda: click.echo(f"{job} runs again, as the run of {started.stamp}."))
+        last = observe.run(call.client, run_id(started)).progress
+        resumes = f" It resumes where it stopped, {last.text}." if last and last.resumable else ""
+        call.answer(answer, lambda: click.echo(f"{job} runs again, as the run of {started.stamp}.{resumes}"))
     elif confirm:
-        runs = run_all_again(call.client, wanted, count=confirm, actor=by_cli(reason))
+        runs = run_all_again(call.client, wanted, count=confirm, actor=by_cli(reason), start_over=start_over)
         new = [{"job": each.job, "nominal_time": each.nominal, "run_id": run_id(each)} for each in runs]
         call.answer({"started": new}, lambda: click.echo(f"{len(runs)} runs start again now."))
     else:

@@ -23,8 +23,8 @@ app = Celery("jobguard_demo", broker=os.environ.get("JOBGUARD_DEMO_BROKER", "red
 app.conf.beat_schedule = {
     "digest": {"task": "send_digest", "schedule": float(os.environ.get("JOBGUARD_DEMO_PERIOD", "10"))}
 }
-# The digest fences its writes. So a lost run may be repeated, and two runs may overlap. Every run of the last
-# minute is caught up, however long no beat led.
+# The digest fences its writes. So two runs may overlap, and a run may be repeated even if it is lost before
+# its first checkpoint. Every run of the last minute is caught up, however long no beat led.
 app.conf.jobguard_jobs = {
     "digest": {"on_lost": {"rerun": 5}, "overlap": "allow", "catch_up": {"all": 10}, "start_deadline": 60}
 }
@@ -37,18 +37,15 @@ jobguard.install(app)
 
 @app.task(name="send_digest")  # type: ignore[untyped-decorator]
 def send_digest() -> int:
-    """Send this run's digest to each recipient who has not had it yet. Return how many these were."""
+    """Send this run's digest to each recipient, and resume after a crash. Return how many were left."""
     run = jobguard.current()
     occurrence = f"{run.job} {run.nominal_time:%H:%M:%S}"
-    # The fence comes before the first read. From here on, an earlier attempt that still runs somewhere cannot
-    # send an e-mail between our reading and our sending.
-    with outbox_engine().begin() as tx:
-        fence(tx, f"outbox/{occurrence}", run)
-        done = {email.recipient for email in outbox.sent(tx, occurrence)}
-    for recipient in outbox.RECIPIENTS:
-        if recipient not in done:
-            deliver(run, occurrence, recipient)
-    return len(outbox.RECIPIENTS) - len(done)
+    left = [recipient for recipient in outbox.RECIPIENTS if recipient > (run.last_checkpoint or "")]
+    total = len(outbox.RECIPIENTS)
+    for done, recipient in enumerate(left, start=total - len(left) + 1):
+        deliver(run, occurrence, recipient)
+        run.checkpoint(recipient, done=done, total=total)
+    return len(left)
 
 
 def deliver(run: "jobguard.Run", occurrence: str, recipient: str) -> None:
@@ -56,6 +53,10 @@ def deliver(run: "jobguard.Run", occurrence: str, recipient: str) -> None:
     time.sleep(float(os.environ.get("JOBGUARD_DEMO_SECONDS_PER_EMAIL", "0.5")))
     with outbox_engine().begin() as tx:
         fence(tx, f"outbox/{occurrence}", run)
+        # The attempt before may have died between its last e-mail and the checkpoint. Only the last e-mail is
+        # looked at, so a run that started from the beginning would show in the outbox.
+        if recipient in [email.recipient for email in outbox.sent(tx, occurrence)[-1:]]:
+            return
         outbox.send(
             tx,
             outbox.Email(

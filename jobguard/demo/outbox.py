@@ -24,6 +24,7 @@ from sqlalchemy import (
     select,
 )
 
+# In alphabetical order, because the digest's checkpoint is the last address.
 RECIPIENTS = ("ada@example.org", "barbara@example.org", "edsger@example.org", "grace@example.org")
 FIRST_SENDER = "digest@example.org"
 

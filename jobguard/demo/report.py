@@ -18,7 +18,7 @@ from jobguard.errors import JobguardError
 from jobguard.etcd.wire import Event, KeyValue
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Active, Attempt, Done, Open
+from jobguard.runs.records.run import Active, Attempt, Checkpoint, Done, Open
 from jobguard.runs.records.worker import RejectedDelivery
 from jobguard.watch import Watch
 
@@ -83,6 +83,10 @@ class LiveReport:
                 return self._claimed(decode(event.kv.value, Active), event.kv)
             case "attempts":
                 return _attempt_ended(self._keys, event.kv)
+            case "checkpoints":
+                last = decode(event.kv.value, Checkpoint)
+                run = title(self._keys.occurrence(event.kv.key))
+                return f"{run}  checkpoint {last.value}, {last.done} of {last.total}"
             case "done":
                 return _run_ended(decode(event.kv.value, Done))
             case "refusals":
@@ -113,7 +117,7 @@ def _opened(record: Open, kv: KeyValue) -> str | None:
     if kv.create_revision == kv.mod_revision:
         return f"{title(record.occurrence)}  planned"
     if record.published == 0 and not record.planner:
-        return f"{title(record.occurrence)}  attempt {record.n} is planned, because the one before was lost"
+        return f"{title(record.occurrence)}  attempt {record.n} is planned"
     return None
 
 

@@ -120,13 +120,15 @@ class Scenario:
         worker = self.system.name_of(active.pid)
         if worker not in WORKERS:
             raise DemoError(f"pid {active.pid} claims to run the digest and is none of our workers")
-        with outbox.reading(self.system.folder / "outbox.sqlite") as tx:
-            sent = len(outbox.sent(tx, title(occurrence)))
-        self.kill(worker, f"{title(occurrence)} had sent {sent} of {len(RECIPIENTS)} e-mails")
+        self.kill(worker, f"it was running {title(occurrence)}")
+        last = self.until(lambda: self.progress(occurrence), "its last checkpoint")
+        self.say(f"        its last checkpoint is {last.checkpoint}, {last.text}")
         done = self.until(
             lambda: self.verdict(occurrence), f"{title(occurrence)} to be run by another worker"
         )
-        self.say(f"        {title(occurrence)} was finished by {done.worker} as attempt {done.n}")
+        with outbox.reading(self.system.folder / "outbox.sqlite") as tx:
+            rest = [each.recipient for each in outbox.sent(tx, title(occurrence)) if each.attempt == done.n]
+        self.say(f"        {done.worker} resumed it as attempt {done.n}, and sent only to {', '.join(rest)}")
         self.restart_killed_process()
 
     def kill_the_leading_beat(self) -> None:
@@ -196,11 +198,12 @@ class Scenario:
     def half_sent(self) -> tuple[Occurrence, Active] | None:
         for kv in self.client.prefix(self.keys.prefix("active", JOB)).kvs:
             occurrence = self.keys.occurrence(kv.key)
-            with outbox.reading(self.system.folder / "outbox.sqlite") as tx:
-                sent = len(outbox.sent(tx, title(occurrence)))
-            if 0 < sent < len(RECIPIENTS) - 1:
+            if (last := self.progress(occurrence)) and last.done == len(RECIPIENTS) // 2:
                 return occurrence, decode(kv.value, Active)
         return None
+
+    def progress(self, occurrence: Occurrence) -> observe.RunProgress | None:
+        return observe.run(self.client, observe.run_id(occurrence)).progress
 
     def verdict(self, occurrence: Occurrence) -> Done | None:
         kv = self.client.get(self.keys.done(occurrence))

@@ -1,7 +1,8 @@
 """Start runs again that have ended, for example after their tasks have failed.
 
 The new run has the planned time of the old one, plus a microsecond. So a task that works on its planned time
-does the same work, and if two operators start the same run again, it starts once.
+does the same work, and if two operators start the same run again, it starts once. It gets a copy of the old
+run's checkpoint, unless the operator chooses to start over.
 """
 
 from contextlib import suppress
@@ -11,7 +12,7 @@ from typing import Annotated
 import msgspec
 
 from jobguard.client import Client
-from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, put_op
+from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, get_op, put_op
 from jobguard.observe.consistent_reads import NotFound
 from jobguard.observe.facts.runs import WENT_WRONG, occurrence_of
 from jobguard.observe.facts.schedules import defined
@@ -22,6 +23,8 @@ from jobguard.operate.manual_run import started_by_hand
 from jobguard.operate.requests_once import Once
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.run import Checkpoint, Done, Verdict
+from jobguard.runs.transaction_parts import first, see
 
 AT_ONCE = 200
 """How many runs one request starts at most, because each takes a transaction."""
@@ -108,7 +111,7 @@ def bad_runs(client: Client, wanted: Wanted, *, stale: bool = False) -> BadRuns:
 
 
 def run_all_again(
-    client: Client, wanted: Wanted, *, count: int, actor: Actor, key: str = ""
+    client: Client, wanted: Wanted, *, count: int, actor: Actor, key: str = "", start_over: bool = False
 ) -> list[Occurrence]:
     """Start the runs again that `bad_runs` finds, and return the new ones.
 
@@ -122,17 +125,17 @@ def run_all_again(
             raise NotConfirmed(f"{found.count} runs can start again now, and {count} were confirmed")
         return [each.run_id for each in found.runs]
 
-    once = Once(client, key, f"run again {wanted} {actor.reason}")
+    once = Once(client, key, f"run again {wanted} {actor.reason}{' from scratch' * start_over}")
     started = []
     for run_id in once.same_runs(find):
         with suppress(NotFound):  # the job was removed meanwhile
-            started.append(repeat_of(client, run_id, actor=actor))
+            started.append(repeat_of(client, run_id, actor=actor, start_over=start_over))
     return started
 
 
-def repeat_of(client: Client, run_id: str, *, actor: Actor) -> Occurrence:
+def repeat_of(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:
     """Start a run again, or return the run that repeats it already. Raises NotFound if it is not known."""
-    if started := run_again(client, run_id, actor=actor):
+    if started := run_again(client, run_id, actor=actor, start_over=start_over):
         return started
     keys, repeat = Keys(client.namespace), _repeat(occurrence_of(run_id))
     if client.get(keys.open(repeat)) or client.get(keys.done(repeat)):
@@ -140,11 +143,11 @@ def repeat_of(client: Client, run_id: str, *, actor: Actor) -> Occurrence:
     raise NotFound("this run has not ended yet, or is not known any more")
 
 
-def run_again(client: Client, run_id: str, *, actor: Actor) -> Occurrence | None:
+def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence | None:
     """Plan an ended run once more, with the present schedule of its job, even if the job is paused.
 
-    Return None if the run was started again before, or is not known any more. Raises NotFound if the job is
-    gone.
+    A resumable run continues at its last checkpoint, unless it is to `start_over`. Return None if the run was
+    started again before, or is not known any more. Raises NotFound if the job is gone.
     """
     keys, before = Keys(client.namespace), occurrence_of(run_id)
     while True:
@@ -159,12 +162,27 @@ def run_again(client: Client, run_id: str, *, actor: Actor) -> Occurrence | None
             compare_absent(keys.open(after)),
             compare_absent(keys.done(after)),
         ]
-        audit = actor.audit("run again", f"schedule {before.job}", before=before.stamp, after=after.stamp)
-        if commit(client, audit, [unchanged, *seen], [put_op(keys.open(after), encode(opened))]):
+        writes, how = [put_op(keys.open(after), encode(opened))], ""
+        if not start_over and (last := _resumable(client, keys, before)):
+            writes.append(put_op(keys.checkpoint(after), encode(msgspec.structs.replace(last, lost=0))))
+            how = ", from its last checkpoint"
+        audit = actor.audit(
+            "run again", f"schedule {before.job}", before=before.stamp, after=after.stamp + how
+        )
+        if commit(client, audit, [unchanged, *seen], writes):
             return after
         if client.txn(seen).succeeded:
             continue  # the schedule was changed meanwhile
         return None
+
+
+def _resumable(client: Client, keys: Keys, run: Occurrence) -> Checkpoint | None:
+    """Return the checkpoint at which a run that has ended without success can be resumed."""
+    answer = client.txn(success=(get_op(keys.done(run)), get_op(keys.checkpoint(run))))
+    done, last = see(first(answer, 0), Done), see(first(answer, 1), Checkpoint)
+    if done and last and last.record.resumable and done.record.verdict is not Verdict.RAN:
+        return last.record
+    return None
 
 
 def _repeat(run: Occurrence) -> Occurrence:

@@ -34,9 +34,10 @@ from jobguard.host.struct_types import structs_in, study
 from jobguard.jobs.times import FromMidnight, times_of, upcoming
 from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import Record, encode
-from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.run import Checkpoint, Done, Verdict
 from jobguard.runs.records.schedule import Control, StoredSchedule
-from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
+from jobguard.runs.recovery import RESUMES_MAX
+from jobguard.runs.transaction_parts import Ops, Seen, Transaction, first, kvs, only_if, see
 
 LOST_MAX = 3
 """How many hosts may die one after the other while they have a run. The run may be what kills them."""
@@ -71,10 +72,10 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """How many hosts have lost this run, if no process has it now."""
         return self.lost + (self.holder != "" and not self.gave_up)
 
-    @property
-    def is_given_up(self) -> bool:
-        """Whether the run has cost too many hosts, if no process has it now."""
-        return self.lost_by_now - self.survived > LOST_MAX or self.lost_by_now > STOPPED_MAX
+    def is_given_up(self, checkpoint: Checkpoint | None) -> bool:
+        """Whether the run has cost too many hosts since it last made progress, if no process has it now."""
+        in_vain = self.lost_by_now - (checkpoint.lost if checkpoint and checkpoint.resumable else 0)
+        return in_vain - self.survived > LOST_MAX or in_vain > STOPPED_MAX or self.lost_by_now > RESUMES_MAX
 
 
 class OnceJob(StoredSchedule, frozen=True, kw_only=True):
@@ -139,6 +140,7 @@ class Candidate:
     former: str = ""  # the nonce of its try before, which failed
     survived: bool = False  # it had the run, stopped its work because the lease was lost, and has come back
     again: bool = False  # start the run although it has a verdict
+    start_over: bool = False  # and do not resume at its checkpoint
     token: int = 0  # while it has the run
     work: str = ""  # as in OnceRun
 
@@ -162,6 +164,7 @@ class Situation:
     done: Done | None = None
     is_planned: bool = False  # a beat plans a job of this name
     control: Control | None = None
+    checkpoint: Seen[Checkpoint] | None = None
 
     def has_open(self, nominal: datetime) -> bool:
         return self.job is not None and any(run.nominal == nominal for run in self.job.record.runs)
@@ -261,12 +264,14 @@ def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
             done.record if (done := see(first(answer, 3), Done)) else None,
             first(answer, 4) is not None,
             control.record if (control := see(first(answer, 5), Control)) else None,
+            see(first(answer, 6), Checkpoint),
         )
 
     asked = [keys.once(job), holder_key(keys, job), keys.done(Occurrence(job, nominal)), keys.schedule(job)]
     runs, holder, done, planned = map(get_op, asked)
     waiting = get_prefix_op(keys.prefix("once-hosts", job, "waiting"))
-    return Transaction((), (runs, holder, waiting, done, planned, get_op(keys.control(job))), (), situation)
+    control, checkpoint = get_op(keys.control(job)), get_op(keys.checkpoint(Occurrence(job, nominal)))
+    return Transaction((), (runs, holder, waiting, done, planned, control, checkpoint), (), situation)
 
 
 def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
@@ -326,12 +331,12 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
     if known is None or not known.runs:
         if now.holder:  # a restored backup has it, until its lease ends
             return Wait(now.holder.record)
-        return Write(_take(keys, now, _admitted(known, me), me))
+        return Write(_take(keys, now, _admitted(known, me), me, *_from_scratch(keys, now, me)))
     head = known.runs[0]
     if not now.holder and not _awaited(now, head):
         return Write(_end_as_lost(keys, now, known, me))
     if me.queues:
-        return Write(_change(keys, now, _admitted(known, me)))
+        return Write(_change(keys, now, _admitted(known, me), *_from_scratch(keys, now, me)))
     where = f"running on {now.holder.record.where}" if now.holder else "waiting for another host"
     reason = f"{stamp(head.nominal)} is {where}"
     if me.again:
@@ -366,6 +371,12 @@ def _admitted(known: OnceJob | None, me: Candidate) -> OnceJob:
     return msgspec.structs.replace(_with_my_times(known, me), runs=runs)
 
 
+def _from_scratch(keys: Keys, now: Situation, me: Candidate) -> Ops:
+    """Delete the checkpoint of a run that is opened, unless it has ended badly and is to be resumed."""
+    resumes = now.done is not None and now.done.verdict is not Verdict.RAN and not me.start_over
+    return () if resumes else (delete_op(keys.checkpoint(Occurrence(me.job.job, me.nominal))),)
+
+
 def _with_my_times(known: OnceJob | None, me: Candidate) -> OnceJob:
     """Return the job's record with this process's times and command, since its crontab may be newer."""
     latest = max(known.latest_run if known else me.nominal, me.nominal) + _lead(me.job.fingerprint)
@@ -395,28 +406,36 @@ def _change(keys: Keys, now: Situation, job: OnceJob, *more: RequestOp) -> Trans
     return only_if(_unchanged(keys, now, job.job), put_op(keys.once(job.job), encode(job)), *more)
 
 
-def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate) -> Transaction[bool]:
+def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: RequestOp) -> Transaction[bool]:
     """Take the first run, or end it as lost if it has cost too many hosts."""
     job = _with_survivor(now, job, me)
     run = job.runs[0]
-    if run.is_given_up:
+    if _is_given_up(now, run, me):
         return _end_as_lost(keys, now, job, me)
     ours = msgspec.structs.replace(run, holder=me.nonce, gave_up=False, lost=run.lost_by_now)
     holder = msgspec.structs.replace(me.holder, n=ours.tries + 1)
+    # Only the latest run can be started again. So a job keeps one checkpoint, and needs no beat to trim them.
+    every, own = keys.prefix("checkpoints", job.job), keys.checkpoint(Occurrence(job.job, run.nominal))
     return _change(
         keys,
         now,
         msgspec.structs.replace(job, runs=(ours, *job.runs[1:])),
         put_op(holder_key(keys, job.job), encode(holder), me.lease),
         delete_op(_waiting(keys, me)),
+        delete_op(every, own),
+        *more,
     )
+
+
+def _is_given_up(now: Situation, run: OnceRun, me: Candidate) -> bool:
+    return run.is_given_up(now.checkpoint.record if now.checkpoint and run.nominal == me.nominal else None)
 
 
 def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> Transaction[bool]:
     """End the first run, which no process has. No process may wait for it, unless it has cost many hosts."""
     run = known.runs[0]
     lost, verdict = run.lost_by_now, Verdict.LOST
-    if run.is_given_up:
+    if is_given_up := _is_given_up(now, run, me):
         reason = f"{lost} hosts died or lost their lease while they had it"
     elif run.gave_up:
         verdict, reason = Verdict.FAILED, "no host was left to try again"
@@ -427,7 +446,7 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
     how = {"reason": reason, "n": run.tries + 1, "lost": lost, "error": run.error}
     done = _put_verdict(keys, me.job, run.nominal, verdict, me.nonce, me.holder.since, **how)
     ended = _change(keys, now, msgspec.structs.replace(known, runs=known.runs[1:]), done)
-    if run.is_given_up:
+    if is_given_up:
         return ended
     waiting = keys.prefix("once-hosts", known.job, "waiting", stamp(run.nominal))
     return replace(ended, compare=(*ended.compare, compare_none(waiting, prefix_end(waiting))))
@@ -492,7 +511,9 @@ def end(
     how = {"n": run.tries + 1, "lost": run.lost, "token": me.token, "error": error, "output": output}
     how |= {"retryable": bool(error) and not final, "work": me.work}
     done = _put_verdict(keys, me.job, run.nominal, verdict, me.nonce, at, **how, **_ran_on(me.holder))
-    return Ending(_change(keys, now, msgspec.structs.replace(known, runs=rest), left, done), again=False)
+    spent = () if error else (delete_op(keys.checkpoint(Occurrence(known.job, run.nominal))),)
+    changed = msgspec.structs.replace(known, runs=rest)
+    return Ending(_change(keys, now, changed, left, done, *spent), again=False)
 
 
 def release(keys: Keys, now: Situation, reason: str, at: datetime, *, end: bool) -> Transaction[bool]:

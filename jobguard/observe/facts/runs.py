@@ -289,9 +289,9 @@ def open_runs(client: Client, keys: Keys, ranges: Sequence[Iterable[KeyValue]], 
 
 
 def with_progress(client: Client, runs: Sequence[Run], *, stale: bool = False) -> list[Run]:
-    """Return the runs with their last checkpoints. The store is asked only about those that have begun."""
+    """Return the runs with their last checkpoints. The store is asked only about those that may have one."""
     keys = Keys(client.namespace)
-    begun = [run for run in runs if run.started_at or run.attempts > 1]
+    begun = [run for run in runs if run.started_at or run.attempts > 1 or run.trigger == "manual"]
     found: dict[str, RunProgress | None] = {}
     for position in range(0, len(begun), TOGETHER):
         part = begun[position : position + TOGETHER]

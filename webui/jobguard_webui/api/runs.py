@@ -34,11 +34,21 @@ BadVerdict = Annotated[
 ]
 
 
+StartOver = Annotated[bool, msgspec.Meta(description="Do not resume at the last checkpoint.")]
+
+
 class AllAgain(run_again.Wanted, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Which runs to start again, their number in the preview, and the reason."""
 
     count: Annotated[int, msgspec.Meta(ge=1)]
     reason: str = ""
+    start_over: StartOver = False
+
+
+class Again(Reason, frozen=True, forbid_unknown_fields=True):
+    """How to start a run again, and the reason."""
+
+    start_over: StartOver = False
 
 
 class StartedAgain(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,7 +123,12 @@ def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAg
     """
     wanted = run_again.Wanted(**{name: getattr(asked, name) for name in run_again.Wanted.__struct_fields__})
     started = run_again.run_all_again(
-        store().client, wanted, count=asked.count, actor=by_api(asked.reason), key=own_key(key)
+        store().client,
+        wanted,
+        count=asked.count,
+        actor=by_api(asked.reason),
+        key=own_key(key),
+        start_over=asked.start_over,
     )
     return StartedAgain(started=[_started(each) for each in started])
 
@@ -122,13 +137,16 @@ def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAg
 @operation(
     status=201, location=lambda started: url_for("api.runs.show", id=started.run_id), raises=(KeyReused,)
 )
-def start_again(id: Id, why: Reason, key: RequestKey | None = None) -> Started:
+def start_again(id: Id, why: Again, key: RequestKey | None = None) -> Started:
     """Start a run again that has ended. It keeps its planned time.
 
     If it was started again before, you get the run that repeats it.
     """
-    (found,) = Once(store().client, own_key(key), f"run again {id} {why.reason}").same_runs(lambda: [id])
-    return _started(run_again.repeat_of(store().client, found, actor=by_api(why.reason)))
+    asked = f"run again {id} {why.reason}{' from scratch' * why.start_over}"
+    (found,) = Once(store().client, own_key(key), asked).same_runs(lambda: [id])
+    return _started(
+        run_again.repeat_of(store().client, found, actor=by_api(why.reason), start_over=why.start_over)
+    )
 
 
 def _started(run: Occurrence) -> Started:
