@@ -44,7 +44,9 @@ def variables(turn: Turn | None, options: Mapping[str, str | None]) -> dict[str,
     progress, last = turn.progress, turn.progress.last_checkpoint()
     # The command may change its directory.
     given = {name: os.path.abspath(v) if name.endswith(_FILES) else v for name, v in options.items() if v}
-    attempt = _Attempt(progress.run.job, turn.planned, progress.token, progress.lost, turn.session.ttl, given)
+    attempt = _Attempt(
+        progress.run.job, turn.planned, int(progress.token), progress.lost, float(turn.session.ttl), given
+    )
     is_text = isinstance(last, str) and "\0" not in last
     return {
         LAST: last if is_text else "" if last is None else json.dumps(last),

@@ -58,6 +58,9 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedR
     If the attempt has completed before, but Celery has not stored its result, returns the run's verdict.
     """
     reject_other_namespace(process, delivery)
+    # A worker with greenlets takes messages for seconds after SIGTERM, also of runs that it has handed over.
+    if delivery.header.n > 1 and process.directory.is_shutting_down():
+        resend.drop(delivery, delivery.fate(Event.CANNOT_CLAIM), "left to a worker that is not shutting down")
     earlier_retry: Seen[Open] | None = None
     claiming, pause = delivery, _PAUSE_FIRST_S
     try:

@@ -31,7 +31,7 @@ class Event(Enum):
     """Why a pool process does not run a message."""
 
     # Its claim got no answer.
-    CANNOT_CLAIM = auto()  # the store is unreachable, the lease has ended, or the process was given up
+    CANNOT_CLAIM = auto()  # the store is unreachable, the lease has ended, or the process or worker is ending
     SOFT_LIMIT = auto()  # Celery's time limit struck first
     HARD_LIMIT = auto()  # of gevent; in the prefork pool it kills the process
     # The run is not in this worker's store.

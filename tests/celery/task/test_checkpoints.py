@@ -14,7 +14,7 @@ from celery.states import RETRY
 
 import jobguard
 from jobguard import observe
-from jobguard.celery.task import call_limit, guard
+from jobguard.celery.task import call_limit, guard, resend
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import Guard
@@ -51,6 +51,16 @@ class Worker:
         finally:
             guard.after_delivery(self.task, RETRY)
             self.task.pop_request()
+
+    def deliver_and_shut_down(self, run: Occurrence, body: Callable[[jobguard.Run], Any], n: int) -> None:
+        def told_to_stop(current: jobguard.Run) -> None:
+            self.process.directory.announce_shutdown()
+            body(current)
+
+        try:
+            self.deliver(run, told_to_stop, n)
+        finally:
+            (self.process.directory.path / "leaving").unlink()
 
     def stored(self, run: Occurrence) -> Checkpoint | None:
         kv = self.bench.client.get(self.bench.keys.checkpoint(run))
@@ -209,10 +219,9 @@ def test_a_resumable_body_hands_over_at_each_checkpoint_of_a_worker_that_shuts_d
     bench: Bench, worker: Worker
 ) -> None:
     occurrence, steps = bench.plan("digest", "t"), []
-    worker.process.directory.announce_shutdown()
     for n in (1, 2, 3):
         with pytest.raises(Ignore, match=f"shutting down; attempt {n + 1} continues"):
-            worker.deliver(occurrence, partial(count_to_three, steps), n)
+            worker.deliver_and_shut_down(occurrence, partial(count_to_three, steps), n)
         assert steps == [*range(1, n + 1)]
     with pytest.raises(Ignore, match="second delivery"):
         worker.deliver(occurrence, partial(count_to_three, steps), 3)
@@ -241,11 +250,22 @@ def test_a_body_that_hands_over_has_not_completed_even_if_it_returns(
 
         call_limit.run(worker.process, option, worker.task, worker.task.request, "digest", work)
 
-    worker.process.directory.announce_shutdown()
     for n in (1, 2):
         with pytest.raises(Ignore, match="shutting down"):
-            worker.deliver(occurrence, body, n)
+            worker.deliver_and_shut_down(occurrence, body, n)
     assert (steps, bench.done(occurrence)) == ([1, 2], None)
+
+
+def test_a_worker_that_shuts_down_passes_the_next_attempt_on(
+    bench: Bench, worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    occurrence, steps, sent = bench.plan("digest", "t"), [], []
+    monkeypatch.setattr(resend, "send", lambda _, ours, *__: sent.append(ours.n) or True)
+    worker.process.directory.announce_shutdown()
+    for n, why in ((1, "attempt 2 continues"), (2, "left to a worker that is not shutting down")):
+        with pytest.raises(Ignore, match=why):
+            worker.deliver(occurrence, partial(count_to_three, steps), n)
+    assert (steps, sent, bench.attempt(occurrence, 2)) == ([1], [2], None)
 
 
 def test_a_body_that_another_worker_could_not_continue_runs_to_its_end(bench: Bench, worker: Worker) -> None:

@@ -346,6 +346,30 @@ _BUGS = [
         Temper(faults=("kill",), pause_s=40, habits=("retries",), every_s=5),
     ),
     Bug(
+        "stores_a_checkpoint_without_its_claim",
+        "A body whose run was taken from it moves the checkpoint, because its worker has not noticed yet.",
+        "",
+        "jobguard.runs.checkpoints",
+        "store",
+        r"""
+-        compare=(compare_created(claim, token), compare_mod(key, revision)),
++        compare=(compare_mod(key, revision),),
+""",
+        Temper(faults=("release",), pause_s=3, habits=("resumes",)),
+    ),
+    Bug(
+        "counts_a_hand_over_as_lost",
+        "A body that ends at its checkpoint, because its worker shuts down, uses up one of its reruns.",
+        "",
+        "jobguard.runs.claim_endings",
+        "hand_over",
+        r"""
+-    following = next_attempt(record, lost=record.lost, not_before=at)
++    following = next_attempt(record, lost=record.lost + 1, not_before=at)
+""",
+        Temper(faults=("stop_warmly",), pause_s=5, habits=("resumes",)),
+    ),
+    Bug(
         "sends_a_first_retry_as_a_copy",
         "The beat sends a lost first retry again, but the message does not say that it is a retry.",
         "",

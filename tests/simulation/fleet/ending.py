@@ -74,6 +74,8 @@ class History:
                 self._remember_unguarded(event.record)
             elif kind == "workers":
                 self.world.deploys.note_hidden_workers()
+            elif kind == "checkpoints" and event.record.version:
+                self._checkpoint(event)
         due = [each for kind, job, event in changes if kind == "cursors" for each in self._due(job, event)]
         only_deletes = not any(event.record.version for event in events)
         for kind, _, event in changes:
@@ -86,6 +88,13 @@ class History:
         for occurrence in due:
             if occurrence not in self.runs:
                 raise Broken(f"{occurrence} was due, and is neither open nor has it a verdict")
+
+    def _checkpoint(self, event: ChangeEvent) -> None:
+        occurrence = KEYS.occurrence(event.record.key)
+        self.world.project.tasks.checkpoints.written(self.world.store.machine, event)
+        run = self.runs[occurrence]
+        assert run.open is not None
+        run.lost_at_progress = run.open.lost
 
     def _remember_unguarded(self, record: Record) -> None:
         now = self.world.kernel.now
@@ -212,7 +221,10 @@ class History:
             case "active" if not there and lapsed:
                 run.lapses.append(now)
             case "open" if there:
-                run.open = decode(event.record.value, Open)
+                run.open, writer = decode(event.record.value, Open), self.world.system.running
+                lost = decode(event.previous.value, Open).lost if event.previous else 0
+                if run.open.lost > lost and writer and writer.name.startswith("worker"):
+                    raise Broken(f"{writer.name} has counted an attempt as lost, and only beats do: {run}")
                 if run.open.unguarded:
                     start = run.open.occurrence, run.open.n, run.open.r
                     self.world.ledger.noted_unguarded.setdefault(start, now)

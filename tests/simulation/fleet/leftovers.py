@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Done, Verdict
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS, STAGING, kind_of
 
@@ -34,6 +36,9 @@ def _keys(world: "World") -> Iterator[str]:
         kind = kind_of(record.key)
         if kind in _OF_A_RUN and not keys.get(KEYS.open(KEYS.occurrence(record.key))):
             yield f"{record.key.decode()}, and its run is not open"
+        done = keys.get(KEYS.done(KEYS.occurrence(record.key))) if kind == "checkpoints" else None
+        if done and decode(done.value, Done).token and decode(done.value, Done).verdict is Verdict.RAN:
+            yield f"{record.key.decode()}, and its run has succeeded"
         # Only a beat deletes the record of a completed call without a lease, and "staging" has no beat here.
         left = kind == "completed" and record.key.startswith(_STAGING)
         if kind in _OF_A_LEASE and not record.lease and not left:

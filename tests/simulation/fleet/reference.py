@@ -44,6 +44,7 @@ class PlannedRun:
     claims: list[tuple[float, float]] = field(default_factory=list)  # when it ran, or was about to run again
     lapses: list[float] = field(default_factory=list)  # when its worker lost it, because its lease expired
     released: int = 0  # how often an operator has taken it from its worker, or perhaps has
+    lost_at_progress: int | None = None  # how many attempts it had lost at its last checkpoint
     unguarded: bool = False  # a worker without jobguard may have had its message
     may_die_first: bool = False  # its process may have died between its last report and the body
     may_wait_first: bool = False  # after its claim: for a key, or because a process stood still
@@ -130,8 +131,11 @@ class PlannedRun:
 
     @property
     def reruns(self) -> int:
-        chosen = self.job.policy.get("on_lost", "rerun" if self.reruns_by_default else "fail")
-        return int(chosen["rerun"]) if isinstance(chosen, dict) else {"fail": 0, "rerun": 3}[chosen]
+        """How many lost attempts are followed by another one. The count begins again at a checkpoint."""
+        resumable = self.lost_at_progress is not None
+        chosen = self.job.policy.get("on_lost", "rerun" if self.reruns_by_default or resumable else "fail")
+        allowed = int(chosen["rerun"]) if isinstance(chosen, dict) else {"fail": 0, "rerun": 3}[chosen]
+        return allowed and allowed + (self.lost_at_progress or 0)
 
 
 def broken_promises(
@@ -152,10 +156,11 @@ def broken_promises(
         yield from _wrong_start(run, others, clocks_ahead)
     asked = {(each.run.attempt, each.retry + 1) for each in run.bodies if each.how in _ASKS_FOR_RETRY}
     asked |= {(attempt, retry + 1) for attempt, retry in run.ran_unguarded}
+    handed_over = sum(each.how == "handed over" for each in run.bodies)
     for body in run.bodies:
         if body.retry and (body.run.attempt, body.retry) not in asked:
             yield f"nothing has asked for {body}"
-        if body.run.attempt > 1 + run.reruns + run.released:
+        if body.run.attempt > 1 + run.reruns + run.released + handed_over:
             yield f"on_lost allows {run.reruns} reruns, and there was {body}"
     if run.done is not None and not _is_true(run, run.done, others, MOMENT + clocks_ahead):
         yield f"its verdict is not true, {[(str(each), each.how) for each in run.bodies[-2:]]}"
@@ -228,10 +233,12 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             )
         case "failed":  # a time limit may strike between the claim and the body, and right after the body
             at_limit = "TimeLimitExceeded" in (done.reason or done.error)
-            return has_no_key or at_limit or (is_last and how not in ("returned", "Ignore"))
+            return has_no_key or at_limit or (is_last and how not in ("returned", "Ignore", "handed over"))
         case "unrecorded":
             at_limit = not is_last and "TimeLimitExceeded" in done.error  # as for "failed"
-            return (at_limit or (is_last and how not in ("", "stopped", "Retry"))) and bool(run.lapses)
+            return (at_limit or (is_last and how not in ("", "stopped", "Retry", "handed over"))) and bool(
+                run.lapses
+            )
         case "lost":
             cut_off = any(last is None or last.began < lapse for lapse in run.lapses)
             # A process may die between the end of the body and its record. Or it stands still there.

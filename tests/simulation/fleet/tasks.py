@@ -15,6 +15,7 @@ from celery import Celery, Task, chain
 from celery.exceptions import Ignore, Reject
 
 import jobguard
+from jobguard.celery.current import HandedOver
 from jobguard.celery.install import STEPS
 from jobguard.celery.task.stopping import RunAborted
 from jobguard.errors import LockLost, NotGuarded
@@ -22,6 +23,7 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.header import HEADER, read_header
 from tests.simulation.fleet import standard_library, store
 from tests.simulation.fleet.broker import Transport
+from tests.simulation.fleet.checkpoints import Checkpoints
 from tests.simulation.fleet.ledger import Body, Broken, Ledger, Work
 from tests.simulation.fleet.limits import Holder, Limit, Limits
 from tests.simulation.fleet.records import KEYS
@@ -30,6 +32,7 @@ CUSTOMERS = ("ann", "bob")
 NOTE = "note"  # a plain task, as for the body of a chord
 LINK = "link"  # a plain task, which is only called as a link
 RETRIES_MAX = 3
+STEPS_OF_RUN = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +113,7 @@ class Tasks:
     ) -> None:
         self.random, self.ledger, self.planned, self.policy_of = random, ledger, planned, policy_of
         self.limits = Limits(ledger.released)
+        self.checkpoints = Checkpoints()
         self.endings: dict[str, list[str]] = defaultdict(list)  # how the bodies of a task id ended
         self.ended_at: dict[str, float] = {}  # the last of them
         self.calm = False  # bodies are short and return, so that the fleet can settle
@@ -138,15 +142,21 @@ class Tasks:
             raise
         how, told_to_stop = "stopped", False
         try:
-            told_to_stop = self._work(planned)
-            for work in works:
-                if isinstance(work, Body):
-                    self._ask_whether_held(work.run)
+            bodies = [work for work in works if isinstance(work, Body)]
+            if bodies and "resumes" in planned.habits:
+                self._work_in_steps(bodies[0])
+            else:
+                told_to_stop = self._work(planned)
+            for body in bodies:
+                self._ask_whether_held(body.run)
             habit = "returns" if self.calm else self.random.choice(("returns", *planned.habits))
             how = _HABITS[habit](self, task) or "returned"
             return task.request.id
         except Reject as reject:
             how = "handed back" if reject.requeue else "rejected"
+            raise
+        except HandedOver:
+            how = "handed over"
             raise
         except Exception as error:
             how = type(error).__name__
@@ -209,6 +219,15 @@ class Tasks:
                 told_to_stop |= isinstance(error, RunAborted)
         return told_to_stop
 
+    def _work_in_steps(self, body: Body) -> None:
+        """Work from the last checkpoint on, and store one after each step."""
+        last = body.run.last_checkpoint
+        self.checkpoints.resume(body, last)
+        for step in range(last[0] + 1 if last else 1, STEPS_OF_RUN + 1):
+            time.sleep(self.random.uniform(0, 0.1 if self.calm else 2))
+            body.run.checkpoint([step, int(body.run.fencing_token)], done=step, total=STEPS_OF_RUN)
+            self.checkpoints.stored(body, step)
+
     def _ask_whether_held(self, run: jobguard.Run) -> None:
         """Ask `check()`, which may pass only while the store has the body's claim."""
         try:
@@ -269,4 +288,5 @@ _HABITS: dict[str, Callable[[Tasks, Any], Any]] = {
     "is replaced": Tasks._is_replaced,
     "works long": Tasks._only_works,
     "swallows": Tasks._only_works,
+    "resumes": Tasks._only_works,
 }
