@@ -5,6 +5,7 @@ does the same work, and if two operators start the same run again, it starts onc
 run's checkpoint, unless the operator chooses to start over.
 """
 
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Annotated
@@ -12,9 +13,10 @@ from typing import Annotated
 import msgspec
 
 from jobguard.client import Client
-from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, get_op, put_op
-from jobguard.observe.consistent_reads import NotFound
-from jobguard.observe.facts.runs import WENT_WRONG, occurrence_of
+from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, put_op
+from jobguard.etcd.wire import RangeRequest
+from jobguard.observe.consistent_reads import NotFound, read
+from jobguard.observe.facts.runs import WENT_WRONG, RunProgress, occurrence_of
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.health.job_health import HealthCheck, JobHealth
 from jobguard.operate.audited import Actor, commit, store_time
@@ -22,9 +24,9 @@ from jobguard.operate.backfill import NotConfirmed
 from jobguard.operate.manual_run import started_by_hand
 from jobguard.operate.requests_once import Once
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import decode_known, encode
 from jobguard.runs.records.run import Checkpoint, Done, Verdict
-from jobguard.runs.transaction_parts import first, see
+from jobguard.runs.transaction_parts import TOGETHER
 
 AT_ONCE = 200
 """How many runs one request starts at most, because each takes a transaction."""
@@ -163,7 +165,7 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
             compare_absent(keys.done(after)),
         ]
         writes, how = [put_op(keys.open(after), encode(opened))], ""
-        if not start_over and (last := _resumable(client, keys, before)):
+        if not start_over and (last := next(_checkpoints(client, [before]))):
             writes.append(put_op(keys.checkpoint(after), encode(msgspec.structs.replace(last, lost=0))))
             how = ", from its last checkpoint"
         audit = actor.audit(
@@ -176,13 +178,26 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
         return None
 
 
-def _resumable(client: Client, keys: Keys, run: Occurrence) -> Checkpoint | None:
-    """Return the checkpoint at which a run that has ended without success can be resumed."""
-    answer = client.txn(success=(get_op(keys.done(run)), get_op(keys.checkpoint(run))))
-    done, last = see(first(answer, 0), Done), see(first(answer, 1), Checkpoint)
-    if done and last and last.record.resumable and done.record.verdict is not Verdict.RAN:
-        return last.record
-    return None
+def resumable(client: Client, run_ids: Sequence[str], *, stale: bool = False) -> dict[str, RunProgress]:
+    """Return where those of these runs would continue that can be resumed, by their ids."""
+    found = _checkpoints(client, [occurrence_of(each) for each in run_ids], stale)
+    return {id: RunProgress.of(last) for id, last in zip(run_ids, found, strict=True) if last}
+
+
+def _checkpoints(
+    client: Client, runs: Sequence[Occurrence], stale: bool = False
+) -> Iterator[Checkpoint | None]:
+    """Yield for each run its checkpoint, if it is resumable and has ended without success."""
+    keys = Keys(client.namespace)
+    for position in range(0, len(runs), TOGETHER):
+        part = runs[position : position + TOGETHER]
+        asked = [RangeRequest(key=of(run)) for run in part for of in (keys.done, keys.checkpoint)]
+        values = [[kv.value for kv in kvs] for kvs in read(client, asked, stale=stale).ranges]
+        for verdicts, checkpoints in zip(values[::2], values[1::2], strict=True):
+            undone = any(done.verdict is not Verdict.RAN for done in decode_known(verdicts, Done))
+            yield next(
+                (last for last in decode_known(checkpoints, Checkpoint) if undone and last.resumable), None
+            )
 
 
 def _repeat(run: Occurrence) -> Occurrence:

@@ -2,12 +2,15 @@
 
 from click.testing import CliRunner
 
-from jobguard import Client
+from jobguard import Client, observe, schedules
 from jobguard.cli import checkpoint, main
-from jobguard.observe.facts.runs import run, runs
 from jobguard.once import Turn
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Checkpoint, Verdict
+from tests.cli.conftest import Run
 from tests.cli.test_run_once import NIGHTLY, end_of, on_our_store
 from tests.harness.commands import JOBGUARD, Start
+from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put
 
 pytestmark = on_our_store
 
@@ -19,7 +22,7 @@ def test_a_command_resumes_unless_it_is_to_start_over(client: Client, jobguard_r
     for again, found in (((), ""), (("--again",), "a b"), (("--again", "--start-over"), "")):
         started = jobguard_run(*options, *again, "--", "sh", "-c", script, JOBGUARD_NAMESPACE="other")
         assert end_of(started) == (3, f"[{found}]\n", "")
-    progress = run(client, runs(client).items[0].id).progress
+    progress = observe.run(client, observe.runs(client).items[0].id).progress
     assert progress
     assert (progress.text, progress.resumable) == ("1 of 4 (25%)", True)
 
@@ -40,3 +43,21 @@ def test_a_checkpoint_needs_the_run(client: Client) -> None:
     turn.finish()
     code, said = call(environment)
     assert (code, "its claim is gone, so no checkpoint was stored" in said) == (1, True)
+
+
+def test_a_failed_run_resumes_unless_it_is_to_start_over(client: Client, run: Run) -> None:
+    for job in "ab":
+        schedules.add(
+            client,
+            job,
+            schedules.Definition(task="t", cron=NOT_SOON),
+            actor=schedules.Actor(by="ann", via="test"),
+        )
+        ended(client, failed := done(job, 60, Verdict.FAILED))
+        put(
+            client,
+            Keys(client.namespace).checkpoint(failed.occurrence),
+            Checkpoint(value="7", at=NOW, resumable=True),
+        )
+    assert run("runs", "again", "a").stdout.endswith(" It resumes where it stopped, at 7.\n")
+    assert run("runs", "again", "b", "--start-over").stdout.endswith(".000001Z.\n")

@@ -15,7 +15,7 @@ from jobguard.operate.run_again import run_again
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Open, Verdict
+from jobguard.runs.records.run import Checkpoint, Open, Verdict
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, put, run_of
 from tests.webui.conftest import OURS
 
@@ -187,3 +187,28 @@ def test_a_key_counts_only_for_the_caller_that_has_chosen_it(client: Client, api
     for headers in ({}, {"Authorization": f"Bearer {token}"}):
         assert api.post(url, json={}, headers={"Idempotency-Key": "1", **headers}).status_code == 201
     assert len(opened(client)) == 2
+
+
+def test_an_operator_chooses_between_resuming_and_starting_over(
+    client: Client, pages: FlaskClient, api: FlaskClient
+) -> None:
+    keys, jobs = Keys(client.namespace), ("page", "page-over", "rest", "rest-over", "all-over", "reports")
+    fail(client, *jobs)
+    for job in jobs:
+        last = Checkpoint(value="412", at=NOW, done=412, total=1000, resumable=job != "reports", lost=3)
+        put(client, keys.checkpoint(occurrence(job, 60)), last)
+    ids = {job: run_id(occurrence(job, 60)) for job in jobs}
+    assert "Resume where it stopped, 412 of 1,000 (41%)" in pages.get(f"/again/?run={ids['page']}").text
+    assert "start_over" not in pages.get(f"/again/?run={ids['reports']}").text
+    for job, start_over in (("page", "0"), ("page-over", "1"), ("reports", "0")):
+        pages.post("/again/", data={"run": ids[job], "start_over": start_over}, headers=OURS)
+    api.post(f"/api/v1/runs/{ids['rest']}/again", json={})
+    api.post(f"/api/v1/runs/{ids['rest-over']}/again?start_over=true", json={})
+    api.post("/api/v1/runs/again", json={"count": 1, "start_over": True})
+    copies = {each.job: client.get(keys.checkpoint(each.occurrence)) for each in opened(client)}
+    assert copies.keys() == set(jobs)
+    resumed = {job: decode(kv.value, Checkpoint) for job, kv in copies.items() if kv}
+    assert {job: (each.value, each.lost) for job, each in resumed.items()} == {
+        "page": ("412", 0),
+        "rest": ("412", 0),
+    }

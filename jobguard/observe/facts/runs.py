@@ -5,6 +5,7 @@ that wrote their verdict, and by key if several verdicts share it. This order ne
 out between two pages.
 """
 
+import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -77,6 +78,11 @@ class RunProgress(msgspec.Struct, frozen=True, kw_only=True):
     done: int | None = None
     total: int | None = None
     resumable: bool = False
+
+    @classmethod
+    def of(cls, last: Checkpoint) -> "RunProgress":
+        value = json.dumps(masked(json.loads(last.value)), ensure_ascii=False, separators=(",", ":"))
+        return cls(checkpoint=value, at=last.at, done=last.done, total=last.total, resumable=last.resumable)
 
     @property
     def percent(self) -> int | None:
@@ -307,10 +313,7 @@ def _progress(run: Run, kvs: Iterable[KeyValue]) -> RunProgress | None:
     last = next(decode_known((kv.value for kv in kvs), Checkpoint), None)
     if last is None or run.verdict == Verdict.RAN:  # an older worker leaves the checkpoint of a run that ran
         return None
-    value = msgspec.json.encode(masked(msgspec.json.decode(last.value))).decode()
-    return RunProgress(
-        checkpoint=value, at=last.at, done=last.done, total=last.total, resumable=last.resumable
-    )
+    return RunProgress.of(last)
 
 
 def open_run(keys: Keys, state: RunState, record: Open) -> Run:

@@ -9,14 +9,16 @@ from jobguard import schedules
 from jobguard.celery.beat.entries import stored_job
 from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.celery.beat.trim_history import HistoryTrimmer
+from jobguard.observe import run_id
 from jobguard.operate.audited import Actor
 from jobguard.operate.definition import Definition
+from jobguard.operate.run_again import run_again
 from jobguard.progress import StoredProgress, last_success
-from jobguard.runs import checkpoints, job_summary, recovery
+from jobguard.runs import checkpoints, claims, job_summary, recovery
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.run import Attempt, Done, Verdict
 from tests.celery.stage import START, Stage, job, operators
 
 ANN = Actor(by="ann", via="test", reason="why not")
@@ -89,6 +91,19 @@ def test_a_changed_schedule_still_knows_whether_fail_was_chosen(
     assert stored
     assert (before.policy["on_lost"], stored.policy["on_lost"]) == ("fail", "fail")  # as older builds read it
     assert stored_job(stored).policy.on_lost == on_lost
+
+
+def test_a_run_that_is_started_again_finds_the_checkpoint_in_its_claim(stage: Stage) -> None:
+    die_at(stage, begin(stage, on_lost="fail"), 7)
+    with operators(stage) as operator:
+        again = run_again(operator, run_id(RUN), actor=ANN)
+    assert again
+    attempt = Attempt(n=1, r=0, host="h1", pid=7, nonce="again", since=START)
+    claimed = claims.claim(stage.keys, again, attempt, lease=0).send(stage.client)
+    assert isinstance(claimed, claims.Claimed)
+    found = checkpoints.of_run(claimed.checkpoint, claimed.open.create_revision)
+    assert found
+    assert found.value == "7"
 
 
 def test_a_checkpoint_goes_when_the_verdict_has_gone(stage: Stage) -> None:

@@ -27,14 +27,14 @@ class Checkpoints:
         if token < body.run.fencing_token and (last[0] if last else 0) < step:
             raise Broken(f"{body} resumes at {last}, and step {step} was done")
 
-    def written(self, store: Machine, event: ChangeEvent) -> None:
+    def written(self, store: Machine, event: ChangeEvent, *, restored: bool) -> None:
         """Check that only the body with the claim moves a checkpoint, and only to the next step."""
         run = KEYS.occurrence(event.record.key)
         (step, token), claim = _value(event.record.value), store.keys.get(KEYS.active(run))
         if claim is None or claim.create_revision != token:
             raise Broken(f"the checkpoint of {run} was moved with the token {token}, which has no claim")
         before = _value(event.previous.value)[0] if event.previous else 0
-        if step != before + 1:
+        if step <= before or (step > before + 1 and not restored):  # a backup lacks the latest steps
             raise Broken(f"the checkpoint of {run} was moved from step {before} to {step}")
 
 

@@ -91,7 +91,9 @@ class History:
 
     def _checkpoint(self, event: ChangeEvent) -> None:
         occurrence = KEYS.occurrence(event.record.key)
-        self.world.project.tasks.checkpoints.written(self.world.store.machine, event)
+        self.world.project.tasks.checkpoints.written(
+            self.world.store.machine, event, restored=self.restored > 0
+        )
         run = self.runs[occurrence]
         assert run.open is not None
         run.lost_at_progress = run.open.lost

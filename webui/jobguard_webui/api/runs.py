@@ -45,12 +45,6 @@ class AllAgain(run_again.Wanted, frozen=True, kw_only=True, forbid_unknown_field
     start_over: StartOver = False
 
 
-class Again(Reason, frozen=True, forbid_unknown_fields=True):
-    """How to start a run again, and the reason."""
-
-    start_over: StartOver = False
-
-
 class StartedAgain(msgspec.Struct, frozen=True, kw_only=True):
     """The new runs. The leading beat publishes them."""
 
@@ -137,15 +131,15 @@ def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAg
 @operation(
     status=201, location=lambda started: url_for("api.runs.show", id=started.run_id), raises=(KeyReused,)
 )
-def start_again(id: Id, why: Again, key: RequestKey | None = None) -> Started:
+def start_again(id: Id, why: Reason, start_over: StartOver = False, key: RequestKey | None = None) -> Started:
     """Start a run again that has ended. It keeps its planned time.
 
     If it was started again before, you get the run that repeats it.
     """
-    asked = f"run again {id} {why.reason}{' from scratch' * why.start_over}"
+    asked = f"run again {id} {why.reason}{' from scratch' * start_over}"
     (found,) = Once(store().client, own_key(key), asked).same_runs(lambda: [id])
     return _started(
-        run_again.repeat_of(store().client, found, actor=by_api(why.reason), start_over=why.start_over)
+        run_again.repeat_of(store().client, found, actor=by_api(why.reason), start_over=start_over)
     )
 
 

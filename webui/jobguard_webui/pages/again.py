@@ -7,7 +7,7 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.operate.run_again import AT_ONCE, run_again
+from jobguard.operate.run_again import AT_ONCE, resumable, run_again
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.freshness import read, store
 from jobguard_webui.shared_reading import first_page
@@ -24,8 +24,13 @@ def preview() -> ResponseReturnValue:
     concern = next((each for each in view.attention if job in each.jobs), None)
     jobs = view.jobs_of(concern) if concern else []
     ended = [each for each in jobs if each.error]  # other runs have not ended yet
+    return _page(job, concern, ended[:AT_ONCE], left=len(ended[AT_ONCE:]))
+
+
+def _page(job: str, concern: object, jobs: list[JobHealth], left: int = 0) -> str:
+    resumes = read(resumable, [each.run_id for each in jobs])
     return render_template(
-        "again.html", job=job, concern=concern, jobs=ended[:AT_ONCE], left=len(ended[AT_ONCE:]), actor=actor()
+        "again.html", job=job, concern=concern, jobs=jobs, left=left, resumes=resumes, actor=actor()
     )
 
 
@@ -37,16 +42,16 @@ def _preview_one(run: observe.Run) -> str:
         nominal_time=run.nominal_time,
         error=run.error or run.reason,
     )
-    jobs = [ended] if run.ended else []
-    return render_template("again.html", job=run.job, concern=ended, jobs=jobs, left=0, actor=actor())
+    return _page(run.job, ended, [ended] if run.ended else [])
 
 
 @bp.post("/")
 def start() -> ResponseReturnValue:
     asked, started = request.form.getlist("run"), 0
+    start_over = request.form.get("start_over") == "1"
     for run in asked:
         with suppress(observe.NotFound):  # the job was removed meanwhile
-            started += run_again(store().client, run, actor=by_form()) is not None
+            started += run_again(store().client, run, actor=by_form(), start_over=start_over) is not None
     if not asked:
         flash("Nothing was started, because no run was selected.", "warn")
     if left := len(asked) - started:
