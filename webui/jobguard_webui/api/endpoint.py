@@ -130,8 +130,8 @@ class Operation:
         plain = getattr(kind, "__origin__", kind)  # without its Annotated
         given = texts if get_origin(plain) is list else texts[0]
         try:
-            # Only integers are lenient. Otherwise the time `2026` would mean 2026 seconds after 1970 began.
-            return msgspec.convert(given, kind, strict=plain is not int)
+            # Times are strict. Otherwise `2026` would mean 2026 seconds after 1970 began.
+            return msgspec.convert(given, kind, strict=plain not in (int, bool))
         except msgspec.ValidationError as error:
             _, why = explained(error)
             raise BadRequest(f"{name} = {', '.join(texts)!r} cannot be used: {why}") from None
