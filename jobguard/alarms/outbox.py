@@ -55,7 +55,6 @@ class Outbox(Generic[Item]):
         self._next_try: dict[str, float] = {}  # by id
         self._quiet_until = 0.0
         self._failure: Delivery | None = None
-        self._noted: Delivery | None = None  # the failure that the store knows of
 
     def put(self, item: Item) -> RequestOp:
         """Return the operation that adds a message to this outbox."""
@@ -73,15 +72,15 @@ class Outbox(Generic[Item]):
             if (fence := elected()) is None:
                 return
             forget = delete_op(self._keys.key(self._prefix, item.id))
-            undelivered = self._keys.undelivered(self.name)
             if self._is_too_old(item):
                 write(self._client, fence, forget)
             elif self._send(item):
-                write(self._client, fence, forget, delivered(self._keys, self.name), delete_op(undelivered))
+                write(self._client, fence, forget, *delivered(self._keys, self.name))
             else:
-                if self._failure and self._failure != self._noted:
-                    write(self._client, fence, put_op(undelivered, encode(self._failure)))
-                    self._noted = self._failure
+                if self._failure:
+                    write(
+                        self._client, fence, put_op(self._keys.undelivered(self.name), encode(self._failure))
+                    )
                 return
 
     def _due(self) -> Iterator[Item]:
@@ -130,6 +129,7 @@ class Outbox(Generic[Item]):
         self._failure = Delivery(at=self._failure.at if self._failure else now, error=str(error))
 
 
-def delivered(keys: Keys, name: str) -> RequestOp:
-    """Return the operation which notes that a receiver has just accepted a message."""
-    return put_op(keys.delivered(name), encode(Delivery(at=datetime.now(UTC))))
+def delivered(keys: Keys, name: str) -> tuple[RequestOp, RequestOp]:
+    """Return the operations which note that a receiver has just accepted a message."""
+    now = Delivery(at=datetime.now(UTC))
+    return put_op(keys.delivered(name), encode(now)), delete_op(keys.undelivered(name))

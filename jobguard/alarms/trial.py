@@ -44,7 +44,7 @@ def send_test(settings: Settings, client: Client, by: str) -> list[Trial]:
         trials = list(threads.map(_try, sends, sends.values()))
     keys = Keys(client.namespace)
     with suppress(JobguardError):  # the time is only for the web UI
-        client.txn(success=[delivered(keys, each.receiver) for each in trials if not each.error])
+        client.txn(success=[op for each in trials if not each.error for op in delivered(keys, each.receiver)])
     return trials
 
 

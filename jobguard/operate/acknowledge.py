@@ -30,7 +30,8 @@ def acknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concer
         raise ConfigurationError(f"the note may have {_NOTE_MAX} characters at most: shorten it")
     concerns, keys = observe.overview(client).attention, Keys(client.namespace)
     concern, now = _find(concerns, problem), client.store_time()
-    said = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=concern.jobs[:JOBS_KEPT])
+    jobs = concern.jobs[:JOBS_KEPT] if concern.is_about_jobs else []
+    said = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=jobs)
     writes = [put_op(keys.acknowledged(concern.cause), encode(said)), *_sweep(client, concerns, now)]
     # `before` and `after` stay empty, because released builds read them as schedules for an unknown action.
     commit(client, actor.audit("acknowledge", concern.headline), (), writes)

@@ -18,7 +18,7 @@ from jobguard.runs.records.alarm import Acknowledgement
 from jobguard.runs.records.encoding import decode_known
 
 LASTS = timedelta(days=1)
-"""For how long a concern without jobs stays acknowledged. The store does not say when such a one began."""
+"""For how long a problem of the beats or the store stays acknowledged. It is not known when one began."""
 
 
 def with_acknowledgements(

@@ -30,6 +30,8 @@ def test_rows_that_are_added_edited_disabled_and_deleted_take_effect(project: Ma
     until(lambda: shop.bodies("work")[-1]["kwargs"] == {"size": 2}, "a run has the new arguments")
     shop.django("IntervalSchedule.objects.filter(every=1).update(every=2)")
     until(lambda: shop.stored()["work"].text.startswith("every 2 s"), "the job has the new interval")
+    shop.django("row('work').update(description='Does\\nthe work.')")
+    until(lambda: shop.stored()["work"].about.description == "Does the work.", "the job has the description")
 
     shop.django("row('work').update(enabled=False)")
     until(lambda: set(shop.stored()) == {"stays"}, "the job is withdrawn")

@@ -1,0 +1,26 @@
+"""An acknowledgement does not carry over to the next time that its cause occurs."""
+
+from datetime import timedelta
+from typing import Any
+
+from jobguard.observe.health.acknowledged import applies
+from jobguard.observe.health.concern import Concern
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.runs.records.alarm import Acknowledgement
+from tests.harness.sample_records import NOW
+
+
+def test_an_acknowledgement_ends_with_its_problem() -> None:
+    hour = timedelta(hours=1)
+    card = Concern(urgent=True, subject="digest", state="hanging", text="", jobs=["digest"])
+    said = Acknowledgement(by="ann", at=NOW, jobs=["digest"])
+
+    def holds(**health: Any) -> bool:
+        return applies(said, card, {"digest": JobHealth(job="digest", **health)}, NOW + 1000 * hour)
+
+    assert holds(state="failed", succeeded_at=NOW - hour)
+    assert not holds(state="failed", succeeded_at=NOW + hour)
+    assert holds(state="hanging", since=NOW - hour, succeeded_at=NOW + hour)
+    assert not holds(state="hanging", since=NOW + hour)
+    of_the_store = Acknowledgement(by="ann", at=NOW)
+    assert [applies(of_the_store, card, {}, NOW + hours * hour) for hours in (23, 25)] == [True, False]
