@@ -275,7 +275,7 @@ def test_starting_a_job_now_makes_one_more_run(client: Client, pages: FlaskClien
     assert answer.status_code == 303
     page = pages.get(answer.headers["Location"]).text
     assert "poll was started by hand" in page
-    assert "manual" in page
+    assert "<dt>Started by</dt><dd>ada (shared token): was edited" in page
     (entry,) = audits(client)
     assert (entry.action, entry.by, entry.reason) == ("trigger", "ada (shared token)", "was edited")
 

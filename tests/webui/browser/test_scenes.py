@@ -11,12 +11,14 @@ from playwright.sync_api import Browser, Locator, Page, expect
 
 from jobguard import Client, observe, schedules
 from jobguard.etcd.txn import put_op
+from jobguard.host.stacks import Call
 from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import Day, JobDays
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Open, Verdict
 from jobguard.runs.records.worker import Worker, task_digests
+from jobguard.stack_requests import StackRequests
 from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
 from tests.webui.browser.conftest import signed_in
@@ -108,7 +110,7 @@ def night(client: Client) -> None:
     idle = Worker(
         worker="celery@w1", host="w1", pid=1, since=NOW, queues=("celery",), tasks=task_digests(["t"])
     )
-    put(client, keys.worker(idle.worker), idle)
+    put(client, keys.worker(idle.worker), msgspec.structs.replace(idle, stacks=True))
     put(client, keys.open(waiting.occurrence), waiting)
     today = datetime.now(UTC).date()
     days = [
@@ -135,8 +137,13 @@ def stop_what_hangs(operator: Operator, client: Client) -> int:
 
 
 def see_where_it_hangs(operator: Operator, client: Client) -> int:
-    operator.press(operator.link("Where does it hang?"))
-    expect(operator.tab.get_by_role("heading", name="Stack at")).to_be_visible()
+    answers = StackRequests(client, {"x": [Call("mail.py", 7, "send")]}.get)  # as its worker does
+    answers.start()
+    try:
+        operator.press(operator.link("Where does it hang?"))
+        operator.sees("at line 7 of mail.py")
+    finally:
+        answers.stop()
     return 1
 
 
