@@ -50,7 +50,7 @@ def test_a_hanging_run_hangs_on_every_page(client: Client, pages: FlaskClient) -
         assert kv
         put(client, key, replace(decode(kv.value, Active), since=NOW - timedelta(hours=3)), kv.lease)
     (lock,) = observe.locks(client).items
-    for path in ("/", path_of("digest"), "/schedules/", "/runs/", f"/locks/{lock.id}"):
+    for path in ("/", path_of("digest"), "/schedules/", "/runs/", "/locks/", f"/locks/{lock.id}"):
         page = pages.get(path).text
         assert "</svg>hanging</span>" in page, path
         assert not re.search("</svg>(healthy|alive|running)</span>", page), path
@@ -72,9 +72,9 @@ def test_a_failure_is_marked_once_a_repeat_of_it_has_succeeded(client: Client, p
     first, other = done("digest", 60, Verdict.FAILED), done("digest", 120, Verdict.FAILED)
     second, third = (first.nominal + timedelta(microseconds=count) for count in (1, 2))
     ended(client, other, first, replace(first, nominal=second), done("digest", 30))
-    assert "fixed by a rerun" not in pages.get("/runs/went-wrong", follow_redirects=True).text
+    assert "fixed by a repeat" not in pages.get("/runs/went-wrong", follow_redirects=True).text
     ended(client, replace(first, nominal=third, verdict=Verdict.RAN))
-    assert pages.get("/runs/went-wrong", follow_redirects=True).text.count("fixed by a rerun") == 2
+    assert pages.get("/runs/went-wrong", follow_redirects=True).text.count("fixed by a repeat") == 2
 
 
 @pytest.mark.parametrize(("typed", "hours"), [("", 2), (f"{NOW + timedelta(hours=50):%Y-%m-%dT%H:%M}", 50)])
@@ -137,7 +137,7 @@ def test_search_finds_tasks_task_ids_and_elections(client: Client, pages: FlaskC
     add(client, "digest", task="shop.mail.send_all")
     lease, keys = client.grant(600).id, Keys(client.namespace)
     client.put(client.key("elections", "indexer", f"{lease:x}", "n"), '{"host":"h7","pid":1}', lease)
-    waiting = Open(n=2, r=0, job="digest", nominal=NOW, task="t")
+    waiting = Open(n=2, r=0, job="digest", nominal=NOW + timedelta(days=1), task="t")
     put(client, keys.open(waiting.occurrence), waiting)
     past, its_id = done("digest", 60), "0b7e5a52-1111-4222-8333-444455556666"
     ended(client, past)
@@ -150,6 +150,7 @@ def test_search_finds_tasks_task_ids_and_elections(client: Client, pages: FlaskC
     ):
         assert pages.get(f"/search/?q={text}").headers["Location"] == target
     assert "h7" in pages.get("/search/?q=index").text
+    assert re.findall(r"</svg>(\w+)", pages.get("/search/?q=digest").text) == ["healthy", "waiting"]
     assert "h7" in pages.get("/locks/?name=indexer").text
 
 

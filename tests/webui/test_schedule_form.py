@@ -24,7 +24,7 @@ def viewer() -> Iterator[None]:
     ("field", "given", "told"),
     [
         ("time", {"time": ""}, "a time such as 04:30 is needed"),
-        ("weekday", {"weekday": []}, "tick at least one day"),
+        ("weekday", {"weekday": []}, "select at least one day"),
         ("cron", {"kind": "cron", "cron": "30 25 * * *"}, "'30 25 * * *' names no times: Bad hour"),
         ("zone", {"zone": "Berlim"}, "did you mean 'Europe/Berlin'?"),
         ("every", {"kind": "every", "every": "soon"}, "a period such as 30s, 5m or 2h is needed"),

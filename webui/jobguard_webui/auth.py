@@ -30,7 +30,7 @@ OPEN = frozenset({"static", "session.sign_in", "session.open_session", "health.l
 SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
 SESSION_SECONDS = 12 * 3600
 WRONG_TOKENS_PER_MINUTE = 20
-LONG_TOKEN = 20  # characters; such a token cannot be guessed, however often somebody tries
+LONG_TOKEN = 20  # characters; such a token cannot be guessed, however often a caller tries
 
 
 FOR_VIEWERS = frozenset({"session.close", "time_zone.choose"})

@@ -5,7 +5,8 @@ If a form could not be carried out, the page says whether anything was done, and
 Invariant: no answer has a stack trace.
 """
 
-from flask import Flask, Response, make_response, render_template, request
+import msgspec
+from flask import Flask, Response, current_app, make_response, render_template, request
 from flask.typing import ResponseReturnValue
 from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import HTTPException
@@ -13,7 +14,7 @@ from werkzeug.exceptions import HTTPException
 from jobguard import error_codes
 from jobguard.error_codes import ProblemKind, kind_of, whole_truth
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
-from jobguard.observe import to_json
+from jobguard.observe import NotFound, to_json
 from jobguard.operate.audited import begin_request
 from jobguard_webui.auth import OPEN, SAFE, SignedOut, is_api
 from jobguard_webui.freshness import sentence, store
@@ -29,6 +30,7 @@ def install(app: Flask) -> None:
     app.jinja_env.globals.update(STORE_IS_DOWN=STORE_IS_DOWN)
     app.before_request(begin_request)
     app.register_error_handler(JobguardError, _library_error)
+    app.register_error_handler(msgspec.DecodeError, _unreadable)
     app.register_error_handler(HTTPException, _http_error)
 
 
@@ -46,6 +48,12 @@ def _library_error(first: JobguardError) -> ResponseReturnValue:
             "outage.html", status=kind.status, detail=sentence(str(error)), addresses=addresses
         ), kind.status
     return _page(kind.status, kind.title, str(error), kind.next_step)
+
+
+def _unreadable(error: msgspec.DecodeError) -> ResponseReturnValue:
+    """Lists leave out a record that cannot be read. This answers a request that needs that very record."""
+    current_app.logger.warning("%s needs a record that cannot be read", request.path, exc_info=error)
+    return _library_error(NotFound("a record cannot be read: a newer version wrote it, or it is damaged"))
 
 
 def _unsent_form(kind: ProblemKind, detail: str = "", *, unknown: bool = False) -> ResponseReturnValue:

@@ -1,7 +1,7 @@
 """Answer probes: whether this process lives, and whether it can serve.
 
 Everyone may ask, so the answers say nothing else. Liveness does not depend on the store, because restarting
-this process would not mend the store.
+this process would not fix the store.
 """
 
 from flask import Blueprint

@@ -1,4 +1,4 @@
-"""`/metrics`: how each job stands, for Prometheus.
+"""`/metrics`: the state of each job, for Prometheus.
 
 Invariant: it gives no stale numbers. If the store confirms no read, the answer is an error. Then the series
 end, and an alert on their absence fires.
@@ -26,7 +26,7 @@ _ESCAPED = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 @bp.get("/metrics")
 def show() -> Response:
-    """Return how all planned jobs stand, in Prometheus's text format."""
+    """Return the state of all jobs, in Prometheus's text format."""
     beat_leads, jobs = shared("metrics", lambda: _reading(store().client))()
     return Response("".join(_lines(jobs, beat_leads=beat_leads)), content_type=CONTENT_TYPE)
 
@@ -67,7 +67,7 @@ def _lines(jobs: Sequence[JobHealth], *, beat_leads: bool) -> Iterator[str]:
     )
     yield from _by_job(
         "jobguard_schedule_running_seconds",
-        "For how long a run of the job has been going on, the longest one; 0 if none is.",
+        "How long the job's oldest running run has been running; 0 if none is.",
         {each.job: _seconds_since(each.running_since, now) for each in jobs},
     )
     yield from _by_job(

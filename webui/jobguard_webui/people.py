@@ -34,7 +34,7 @@ class People:
         return self._look(KEPT_S).get(name) or self._look(NEW_S).get(name)
 
     def check_known(self) -> None:
-        """Raise Unavailable if the store has not answered since this server's start, so nobody is known."""
+        """Raise Unavailable if the store has not answered since this server's start, so no user is known."""
         if self._known is None:
             raise Unavailable("it is not known yet who may use this server")
 

@@ -157,7 +157,7 @@ def _times(form: MultiDict[str, str]) -> dict[str, Any]:
         with _reading("time", "a time such as 04:30 is needed"):
             time = datetime.strptime(form.get("time", ""), "%H:%M")
         if not (weekdays := sorted(WEEKDAYS.keys() & form.getlist("weekday"))):
-            raise WrongField("weekday", "tick at least one day")
+            raise WrongField("weekday", "select at least one day")
         fields = f"{time.minute} {time.hour} * * {_weekday_field(weekdays)}"
     with _reading("weekday" if kind == "day" else "cron"):
         cron(fields)

@@ -1,6 +1,6 @@
 """The time zone of the person who looks at the pages, kept in a cookie.
 
-The person chooses it on the page Time zone. Until then, `static/live.js` tells the browser's.
+The person chooses it on the page Time zone. Until then, `static/live.js` reports the browser's.
 """
 
 from datetime import UTC, tzinfo

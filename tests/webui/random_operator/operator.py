@@ -131,7 +131,9 @@ class Operator:
         return answer
 
     def _json(self, address: str, **query: object) -> Any:
-        return self._get(address, **query).json
+        answer = self._get(address, **query)
+        assert answer.status_code == 200, f"GET {address} answers {answer.status_code}: {answer.text}"
+        return answer.json
 
     def _command(self, *arguments: str) -> tuple[int, Any]:
         client = self.world.client

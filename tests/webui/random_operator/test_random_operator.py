@@ -5,6 +5,7 @@
 
 import os
 
+import msgspec
 import pytest
 
 from jobguard.observe.facts import schedule_changes
@@ -18,6 +19,8 @@ ROUNDS = min(int(os.environ.get("FUZZ_TIMES", "1")), 2)
 
 
 def play(operator: Operator, *, opening_all: bool = True) -> None:
+    # Every record is readable here, so the server's excuse that one is not would hide a fault.
+    del operator.app.error_handler_spec[None][None][msgspec.DecodeError]
     steps = list(dict.fromkeys(ACTIONS.values())) * ROUNDS
     operator.world.random.shuffle(steps)
     for step in steps:

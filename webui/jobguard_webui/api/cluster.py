@@ -31,7 +31,7 @@ def cluster() -> observe.Cluster:
 @bp.get("/leaders")
 @operation()
 def leaders() -> observe.Page[observe.Leader]:
-    """List the leader of each election, and the candidates that stand by."""
+    """List the leader of each election, and its standby candidates."""
     return read(observe.leaders)
 
 

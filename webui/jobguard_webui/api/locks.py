@@ -55,7 +55,7 @@ def release(id: Id, revision: Annotated[int, IfMatch("holder")], asked: Release)
     """Take the lock from the holder that `If-Match` names.
 
     From now on, the holder's fencing token is rejected where tokens are checked. If the lock's `pool` is
-    "prefork", the worker also stops the task. Otherwise the process goes on.
+    "prefork", the worker also stops the task. Otherwise the process keeps running.
     """
     released = release_holders.release(
         store().client, id, revision=revision, actor=by_api(asked.reason), then=asked.then

@@ -100,7 +100,7 @@ def preview_again(
 ) -> run_again.BadRuns:
     """List the runs that would start again. This starts nothing.
 
-    These are the latest runs of the jobs that are in trouble because that run ended badly.
+    These are the latest runs of the jobs that are unhealthy because that run went wrong.
     """
     wanted = run_again.Wanted(
         job=job, containing=containing, verdict=list(verdict or ()), error=error, since=since, until=until
@@ -111,7 +111,7 @@ def preview_again(
 @bp.post("/again")
 @operation(status=201, raises=(NotConfirmed, KeyReused))
 def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAgain:
-    """Start the latest runs of several jobs again that ended badly.
+    """Start the latest runs of several jobs again that went wrong.
 
     `count` is the number of runs that `GET` has shown for the same filter.
     """

@@ -1,4 +1,4 @@
-"""`/deploy`: which version of the code has its schedule in force, and how to roll back."""
+"""`/deploy`: which version of the code has the active schedule, and how to roll back."""
 
 from typing import Annotated
 
@@ -17,7 +17,7 @@ SeenRevision = Annotated[int | None, IfMatch("deploy", optional=True)]
 
 
 class WantedDeploy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The version of the code whose schedule to put in force. `force` lets it replace a newer version."""
+    """The version of the code whose schedule to activate. `force` lets it replace a newer version."""
 
     version: Annotated[int, msgspec.Meta(ge=0)]
     force: bool = False
@@ -25,9 +25,9 @@ class WantedDeploy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class InstalledDeploy(msgspec.Struct, frozen=True, kw_only=True):
-    """The version that was asked for, and the deploy that is in force now.
+    """The version that was asked for, and the deploy that is active now.
 
-    The next beat of `version` that leads puts its schedule in force. `deploy` is null if no beat has led yet.
+    The next beat of `version` that leads activates its schedule. `deploy` is null if no beat has led yet.
     """
 
     version: int
@@ -37,14 +37,14 @@ class InstalledDeploy(msgspec.Struct, frozen=True, kw_only=True):
 @bp.get("")
 @operation(etag=True, raises=(observe.NotFound,))
 def show() -> observe.Deploy:
-    """Get the version whose schedule is in force."""
+    """Get the version whose schedule is active."""
     return read(observe.deploy)
 
 
 @bp.put("")
 @operation(raises=(schedules.OlderSchedule, schedules.DeployChanged))
 def install(wanted: WantedDeploy, revision: SeenRevision = None) -> InstalledDeploy:
-    """Put the schedule of a version of the code in force.
+    """Activate the schedule of a version of the code.
 
     The beats do this by themselves, but they never replace the schedule of a newer version. To roll back, set
     `force`. With `If-Match`, this does not replace another deploy than the one you saw.

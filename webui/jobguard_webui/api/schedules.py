@@ -63,7 +63,7 @@ class Removed(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Pause(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The reason for a pause, and when it ends. Without `until`, it ends when somebody resumes the job."""
+    """The reason for a pause, and when it ends. Without `until`, it lasts until the job is resumed."""
 
     reason: Why
     until: Moment | None = None
@@ -72,7 +72,7 @@ class Pause(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Started(msgspec.Struct, frozen=True, kw_only=True):
     """The run that was started. The leading beat publishes it.
 
-    If another run of the job goes on, `warning` says whether this one is skipped, waits or runs beside it.
+    If another run of the job is running, `warning` says whether this one is skipped, waits or also runs.
     """
 
     job: str

@@ -27,7 +27,7 @@ def index() -> ResponseReturnValue:
 
 @bp.get("/value")  # the key is in the query, because it may have any character
 def show() -> ResponseReturnValue:
-    """Show the value of `key`, or of what somebody has typed as a `new` one."""
+    """Show the value of `key`, or of the `new` key that the operator has typed."""
     asked = request.args
     return _page(asked["key"] if "key" in asked else asked.get("new", "").strip())
 

@@ -1,12 +1,15 @@
 """The pages of the locks: who holds and who waits, and a form to release a lock by hand."""
 
+import shlex
 from collections.abc import Mapping
 
 from flask import Blueprint, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
+from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate import release_holders
+from jobguard.runs.keys import stamp
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.freshness import read, stale_because, store
 from jobguard_webui.hidden_numbers import hidden_number
@@ -27,7 +30,9 @@ def index() -> ResponseReturnValue:
         for each in read(observe.leaders).items
         if each.election != "beat" and name.casefold() in each.election.casefold()
     ]
-    return render_template("locks/index.html", page=page, elections=elections, filter=name, cursor=cursor)
+    return render_template(
+        "locks/index.html", page=page, elections=elections, hanging=_hanging(), filter=name, cursor=cursor
+    )
 
 
 @bp.get("/<id>")
@@ -75,11 +80,11 @@ def _objection(lock: observe.Lock, form: Mapping[str, str]) -> str:
 def _page(
     lock: observe.Lock, given: Mapping[str, str] | None = None, *, refused: str = "", changed: bool = False
 ) -> str:
-    health = read(first_page).troubled.get(lock.name) if lock.run_id else None
     return render_template(
         "locks/show.html",
         lock=lock,
-        hanging=health if health and (health.state, health.run_id) == ("hanging", lock.run_id) else None,
+        hanging=_hanging().get(lock.run_id) if lock.run_id else None,
+        command=_command(lock, (given or {}).get("then", "")),
         assessment=_assessment(lock),
         effect=release_holders.effect_on_process(lock),
         given={} if changed else given or {},
@@ -88,6 +93,19 @@ def _page(
         idle=lock.liveness in IDLE,
         actor=actor(),
     )
+
+
+def _command(lock: observe.Lock, then: str) -> str:
+    """Return the command that does the same as the form."""
+    if lock.nominal_time is None:
+        return f'jobguard locks release --revision {lock.revision} --reason "…" --lock-id {lock.id}'
+    run, rerun = f"{shlex.quote(lock.name)} {stamp(lock.nominal_time)}", " --then rerun" * (then == "rerun")
+    return f'jobguard runs stop {run}{rerun} --reason "…"'
+
+
+def _hanging() -> dict[str, JobHealth]:
+    """Return the jobs that hang, by the id of the run."""
+    return {each.run_id: each for each in read(first_page).troubled.values() if each.state == "hanging"}
 
 
 def _assessment(lock: observe.Lock) -> str:

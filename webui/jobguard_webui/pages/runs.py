@@ -1,4 +1,4 @@
-"""The pages of the runs: which runs go on, and how and why the others ended."""
+"""The pages of the runs: which are running, and how and why the others ended."""
 
 from datetime import UTC, datetime, timedelta
 

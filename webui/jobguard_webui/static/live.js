@@ -53,7 +53,7 @@ async function refresh() {
     if (!answer.ok) return fail(answer.status === 404 ? "This no longer exists" : `The server answers with an error (${answer.status})`);
     swap(fresh);
     failed = false;
-    tell("");
+    notify("");
     schedule(interval());
   } catch {
     fail("The server does not answer");
@@ -62,15 +62,15 @@ async function refresh() {
 
 function fail(why) {
   failed = true;
-  tell(`${why}. What you see below is out of date.`);
+  notify(`${why}. What you see below is out of date.`);
   schedule(interval());
 }
 
 function storeIsDown(fresh) {
   failed = true;
   document.title = fresh.title;
-  if (!outage) tell(`${fresh.querySelector("h1").textContent} What you see below is out of date. The page recovers when the store does.`, "bad");
-  else tell("");
+  if (!outage) notify(`${fresh.querySelector("h1").textContent} What you see below is out of date. The page recovers when the store does.`, "bad");
+  else notify("");
   schedule(interval());
 }
 
@@ -102,7 +102,7 @@ function inUse(part) {
     || (selection !== null && !selection.isCollapsed && selection.intersectsNode(part));
 }
 
-function tell(text, tone = "warn") {
+function notify(text, tone = "warn") {
   notice.className = `banner ${tone}`;
   document.documentElement.toggleAttribute("data-outdated", tone === "bad");
   if (notice.textContent !== text) notice.textContent = text;
