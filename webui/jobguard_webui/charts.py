@@ -76,10 +76,10 @@ class Steps:
 
     @property
     def worth_drawing(self) -> bool:
-        """Whether there is more to see than one attempt of less than a second, or no step at all."""
+        """Whether there is more to see than a single bar, or bars of less than a second."""
         if len(self.waits) == 1 and self.attempts:
             attempt, step = self.attempts[0]
-            return step.seconds >= 1 or bool(attempt.outcome)
+            return min(step.seconds, self.waited) >= 1 or bool(attempt.outcome)
         return bool(self.waits)
 
     @property
