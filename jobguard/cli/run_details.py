@@ -38,13 +38,13 @@ def _longest_running(call: Invocation, job: str) -> datetime:
     return min(running, key=lambda run: run.started_at or run.nominal_time).nominal_time
 
 
-def print_details(run: observe.RunInFull) -> None:
+def print_details(run: observe.Run) -> None:
     because = f": {run.started_because}" if run.started_because else ""
     facts = {
         "Hanging": run.hanging and f"{run.hanging} `jobguard runs stack` shows where.",
         "Progress": run.progress and f"{run.progress.text}, last checkpoint {utc(run.progress.at)}",
         "Started by": run.started_by and f"{run.started_by}{because}",
-        "Arguments": " ".join(filter(None, (run.arguments, run.arguments_note))),
+        "Arguments": " ".join(each for each in (run.arguments, run.arguments_note) if each),
         "Result": run.result,
     }
     lines = [one_line(f"{name}: {text}") for name, text in facts.items() if text]

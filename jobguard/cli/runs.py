@@ -231,7 +231,7 @@ def _print_runs(page: observe.Page[observe.Run]) -> None:
     )
 
 
-def _print_run(run: observe.RunInFull) -> None:
+def _print_run(run: observe.Run) -> None:
     click.echo(f"{run.job} of {stamp(run.nominal_time)}: {run.verdict}\n{run.why}\n")
     if run.progress:
         age = duration((datetime.now(UTC) - run.progress.at).total_seconds())

@@ -43,7 +43,7 @@ from jobguard.observe.health.overdue import Late, late
 from jobguard.observe.health.status import Status, Trouble, status, status_of
 from jobguard.observe.views.jobs import JobOverview, job, jobs, overlap
 from jobguard.observe.views.overview import FirstPage, Overview, overview
-from jobguard.observe.views.run_in_full import RunInFull, run_in_full
+from jobguard.observe.views.run_in_full import run_in_full
 
 __all__ = [
     "VERDICTS",
@@ -76,7 +76,6 @@ __all__ = [
     "Refusal",
     "Run",
     "RunAttempt",
-    "RunInFull",
     "RunProgress",
     "Schedule",
     "Status",

@@ -105,6 +105,7 @@ def test_a_generated_client_works_for_every_operation(
         runs = ask("runs_index", containing="DIG", verdict=wanted, since=NOW - timedelta(hours=1)).parsed
         assert [run.verdict for run in runs.items] == ["running", "failed"]
         assert ask("runs_show", runs.items[0].id).parsed.history[0].host == "worker-1"
+        assert ask("runs_stack", runs.items[-1].id).parsed.why_none
 
         (lock,) = ask("locks_index", name="reports").parsed.items
         seen = ask("locks_show", lock.id).headers["ETag"]

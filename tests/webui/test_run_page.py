@@ -89,11 +89,12 @@ def test_a_hanging_run_looks_so_and_its_stack_is_one_click_away(client: Client, 
     ended(client, *(done("digest", 86400 * days) for days in (1, 2, 3)))
     run = run_of(client, "digest", lease=lease)
     address = f"/runs/{observe.run_id(run)}"
-    assert "hanging" not in pages.get(address).text
     kv = client.get(keys.active(run))
     assert kv
-    claim = replace(decode(kv.value, Active), since=run.nominal - timedelta(hours=1))
-    put(client, kv.key, claim, lease)
+    claim = decode(kv.value, Active)
+    put(client, kv.key, replace(claim, since=datetime.now(UTC)), lease)
+    assert "hanging" not in pages.get(address).text
+    put(client, kv.key, replace(claim, since=run.nominal - timedelta(hours=1)), lease)
     for told in ("hanging", "time_limit", f'href="{address}/stack">Where does it hang?'):
         assert told in pages.get(address).text
 

@@ -106,6 +106,13 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     when the message of the present attempt was sent last, and is known until the run ends. `blocked_by`
     is the id of the run that was going on instead of a skipped one, or null if that is not known. `queue`
     is where its message went. It is known for a run that has not ended or was late.
+
+    Only a single run has the fields from `history` on. `arguments` are those that it was sent with, like
+    JSON. If they were not recorded, they are the job's, or null if that has changed since, and
+    `arguments_note` says so. `started_by` and `started_because` come from the audit log. `hanging` says why
+    the run counts as hanging, if it does. `result` is what the body returned, and `log` has its last log
+    lines if it did not succeed. Both are null for viewers, and without the setting `jobguard_record_output`.
+    Secrets are masked, and long texts are cut.
     """
 
     id: str
@@ -137,6 +144,13 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     progress: RunProgress | None = None
     history: list[RunAttempt] | msgspec.UnsetType = msgspec.UNSET
     refusals: list[Refusal] | msgspec.UnsetType = msgspec.UNSET
+    hanging: str | msgspec.UnsetType = msgspec.UNSET
+    arguments: str | msgspec.UnsetType | None = msgspec.UNSET
+    arguments_note: str | msgspec.UnsetType = msgspec.UNSET
+    started_by: str | msgspec.UnsetType = msgspec.UNSET
+    started_because: str | msgspec.UnsetType = msgspec.UNSET
+    result: str | msgspec.UnsetType | None = msgspec.UNSET
+    log: str | msgspec.UnsetType | None = msgspec.UNSET
 
     @property
     def where(self) -> str:

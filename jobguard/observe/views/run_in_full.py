@@ -23,27 +23,6 @@ _CLOCKS_OFF = timedelta(minutes=5)
 _LONGEST_WAIT = timedelta(days=2)  # from an operator's request to the start; a run is late after one day
 
 
-class RunInFull(Run, frozen=True, kw_only=True):
-    """A run with all that is known about it.
-
-    `arguments` are those that it was sent with, like JSON, and empty if there were none. If they were not
-    recorded, they are the job's if that has not changed since, and otherwise null. `arguments_note` then says
-    so. `started_by` and `started_because` come from the audit log, for a run that an operator started.
-    `hanging` says in a sentence why the run counts as hanging, and is empty if it does not.
-
-    `result` is what the body returned, and `log` has its last log lines if it did not succeed. Both are null
-    for viewers, and without the setting `jobguard_record_output`. Secrets are masked, and long texts are cut.
-    """
-
-    arguments: str | None = None
-    arguments_note: str = ""
-    started_by: str = ""
-    started_because: str = ""
-    hanging: str = ""
-    result: str | None = None
-    log: str | None = None
-
-
 def run_in_full(
     client: Client,
     id: str,
@@ -51,10 +30,10 @@ def run_in_full(
     output: bool,
     health: Callable[..., Page[JobHealth]] = job_health,
     stale: bool = False,
-) -> RunInFull:
+) -> Run:
     """Return one run. `output` says whether the caller may see its result and log lines. Raises NotFound."""
     found, keys, occurrence = run(client, id, stale=stale), Keys(client.namespace), occurrence_of(id)
-    full = RunInFull(**msgspec.structs.asdict(found), hanging=_hanging(client, found, health, stale))
+    full = msgspec.structs.replace(found, hanging=_hanging(client, found, health, stale))
     if found.trigger == "host":
         return full
     asked = [

@@ -23,7 +23,7 @@ def operator(bench: Bench) -> Client:
     return Client([bench.store.url], namespace=bench.namespace, timeout=30)
 
 
-def shown(bench: Bench, run: Occurrence) -> observe.RunInFull:
+def shown(bench: Bench, run: Occurrence) -> observe.Run:
     bench.verdict(run)
     with operator(bench) as client:
         return observe.run_in_full(client, observe.run_id(run), output=True)

@@ -149,7 +149,7 @@ def _started(run: Occurrence) -> Started:
 
 @bp.get("/<id>")
 @operation()
-def show(id: Id) -> observe.RunInFull:
+def show(id: Id) -> observe.Run:
     """Get one run, with its arguments, attempts and rejected deliveries."""
     return read(observe.run_in_full, id, output=g.visitor.may_change, health=jobs_health)
 
