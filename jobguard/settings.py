@@ -23,6 +23,7 @@ from jobguard.celery import compat
 from jobguard.errors import ConfigurationError
 from jobguard.misspelt_names import misspelt, misspelt_variable
 from jobguard.nested_json import TOO_DEEP, TooDeep, is_too_deep
+from jobguard.url_login import UrlLogin, split_login
 
 _PREFIX = "jobguard_"
 
@@ -51,6 +52,25 @@ def endpoint_urls(value: str | Iterable[object]) -> tuple[str, ...]:
     if not found:
         raise ConfigurationError("at least one endpoint is needed, such as http://127.0.0.1:2379")
     return found
+
+
+def endpoints_and_login(value: str | Iterable[object]) -> UrlLogin:
+    """Read the URLs of nodes, and take out the user and password. Raises ConfigurationError."""
+    urls = endpoint_urls(value)
+    try:
+        return split_login(urls)
+    except ValueError as error:
+        raise ConfigurationError(str(error)) from None
+
+
+def _task_names(value: Any) -> tuple[str, ...]:
+    if isinstance(value, str):
+        value = json.loads(value) if value.lstrip().startswith("[") else value.split(",")
+    if not isinstance(value, list | tuple | set | frozenset) or not all(
+        isinstance(each, str) for each in value
+    ):
+        raise ValueError('a list with the names of tasks is needed, such as ["shop.remind", "reports.*"]')
+    return tuple(name for each in value if (name := each.strip(_AROUND)))
 
 
 def _text(value: Any) -> str:
@@ -224,6 +244,9 @@ class Settings:
     schedule_version: int = _setting(0, _count)
     """Raise this with each deploy that changes the schedule, so older code never overwrites a newer one."""
 
+    allowed_tasks: tuple[str, ...] | None = _setting(None, _task_names)
+    """The tasks that schedules in the store may start, as names or patterns with `*`. By default all."""
+
     history_count: int = _setting(1000, _positive)
     """How many verdicts are kept per job."""
 
@@ -257,6 +280,10 @@ class Settings:
     """The policies of each job, by the name of its beat entry. Those under `*` hold for all jobs."""
 
     def __post_init__(self) -> None:
+        given = endpoints_and_login(self.endpoints)
+        username, password = given.completing(self.username, self.password, self.password_file)
+        for name, value in (("endpoints", given.urls), ("username", username), ("password", password)):
+            object.__setattr__(self, name, value)
         if self.webhook and not self.webhook_secret:
             raise ConfigurationError(
                 "jobguard_webhook needs jobguard_webhook_secret, which signs its messages: whsec_ and the "

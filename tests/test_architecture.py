@@ -53,12 +53,12 @@ jobguard.fencing
 jobguard.etcd
 jobguard.host jobguard.settings
 jobguard.celery.compat jobguard.celery.current
-jobguard.nested_json jobguard.config_dir
+jobguard.nested_json jobguard.config_dir jobguard.url_login
 jobguard.errors jobguard.misspelt_names jobguard.celery.protocols
 
 jobguard_store.grpc
 jobguard_store.__main__
-jobguard_store.api
+jobguard_store.api jobguard_store.open_ports
 jobguard_store.node
 jobguard_store.backup
 jobguard_store.snapshots
@@ -116,6 +116,7 @@ SHARED_WITH_THE_STORE = (
     "jobguard.etcd.tls",
     "jobguard.misspelt_names",
     "jobguard.config_dir",
+    "jobguard.url_login",
 )
 
 

@@ -7,7 +7,7 @@ import re
 
 from celery.app import utils
 
-_OURS = "|JOBGUARD_(?:NOTIFY|WEBHOOK|HEARTBEAT)"
+_OURS = "|JOBGUARD_(?:NOTIFY|WEBHOOK|HEARTBEAT|ENDPOINTS)"
 
 
 def hide_secret_settings() -> None:

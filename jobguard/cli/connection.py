@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from jobguard.client import Client
-from jobguard.settings import Settings, endpoint_urls
+from jobguard.settings import Settings, endpoint_urls, endpoints_and_login
 
 SETTING = "setting_"
 """Begins the parameters of all settings, so that none has the name of a command's own argument."""
@@ -51,6 +51,8 @@ def read_settings(options: Mapping[str, str | None]) -> Settings:
     said: dict[str, Any] = {name.removeprefix(SETTING): value for name, value in options.items() if value}
     if endpoints := said.get("endpoints"):
         said["endpoints"] = endpoint_urls(endpoints)
-    if "password_file" in said:
+        if endpoints_and_login(endpoints).password is not None and "username" not in said:
+            said = {"username": None, "password": None, "password_file": None} | said
+    if said.get("password_file"):
         said["password"] = None
     return replace(Settings.current(folder=said.get("config_dir")), **said)

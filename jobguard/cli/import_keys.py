@@ -25,12 +25,13 @@ def import_keys(call: Invocation, urls: str, prefix: str, overwrite: bool, yes: 
     """Copy the keys of a prefix from another store, such as a real etcd.
 
     The way back is the same command with the addresses exchanged. Both stores get the same certificate and
-    user. Leases do not travel, and neither do the keys that belong to them, such as locks.
+    user, unless the URLs name one. Leases do not travel, and neither do the keys that belong to them,
+    such as locks.
     """
     try:
         source = call.client.at(endpoint_urls(urls))
     except ConfigurationError as error:
-        raise ConfigurationError(f"--from {urls}: {error}") from None
+        raise ConfigurationError(f"--from: {error}") from None
     if same := set(source.urls) & set(call.client.urls):
         raise ConfigurationError(
             f"{same.pop()} is the store to copy from and the one to copy to: --endpoints names the latter"

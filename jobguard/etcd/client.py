@@ -49,7 +49,8 @@ from jobguard.etcd.txn import namespaced_key, prefix_end, to_bytes
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
 from jobguard.host.boot_clock import boottime
 from jobguard.host.threads import write_log
-from jobguard.settings import endpoint_urls
+from jobguard.settings import endpoints_and_login
+from jobguard.url_login import UrlLogin
 
 log = logging.getLogger("jobguard.client")
 
@@ -121,7 +122,9 @@ class EtcdClient:
         """
         secured = cacert is not None or cert is not None or key is not None
         self._scheme = "https" if secured else "http"
-        parsed = tuple(Endpoint.parse(url, self._scheme) for url in endpoint_urls(endpoints))
+        given = endpoints_and_login(endpoints)
+        username, password = given.completing(username, password, password_file)
+        parsed = tuple(Endpoint.parse(url, self._scheme) for url in given.urls)
         self.namespace = namespace
         self.timeout = timeout
         certificates = None
@@ -157,7 +160,10 @@ class EtcdClient:
         other.timeout = self.timeout if timeout is None else timeout
         ours = self.endpoints
         login = ours.login and ours.login.with_own_lock()
-        parsed = tuple(Endpoint.parse(url, self._scheme) for url in urls)
+        given = endpoints_and_login(urls) if urls else UrlLogin(())
+        if given.username and given.password is not None:
+            login = Login(given.username, given.password)
+        parsed = tuple(Endpoint.parse(url, self._scheme) for url in given.urls)
         other._endpoints = Endpoints(parsed, ours.certificates, login)
         return other
 

@@ -22,6 +22,7 @@ import uvloop
 
 from jobguard.misspelt_names import misspelt_variable
 from jobguard_store import config as defaults
+from jobguard_store import open_ports
 from jobguard_store.api.metrics_port import MetricsPorts
 from jobguard_store.api.server import bind, serve
 from jobguard_store.backup.commands import backup, recover, restore
@@ -106,6 +107,7 @@ def _variable(name: str) -> str:
     defaults.QUOTA_BACKEND_BYTES,
 )
 @flag("listen-metrics-urls", "More addresses that serve /metrics and /health, comma-separated.")
+@flag("cors", "The origins of web pages that may call this store, comma-separated, or *.  [default: none]")
 @flag("cert-file", "The certificate that this member shows to clients, in PEM.")
 @flag("key-file", "The key of --cert-file.")
 @flag("trusted-ca-file", "The CA that must have signed the certificates of clients.")
@@ -173,6 +175,8 @@ async def run(config: NodeConfig) -> None:
             server = await serve(node, config, ports)
             urls = ", ".join(config.advertise_client_urls)
             log.info("ready: member %s serves clients at %s", config.name, urls)
+            for text in open_ports.warnings(config, authentication_is_on=node.authentication_is_on):
+                log.warning("%s", text)
     except BaseException:
         scraped.stop()
         await node.stop()

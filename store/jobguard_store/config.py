@@ -74,6 +74,7 @@ class NodeConfig:
     auto_compaction_revisions: int = AUTO_COMPACTION_REVISIONS
     quota_backend_bytes: int = QUOTA_BACKEND_BYTES
     listen_metrics_urls: tuple[str, ...] = ()
+    cors: frozenset[str] = frozenset()
     client_tls: TlsFiles = NO_TLS
     peer_tls: TlsFiles = NO_TLS
     initial_users: Mapping[str, bytes] = field(default_factory=dict, repr=False, hash=False)  # their hashes
@@ -125,6 +126,7 @@ class NodeConfig:
         auto_compaction_revisions: int = AUTO_COMPACTION_REVISIONS,
         quota_backend_bytes: int = QUOTA_BACKEND_BYTES,
         listen_metrics_urls: str | None = None,
+        cors: str = "",
         cert_file: str = "",
         key_file: str = "",
         client_cert_auth: bool = False,
@@ -190,6 +192,7 @@ class NodeConfig:
             auto_compaction_revisions=auto_compaction_revisions,
             quota_backend_bytes=quota_backend_bytes,
             listen_metrics_urls=_metrics_urls(listen_metrics_urls),
+            cors=_origins(cors),
             initial_users={} if initial_users_file is None else _read_users(initial_users_file),
             backup_dir=Path(backup_dir) if backup_dir else None,
             backup_interval_s=_seconds(
@@ -290,6 +293,14 @@ def _metrics_urls(text: str | None) -> tuple[str, ...]:
     if secured is not None:
         raise StartupError(f"--listen-metrics-urls {secured!r} is not a URL of the form http://host:port.")
     return urls
+
+
+def _origins(text: str) -> frozenset[str]:
+    origins = [each.strip().rstrip("/").lower() for each in text.split(",") if each.strip()]
+    for each in origins:
+        if not re.fullmatch(r"\*|[a-z][a-z0-9+.-]*://[^/*\s]+", each):
+            raise StartupError(f"--cors {each!r} is not an origin such as https://ops.example.org, or *.")
+    return frozenset(origins)
 
 
 def _check_names_a_host(urls: tuple[str, ...], listens: str, advertises: str) -> None:

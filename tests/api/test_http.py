@@ -33,7 +33,6 @@ def test_unknown_methods_and_paths_get_404_and_405(gateway: Gateway, path: str) 
     assert (unknown.status, unknown.body) == (404, b"Not Found\n")
     options = gateway.send("OPTIONS", path)
     assert (options.status, options.body) == (200, b"")
-    assert options.headers["access-control-allow-origin"] == "*"
     assert gateway.send("HEAD", path).status == 405
 
 
@@ -42,7 +41,6 @@ def test_answers_have_a_date_and_a_type(gateway: Gateway) -> None:
     headers = gateway.post(PUT, put("k")).headers
     assert headers["content-type"] == "application/json"
     assert headers["grpc-metadata-content-type"] == "application/grpc"
-    assert headers["access-control-allow-methods"] == "POST, GET, OPTIONS, PUT, DELETE"
     assert headers["date"].endswith("GMT")
 
 

@@ -235,11 +235,15 @@ def spoken(call: Call, answer: Answer, base: int) -> str:
 
 
 def headers(answer: Answer) -> dict[str, str]:
-    """Return the headers except those that depend on the time, or on the length of revisions and ids."""
+    """Return the headers except those that depend on the time, or on the length of revisions and ids.
+
+    Those for browsers are left out too, because only etcd lets every web page call it by default.
+    """
     return {
         name: value
         for name, value in sorted(answer.headers.items())
         if name not in ("date", "content-length", "transfer-encoding")
+        and not name.startswith("access-control-")
     }
 
 

@@ -335,7 +335,6 @@ _HEADERS = [
     ("Grpc-Metadata-anything", "at all"),
     ("Content-Type", "text/plain"),
     ("Accept", "text/html"),
-    ("Origin", "http://elsewhere.example"),
 ]
 _elsewhere = st.builds(
     Call,

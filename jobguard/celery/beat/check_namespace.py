@@ -34,6 +34,7 @@ from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import first, see
 from jobguard.settings import Settings
+from jobguard.url_login import without_login
 
 logger = get_logger("jobguard.beat")
 
@@ -203,7 +204,8 @@ class NamespaceOwner:
                 continue  # it uses our store, and its lease has just expired
             text = (
                 f"worker {node} takes messages from the same queue, and uses another store "
-                f"({', '.join(serves.endpoints)}; here {', '.join(self._settings.endpoints)})"
+                f"({', '.join(map(without_login, serves.endpoints))}; "
+                f"here {', '.join(self._settings.endpoints)})"
             )
             # Of two stores, the older one stays in use. A store restored from a backup counts as newer.
             restored = same and owner is not None and is_from_backup(owner, our_cluster)

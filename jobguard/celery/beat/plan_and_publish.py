@@ -74,6 +74,7 @@ class OwnMessage:
 
     task_id: str = ""
     unguarded: str = ""  # why no worker can claim the run
+    refused: str = ""  # why this beat must not send any message for the run
 
 
 @dataclass(frozen=True, slots=True)
@@ -422,17 +423,22 @@ class Leader:
             self._paused[message] = self.clock() + AFTER_FAILURE
         if not isinstance(sent, OwnMessage):
             return planned if sent is Sent.YES else None
+        if sent.refused:
+            self._end(planned, Verdict.FAILED, reason="its message was not sent", error=sent.refused)
+            return None
         if sent.unguarded:
-            self._end_unclaimed(planned, sent.unguarded)
+            self._end(planned, Verdict.UNCLAIMED, reason=sent.unguarded)
             return None
         return Seen(
             msgspec.structs.replace(record, own_call=True, task_id=sent.task_id), planned.mod_revision
         )
 
-    def _end_unclaimed(self, planned: Seen[Open], reason: str) -> None:
-        done = planned.record.ended(Verdict.UNCLAIMED, reason=reason, finished=self.clock(), nonce=self.nonce)
+    def _end(self, planned: Seen[Open], verdict: Verdict, *, reason: str, error: str = "") -> None:
+        done = planned.record.ended(
+            verdict, reason=reason, error=error, finished=self.clock(), nonce=self.nonce
+        )
         self.send(beat_transactions.close(self.keys, self.fence, planned, done))
-        logger.warning("jobguard: %s: %s, %s", occurrence_text(done.occurrence), done.verdict, reason)
+        logger.warning("jobguard: %s: %s, %s", occurrence_text(done.occurrence), verdict, error or reason)
 
     def _note_published(self, sent: Sequence[Seen[Open]]) -> None:
         now = self.clock()

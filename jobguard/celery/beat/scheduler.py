@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 import celery.beat
@@ -30,6 +31,7 @@ from kombu.exceptions import OperationalError
 
 from jobguard.alarms.sender import BEAT, Sender, senders
 from jobguard.celery import compat
+from jobguard.celery.beat.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.answer_callers import Callers
 from jobguard.celery.beat.broadcast import unguarded_if_broadcast
 from jobguard.celery.beat.campaign import Campaign
@@ -153,6 +155,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._pulse = Pulse(self._settings.namespace)
         self._namespace_owner = NamespaceOwner(app, self._settings, self._own_jobs)
         self._leftovers = Leftovers(app, self._settings, lambda: self._term is not None)
+        self._allowed = AllowedTasks(self._settings.allowed_tasks)
         self._budget = BudgetKeeper(self._settings, lambda: self._term is not None)
         self._loaded_at = boottime()
         self._registered: datetime | None = None
@@ -297,9 +300,23 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             "the history": HistoryTrimmer(leader, limits).round,
             "the summaries of the jobs": summaries.round,
             "the callers of runs without a result": Callers(self.app, leader).round,
-            "the report of entries that are not sent": UnsentReport(leader, self._unsent).round,
+            "the report of entries that are not sent": UnsentReport(
+                leader, partial(self._unsent_or_refused, leader)
+            ).round,
         }
         return Term(leader, Upkeep(leader, self._fleet, self.pace), summaries, duties)
+
+    def _unsent_or_refused(self, leader: Leader) -> tuple[Mapping[str, str], str]:
+        reasons, unreadable = self._unsent()
+        refused = self._allowed.refused(leader.jobs, self._own_jobs())
+        from_store = {
+            name: why for name, why in refused.items() if not self._can_read_entry(leader.jobs.get(name))
+        }
+        return {**reasons, **from_store}, unreadable
+
+    def _can_read_entry(self, job: Job | None) -> bool:
+        """Whether this beat can get a job's message from the project's own scheduler, not the store."""
+        return job is not None and job.source == self._source != CODE
 
     def _unsent(self) -> tuple[Mapping[str, str], str]:
         """Return why each entry is not sent, by name, and why the entries cannot be read, if that is so."""
@@ -459,6 +476,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         return self._send(record, job, producer)
 
     def _send(self, record: Open, job: Job, producer: Any) -> Sent | OwnMessage:
+        if refusal := self._allowed.refusal(job, self._own_jobs()):
+            return OwnMessage(refused=refusal)
         before = self._sent_unguarded.get(record.occurrence)
         if before:
             return OwnMessage(unguarded=before)

@@ -16,7 +16,7 @@ import uvicorn
 
 from jobguard.etcd.tls import Certificates
 from jobguard_store.addresses import address, cannot_listen
-from jobguard_store.api import health, metrics
+from jobguard_store.api import health, metrics, origins
 from jobguard_store.api.error_codes import CANCELED, OK, GrpcCode, code_of
 from jobguard_store.api.grpc_process import GrpcProcess
 from jobguard_store.api.http_exchange import (
@@ -70,11 +70,6 @@ PAGES: dict[str, Callable[[Node, bytes], Awaitable[health.Page]]] = {
     "/metrics": metrics.metrics,
 }
 
-_CORS = [
-    ("access-control-allow-origin", "*"),
-    ("access-control-allow-methods", "POST, GET, OPTIONS, PUT, DELETE"),
-    ("access-control-allow-headers", "accept, content-type, authorization"),
-]
 _PLAIN = (TEXT, (b"x-content-type-options", b"nosniff"))
 _TIMEOUT = re.compile(rb"([+-]?[0-9]{1,8})([HMSmun])")
 _AUTHORIZATION = frozenset((b"authorization", b"grpc-metadata-authorization"))
@@ -105,6 +100,11 @@ class Api:
         self._stopping = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if (origin := origins.origin_of(scope)) is not None:
+            if not origins.is_listed(origin, self._node.config.cors):
+                await Exchange(receive, send, self._page_counts).answer(403, _PLAIN, origins.REFUSED)
+                return
+            send = origins.readable_by(origin, send)
         path = scope["path"]
         if scope["method"] == "POST":
             if unary := UNARY.get(path):
@@ -402,7 +402,6 @@ async def serve(node: Node, config: NodeConfig, ports: ClientPorts) -> Server:
             access_log=False,
             proxy_headers=False,
             server_header=False,
-            headers=_CORS,
             backlog=BACKLOG,
             timeout_keep_alive=KEEP_ALIVE_S,
             timeout_graceful_shutdown=STOP_GRACE_S,

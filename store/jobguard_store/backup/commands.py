@@ -14,6 +14,7 @@ from typing import Any
 
 import click
 
+from jobguard.url_login import split_login
 from jobguard_store import config as defaults
 from jobguard_store.addresses import parse_urls
 from jobguard_store.backup import restore as restoring
@@ -93,8 +94,12 @@ def backup(
     # As in all of jobguard, an endpoint without a scheme means http, or https if a certificate is given.
     given = {name: path for name, path in files.items() if path}
     scheme = "https" if given else "http"
-    bare = [each for each in endpoints.replace(" ", "").split(",") if each]
-    spelled = [each if "://" in each else f"{scheme}://{each}" for each in bare]
+    try:
+        named = split_login(each.strip() for each in endpoints.split(",") if each.strip())
+    except ValueError as error:
+        raise StartupError(f"--endpoints: {error}.") from None
+    username, password = named.completing(username, os.environ.get("JOBGUARD_PASSWORD"), password_file)
+    spelled = [each if "://" in each else f"{scheme}://{each}" for each in named.urls]
     urls = list(parse_urls("--endpoints", ",".join(spelled)))
     with click.progressbar(length=1, label=f"{file}", file=sys.stderr) as bar:
 
@@ -102,14 +107,14 @@ def backup(
             bar.length = bar.pos + received + remaining
             bar.update(received)
 
-        account = None if username is None else Account(username, _password(password_file))
+        account = None if username is None else Account(username, _password(password_file, password))
         size = download(urls, file, progress, TlsFiles(**given), account)
     click.echo(f"{file}: {size} bytes, whole and durable.")
 
 
-def _password(file: Path | None) -> str:
+def _password(file: Path | None, given: str | None) -> str:
     if file is None:
-        return os.environ.get("JOBGUARD_PASSWORD", "")
+        return given or ""
     try:
         return file.read_text().rstrip("\r\n")
     except (OSError, UnicodeDecodeError) as error:

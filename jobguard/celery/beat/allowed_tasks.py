@@ -1,0 +1,99 @@
+"""Decide whether a beat may send a message that it builds from the store, by `jobguard_allowed_tasks`.
+
+Invariant: nothing in the store is trusted, not even the claim that a schedule comes from the code. Only a
+message that is the same as this beat's own entry needs no permission.
+
+Celery lets a message start other tasks in many ways: callbacks, nested canvases, stamps, and headers that
+replace the task's name. So only options that are known to start nothing are accepted, besides callbacks.
+"""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+from celery.app.task import Context
+
+from jobguard.celery.beat.entries import Job, PlainMessage
+from jobguard.nested_json import is_too_deep
+
+_CALLBACKS = frozenset(("link", "link_error", "chain", "chord"))
+_HARMLESS = frozenset(
+    (
+        *("queue", "exchange", "exchange_type", "routing_key", "priority", "delivery_mode", "mandatory"),
+        *("countdown", "eta", "expires", "time_limit", "soft_time_limit", "ignore_result"),
+        *("retry", "retry_policy", "timeout", "confirm_timeout", "compression"),
+        *("task_id", "reply_to", "shadow", "argsrepr", "kwargsrepr", "periodic_task_name"),
+    )
+)
+_SERIALIZERS = (None, "json", "msgpack")
+_PROTOCOL_HEADERS = ("task", "compression", "jobguard")  # besides the attributes of a request
+_LOOK_S = 3.0
+
+
+class AllowedTasks:
+    """Applies the setting. With `patterns` None, every message is allowed."""
+
+    def __init__(self, patterns: Sequence[str] | None) -> None:
+        self._patterns = patterns
+        self._refused: dict[str, str] = {}
+        self._next_look = 0.0
+
+    def refusal(self, job: Job, code: Mapping[str, Job]) -> str:
+        """Return why the job's message must not be sent, if so. `code` has this beat's own jobs."""
+        record = job.stored
+        if self._patterns is None or record is None:
+            return ""
+        own = code.get(job.name)
+        if own and (own.task, own.plain) == (
+            record.task,
+            PlainMessage(record.args, record.kwargs, record.options),
+        ):
+            return ""
+        found = "options that are nested so deeply" if is_too_deep(record.options) else ""
+        found = found or next(self._forbidden(record.task, record.options), "")
+        return (
+            found and f"jobguard_allowed_tasks does not allow {found}: change that setting, or the schedule"
+        )
+
+    def refused(self, jobs: Mapping[str, Job], code: Mapping[str, Job]) -> Mapping[str, str]:
+        """Return the refusal of each job that has one, as of the last few seconds."""
+        if self._patterns is not None and time.monotonic() >= self._next_look:
+            self._next_look = time.monotonic() + _LOOK_S
+            self._refused = {name: why for name, job in jobs.items() if (why := self.refusal(job, code))}
+        return self._refused
+
+    def _forbidden(self, task: Any, options: Any) -> Iterator[str]:
+        if not isinstance(task, str) or not isinstance(options, dict):
+            yield "a callback that is not a signature"
+            return
+        if not self._allows(task):
+            yield f"the task {task!r}"
+        for name, value in options.items():
+            if name in _CALLBACKS:
+                for callback in value if isinstance(value, list) else [value] if value else []:
+                    yield from self._forbidden_callback(callback)
+            elif name == "headers" and isinstance(value, dict | None):
+                reserved = (
+                    each for each in value or () if each in _PROTOCOL_HEADERS or hasattr(Context, each)
+                )
+                yield from (f"the header {each!r}" for each in reserved)
+            elif name not in _HARMLESS and not (name == "serializer" and value in _SERIALIZERS):
+                yield f"the option {name!r}"
+
+    def _forbidden_callback(self, callback: Any) -> Iterator[str]:
+        if not isinstance(callback, dict):
+            yield from self._forbidden(callback, {})
+        elif kind := callback.get(
+            "subtask_type"
+        ):  # Celery ignores its `task`, and starts those in its kwargs
+            yield f"a {kind} inside a callback"
+        else:
+            yield from self._forbidden(callback.get("task"), callback.get("options", {}))
+
+    def _allows(self, task: str) -> bool:
+        patterns = self._patterns or ()
+        # Celery's own tasks, such as celery.map, start whichever tasks their arguments name.
+        if task.startswith("celery."):
+            return task in patterns
+        return any(fnmatchcase(task, each) for each in patterns)
