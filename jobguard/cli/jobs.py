@@ -72,7 +72,9 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
         "times": schedule.text,
         "due next": _due_next(schedule),
         "from": _origin(schedule),
-        "policy": ", ".join(f"{name}={value}" for name, value in schedule.policy.items()),
+        "policy": ", ".join(
+            f"{name}={value}" for name, value in schedule.policy.items() if value is not None
+        ),
         "last success": utc(health.succeeded_at),
         "usually takes": duration(health.usual_seconds),
     }

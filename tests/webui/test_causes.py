@@ -135,6 +135,8 @@ def test_a_dropped_run_keeps_its_cause_and_stays_urgent(client: Client) -> None:
     after = trouble(client)
     assert (after.cause, after.urgent, after.headline) == (before.cause, True, "digest did not run")
     assert after.text.endswith("No worker consumes queue 'reports'.")
+    waits(client, nominal=NOW - timedelta(seconds=100))
+    assert (trouble(client).cause, trouble(client).state) == (before.cause, "not started")
 
 
 @pytest.mark.usefixtures("led")
