@@ -17,6 +17,7 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.error_codes import kind_of
 from jobguard.errors import Compacted, JobguardError
+from jobguard.etcd.clocks import AGREE_S, offset_text
 from jobguard.etcd.http import NotConnected
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Member
@@ -27,7 +28,9 @@ from jobguard.observe.duration_text import duration
 from jobguard.observe.facts import real_etcd
 from jobguard.observe.facts.alarms import alarms
 from jobguard.observe.facts.cluster import make_room
+from jobguard.observe.facts.open_store import open_ports
 from jobguard.observe.facts.schedulers import schedulers
+from jobguard.observe.facts.store_notices import RENEW
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, decode_known
 from jobguard.runs.records.run import Active, Done
@@ -38,7 +41,6 @@ from jobguard.runs.webhook_events import JobEvent
 NO_BEAT_NEEDED = "no beat leads, and none is needed: hosts start all jobs themselves"
 CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is meant"
 
-_CLOCK_WARN_S = 2.0  # the store's answers have whole seconds
 _PATIENCE_S = 2.0
 _RUNS_MAX = 2000
 _NAMED_MAX = 5
@@ -115,24 +117,22 @@ def check_store(client: Client) -> Iterator[Finding]:
     with ThreadPoolExecutor(len(nodes)) as pool:
         errors = dict(zip(client.urls, pool.map(_connection_error, nodes), strict=True))
     silent = {url: error for url, error in errors.items() if error}
+    expired = any("certificate" in error and "expired" in error for error in silent.values())
     if len(silent) == len(nodes):
-        yield failed(
-            "endpoints",
-            f"no endpoint answers: {'; '.join(silent.values())}",
-            "start the store (jobguard store), or correct jobguard_endpoints",
-        )
+        fix = RENEW if expired else "start the store (jobguard store), or correct jobguard_endpoints"
+        yield failed("endpoints", f"no endpoint answers: {'; '.join(silent.values())}", fix)
         return
     if silent:
         yield warned(
             "endpoints",
             f"{len(nodes) - len(silent)} of {len(nodes)} endpoints answer; not {named(silent)}",
-            "start that node again, or remove its address from jobguard_endpoints",
+            RENEW if expired else "start that node again, or remove its address from jobguard_endpoints",
         )
     else:
         yield passed("endpoints", f"{len(nodes)} of {len(nodes)} endpoints answer")
     yield from run_check("endpoints", lambda: _check_urls(client))
     yield from run_check("quorum", lambda: _check_quorum(client))
-    yield from _check_clock(nodes)
+    yield from _check_clock(client)
     yield from run_check("beats", lambda: _check_beats(client))
     yield from run_check("schedulers", lambda: _check_other_beats(client))
     yield from run_check("entries", lambda: _check_entries(client))
@@ -194,10 +194,31 @@ def _check_quorum(client: Client) -> Iterator[Finding]:
         yield warned("quorum", cluster.summary, fix)
     else:
         yield passed("quorum", cluster.summary)
+    for each in cluster.notices:
+        yield warned(each.check, each.text, each.fix)
+    yield from _check_access(client, cluster)
     yield _check_versions(cluster)
     yield from _check_space(client, cluster)
     if cluster.etcd:
         yield from _check_compaction(client)
+
+
+def _check_access(client: Client, cluster: observe.Cluster) -> Iterator[Finding]:
+    found = open_ports(client, cluster.members)
+    if found.clients:
+        yield warned(
+            "access",
+            f"the store needs no password and no certificate at {named(found.clients)}: anyone who reaches "
+            "it can read all data, and run any task on the workers",
+            "turn on users and TLS (docs/security.md), or set up a secure cluster: jobguard cluster init",
+        )
+    if found.peers:
+        yield warned(
+            "access",
+            f"users need passwords, but peers need no certificate at {named(found.peers)}: anyone who "
+            "reaches that port can act as a member",
+            "use https peer URLs, with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
+        )
 
 
 def _check_versions(cluster: observe.Cluster) -> Finding:
@@ -243,17 +264,18 @@ def _check_compaction(client: Client) -> Iterator[Finding]:
         )
 
 
-def _check_clock(nodes: Iterable[Client]) -> Iterator[Finding]:
-    offsets = {node.urls[0]: offset for node in nodes if (offset := node.clock_offset()) is not None}
-    url, offset = max(offsets.items(), key=lambda each: abs(each[1]))
-    text = f"this host's clock is {abs(offset):.0f} s {'behind' if offset > 0 else 'ahead of'} that of {url}"
+def _check_clock(client: Client) -> Iterator[Finding]:
+    """Compare this host's clock with that of most nodes. The check `quorum` names a node that differs."""
+    if (offset := client.clock_offset()) is None:
+        return
+    text = f"this host's clock is {offset_text(-offset)} the store's"
     fix = f"synchronise the clocks (NTP); a beat that is {CLOCK_LIMIT_S:.0f} s off does not lead"
     if abs(offset) > CLOCK_LIMIT_S:
         yield failed("clock", text, fix)
-    elif abs(offset) > _CLOCK_WARN_S:
+    elif abs(offset) > AGREE_S:
         yield warned("clock", text, fix)
     else:
-        yield passed("clock", f"this host's clock agrees with {len(offsets)} of the store's nodes")
+        yield passed("clock", "this host's clock agrees with the store's")
 
 
 def _check_beats(client: Client) -> Iterator[Finding]:

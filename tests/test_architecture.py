@@ -114,6 +114,8 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
 SHARED_WITH_THE_STORE = (
     "jobguard.etcd.wire",
     "jobguard.etcd.tls",
+    "jobguard.etcd.expiry",
+    "jobguard.etcd.loopback",
     "jobguard.misspelt_names",
     "jobguard.config_dir",
     "jobguard.url_login",

@@ -38,7 +38,7 @@ def _print_cluster(seen: observe.Cluster) -> None:
     click.echo(f"{seen.health}: {seen.summary}")
     rows = [
         (
-            each.name or each.id,
+            each.name or "(not started)",
             each.state,
             ",".join(each.client_urls),
             each.build,
@@ -52,6 +52,11 @@ def _print_cluster(seen: observe.Cluster) -> None:
     ]
     heads = ("MEMBER", "STATE", "ADDRESS", "VERSION", "TERM", "APPLIED", "LAG", "FILE", "TROUBLE")
     print_table(heads, rows, "No members.")
+    if seen.health != "well":
+        for step in seen.advice:
+            click.echo(f"fix: {step}")
+    for each in seen.notices:
+        click.echo(f"warning: {each.text}\nfix: {each.fix}")
 
 
 @command(

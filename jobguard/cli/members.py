@@ -1,4 +1,4 @@
-"""`jobguard cluster member`: add, promote, move and remove members of the store while it serves."""
+"""`jobguard cluster member`: add, replace, promote, move and remove members of the store while it serves."""
 
 import shlex
 
@@ -79,6 +79,8 @@ def print_start_command(added: wire.Member, words: list[str]) -> None:
     program, flags = words[:2], words[2:]
     pairs = [f"{flag} {shlex.quote(value)}" for flag, value in zip(flags[::2], flags[1::2], strict=True)]
     click.echo(" \\\n  ".join((" ".join(program), *pairs)))
+    if any(flag.endswith("cert-file") for flag in flags):
+        click.echo("Put in its own certificate files, and add the other TLS flags of the members.", err=True)
 
 
 @command(member, reads=False, epilog="Example: jobguard cluster member promote s4")
@@ -99,11 +101,40 @@ def remove(call: Invocation, which: str, yes: bool) -> None:
     if warning := _cost_of_removing(call, found):
         click.echo(f"Warning: {warning}.", err=True)
     if not yes:
-        if not is_interactive():
-            raise click.UsageError("there is no terminal to ask on: confirm with --yes")
-        click.confirm(f"Remove {_called(found)} for good?", abort=True, err=True)
+        _confirm(f"Remove {_called(found)} for good?")
     members.remove(call.client, found)
     _answer_with_members(call, f"{_called(found)} was removed.")
+
+
+@command(member, reads=False, epilog="Example: jobguard cluster member replace s1")
+@WHICH
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation if the member is still running.")
+def replace(call: Invocation, which: str, yes: bool) -> None:
+    """Let a node whose data is lost come back as a new member, at the same address.
+
+    Then start the node with its usual flags. It copies the data from the others.
+    """
+    found, seen = members.find(call.client, which), observe.cluster(call.client)
+    if not yes and any(
+        each.id == f"{int(found.ID):x}" and each.state in ("leader", "follower", "learner", "unknown")
+        for each in seen.members
+    ):
+        click.echo(f"Warning: {found.name} is running, and has its data. Replacing it stops it.", err=True)
+        _confirm(f"Replace {_called(found)}?")
+    added = members.replace(call.client, found).member or wire.Member(peerURLs=found.peerURLs)
+    how = (
+        "an empty data directory and --initial-cluster-state existing"
+        if seen.etcd
+        else "its usual flags; its --initial-cluster must name another member, too"
+    )
+    sentence = f"{_called(found)} was replaced by member {int(added.ID):x}. Start it with {how}."
+    call.answer({"member": _as_json(added)}, lambda: click.echo(sentence))
+
+
+def _confirm(question: str) -> None:
+    if not is_interactive():
+        raise click.UsageError("there is no terminal to ask on: confirm with --yes")
+    click.confirm(question, abort=True, err=True)
 
 
 def _cost_of_removing(call: Invocation, found: wire.Member) -> str:

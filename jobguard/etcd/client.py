@@ -20,11 +20,10 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime, timedelta
-from email.utils import parsedate_to_datetime
-from functools import lru_cache
 from typing import NamedTuple, Self, TypeVar
 
 import msgspec
@@ -41,6 +40,7 @@ from jobguard.errors import (
     WrongCluster,
 )
 from jobguard.etcd import wire
+from jobguard.etcd.clocks import Clock, majority_offset, offset_text
 from jobguard.etcd.endpoints import Endpoints, Node, classify_error, read_error_answer
 from jobguard.etcd.http import AnswerLost, Endpoint, NotConnected
 from jobguard.etcd.login import Login
@@ -60,14 +60,25 @@ PAGE = 1000
 """Keys per request when a whole prefix is read."""
 
 STATUS = "/v3/maintenance/status"
+MEMBERS = "/v3/cluster/member/list"
 
-_DATE_LAG_S = 1.1
-"""How far an answer's Date may be behind the store's clock: it has whole seconds, and our store renews it
-every tenth of a second."""
+_CLOCKS_KEPT_S = 10.0
+"""While some clocks disagree, the nodes are asked for theirs this often."""
+_CLOCK_TIMEOUT_S = 0.5
+_BALANCED_ASKS = 6  # new connections to a load balancer, to meet most of the nodes behind it
+
+_NO_SPACE = "etcdserver: mvcc: database space exceeded"
 
 RESTART_S = 30.0
 """How long a silent endpoint may be a node of the old cluster that is restarting."""
 _CLUSTER_ID_TIMEOUT_S = 1.0
+_SWITCHES_SOON = (
+    "If the store was restored, recovered or emptied, this process switches to it within half a minute"
+)
+_TWO_CLUSTERS = (
+    "If some nodes lost their data and began a new store, the others have the old data: delete nothing, and "
+    "run `jobguard cluster status`"
+)
 
 _arrivals: dict[tuple[str, ...], tuple[int, float]] = {}
 """By the URLs of a store: the cluster that took the place of another one there, and when a client of this
@@ -91,9 +102,19 @@ class Known(NamedTuple):
     repeated: bool
 
 
-@lru_cache(maxsize=16)  # beats look at their clocks several times a second
-def _seconds(date: bytes) -> float:
-    return parsedate_to_datetime(date.decode()).timestamp()
+class NodeStatus(wire.StatusResponse, frozen=True):
+    """A node's status, and by how many seconds its clock was ahead of this host's."""
+
+    clock_offset: float | None = None
+
+
+class _Vote(NamedTuple):
+    """The clock of the store's majority, and what was known when the nodes were asked for it."""
+
+    majority: Clock
+    answering: Clock  # of the node that had answered last
+    at: float  # by `boottime`
+    odd: frozenset[str] = frozenset()  # the nodes that disagree with the majority
 
 
 class EtcdClient:
@@ -141,6 +162,7 @@ class EtcdClient:
         self._new_cluster: tuple[int, float] | None = None  # its id, and when it first was the only one
         self._replaced_at = 0.0  # when another store took its place, by `boottime`; 0 if none has
         self._last_date = (b"", 0.0, 0.0)  # an answer's Date, with when it was asked for and when it came
+        self._vote: _Vote | None = None
 
     def __repr__(self) -> str:
         return f"Client({', '.join(self.urls)}; namespace {self.namespace!r})"
@@ -363,9 +385,7 @@ class EtcdClient:
     def members(self, *, linearizable: bool = True) -> tuple[wire.Member, ...]:
         """List the cluster's members, confirmed by a quorum unless `linearizable` is False."""
         request = wire.MemberListRequest(linearizable=linearizable)
-        return self._call(
-            "/v3/cluster/member/list", request, wire.MemberListResponse, repeatable=True
-        ).members
+        return self._call(MEMBERS, request, wire.MemberListResponse, repeatable=True).members
 
     def status(self, endpoint: str | None = None) -> wire.StatusResponse:
         """Read the status of the node at `endpoint`, or else of any node. It needs no quorum."""
@@ -417,24 +437,79 @@ class EtcdClient:
     def clock_offset(self) -> float | None:
         """Return by how many seconds the store's clock is ahead of this host's; None before the first answer.
 
-        The result is right to half a second, and 0 if the clocks may agree.
+        The store's clock is that of most of its nodes. So this may ask them, at the first call and while some
+        clocks disagree. The result is right to half a second, and 0 if the clocks may agree.
         """
-        date, asked, answered = self._last_date
-        if not date:
+        if not self._last_date[0]:
             return None
-        read = _seconds(date)
-        before, ours, after = boottime(), time.time(), boottime()
-        # `read` has whole seconds, and the node took it at an unknown moment between question and answer. So
-        # only a range of offsets is known. A pause of this process widens the range, and does not look like
-        # an offset. `boottime` counts the time since the answer, also while the host sleeps. So a change of
-        # this host's clock shows at once.
-        least = read - (ours - (before - answered))
-        most = read + _DATE_LAG_S - (ours - (after - asked))
-        if least > 0:
-            return least + _DATE_LAG_S / 2
-        if most < 0:
-            return most - _DATE_LAG_S / 2
-        return 0.0
+        answering, vote = Clock.of_answer(*self._last_date), self._vote
+        if vote is None or not _still_holds(vote, answering):
+            vote = self._vote = self._vote_on_clock(answering)
+        return (answering if answering.agrees_with(vote.majority) else vote.majority).ahead_of(_our_clock())
+
+    def _vote_on_clock(self, answering: Clock) -> _Vote:
+        before = self._vote
+        if before is None and len(self.urls) == 1 and answering.agrees_with(_our_clock()):
+            return _Vote(answering, answering, boottime())  # most likely there is no other node to ask
+        clocks, size = self._clocks_of_nodes()
+        clocks = clocks or [("", answering)]
+        ours = _our_clock()
+        by_offset = [(clock.ahead_of(ours), clock) for _, clock in clocks]
+        if before is not None and len(clocks) == 1 < size:  # one node alone does not overrule a majority
+            by_offset.append((before.majority.ahead_of(ours), before.majority))
+        majority = dict(by_offset)[majority_offset(offset for offset, _ in by_offset)]
+        odd = {name: clock for name, clock in clocks if not clock.agrees_with(majority)}
+        for name in sorted(odd.keys() - (before.odd if before else set())):
+            text = "the clock of the store's node %s is %s the majority's, so it is ignored: fix it (NTP)"
+            write_log(log.warning, text, name, offset_text(odd[name].ahead_of(majority)))
+        return _Vote(majority, answering, boottime(), frozenset(odd))
+
+    def _clocks_of_nodes(self) -> tuple[list[tuple[str, Clock]], int]:
+        """Ask the nodes until most agree. Return their names and clocks, and the number of members."""
+        members: dict[int, wire.Member] = {}
+        clocks: dict[int, Clock] = {}
+        silent = set()
+        for endpoint in self._ways_to_nodes(members, clocks):
+            if endpoint in silent:
+                continue
+            if (heard := self._ask_for_clock(endpoint)) is None:
+                silent.add(endpoint)
+                continue
+            answer, clock = heard
+            members.update((int(each.ID), each) for each in answer.members)
+            clocks[answer.member_id] = clock
+            agreeing = sum(clock.agrees_with(each) for each in clocks.values())
+            if 2 * agreeing > len(members) or len(clocks) >= len(members):
+                break
+        names = {id: each.name for id, each in members.items()}
+        return [(names.get(id) or f"{id:x}", clock) for id, clock in clocks.items()], len(members)
+
+    def _ways_to_nodes(self, members: dict[int, wire.Member], heard: dict[int, Clock]) -> Iterator[Endpoint]:
+        """Yield the endpoints, and then other ways to the `members`. The caller keeps filling the dicts."""
+        first = self.endpoints.next()[0]
+        ours = [node.endpoint for node in sorted(self.endpoints.nodes, key=lambda node: node is not first)]
+        yield from ours
+        if len(ours) >= len(members):
+            return
+        yield from ours[:1] * _BALANCED_ASKS
+        for id, member in tuple(members.items()):
+            if id not in heard:
+                with suppress(ConfigurationError):  # etcd may announce a Unix socket
+                    yield from map(Endpoint.parse, member.clientURLs[:1])
+
+    def _ask_for_clock(self, endpoint: Endpoint) -> tuple[wire.MemberListResponse, Clock] | None:
+        # On a new connection, which a load balancer may lead to another node.
+        node, asked = Node(endpoint, self.endpoints.certificates, self.endpoints.login), boottime()
+        try:
+            answer = node.exchange(MEMBERS, b"{}", time.monotonic() + _CLOCK_TIMEOUT_S)
+            if answer.status != 200 or not answer.date:
+                return None
+            clock = Clock.of_answer(answer.date, asked, boottime())
+            return wire.decode(answer.body, wire.MemberListResponse), clock
+        except (NotConnected, AnswerLost, msgspec.DecodeError):
+            return None
+        finally:
+            node.close()
 
     def store_time(self) -> datetime:
         """Return the present time by the store's clock, because this host's may be wrong."""
@@ -459,20 +534,37 @@ class EtcdClient:
         self, path: str, request: wire.Message, kind: type[wire.M], repeatable: bool, timeout: float | None
     ) -> wire.M:
         timeout = self.timeout if timeout is None else timeout
-        asked = boottime()
-        answer = self.endpoints.ask(
-            path,
-            wire.encode(request),
-            repeatable=repeatable,
-            deadline=time.monotonic() + timeout,
-            patience=timeout / 3,
-        )
+        body, asked, deadline = wire.encode(request), boottime(), time.monotonic() + timeout
+        for others in reversed(range(len(self.endpoints.nodes))):
+            try:
+                answer = self.endpoints.ask(
+                    path, body, repeatable=repeatable, deadline=deadline, patience=timeout / 3
+                )
+                break
+            except ServerError as error:
+                if not (others and error.text == _NO_SPACE and self._leave_full_disk(deadline)):
+                    raise
         self._last_date = (answer.date, asked, boottime())
         try:
             return wire.decode(answer.body, kind)
         except msgspec.DecodeError as error:
             message = f"{path}: the answer cannot be read: {error}"
             raise (Unavailable if repeatable else OutcomeUnknown)(message) from error
+
+    def _leave_full_disk(self, deadline: float) -> bool:
+        """Turn to another node if the disk of the node that answered last is full. Return whether it is.
+
+        Only our store reports that, and there a request that was refused for lack of space was not done.
+        """
+        node, _ = self.endpoints.next()
+        try:
+            report = _status(node, deadline - time.monotonic()).jobguard_node
+        except (Unavailable, NotPermitted):
+            return False
+        if report is None or not report.disk_full:
+            return False
+        node.failed()
+        return True
 
     def _check_cluster(self, response: wire.Response) -> None:
         header = response.header
@@ -482,10 +574,13 @@ class EtcdClient:
     def _go_over_to(self, new: int) -> None:
         """Take the `new` cluster as the store. Raises WrongCluster if the old cluster may still be there."""
         before, urls = self._cluster_id, ", ".join(self.urls)
+        if not new:
+            self.endpoints.next()[0].failed()
+            raise Unavailable(f"a node at {urls} is new and empty, and waits for the others")
         if before and not self._is_replaced_by(new):
             raise WrongCluster(
                 f"cluster {new:x} answered, and {before:x} before: do {urls} belong together? "
-                "If the store was restored or recovered, restart this process"
+                + (_SWITCHES_SOON if self._new_cluster else _TWO_CLUSTERS)
             )
         self._cluster_id, self._new_cluster = new, None
         if before:
@@ -521,10 +616,24 @@ class EtcdClient:
             header = wire.decode(answer.body, wire.RangeResponse).header
         except (NotConnected, AnswerLost, msgspec.DecodeError):
             return None
-        return header.cluster_id if isinstance(header, wire.ResponseHeader) else None
+        return (header.cluster_id or None) if isinstance(header, wire.ResponseHeader) else None
 
 
-def _status(node: Node, timeout: float) -> wire.StatusResponse:
+def _our_clock() -> Clock:
+    before, now, after = boottime(), time.time(), boottime()
+    return Clock(now - after, now - before)
+
+
+def _still_holds(vote: _Vote, answering: Clock) -> bool:
+    """Whether the nodes need not be asked for their clocks again, given the clock in the last answer."""
+    if answering.agrees_with(vote.majority) and answering.agrees_with(_our_clock()):
+        return True
+    is_news = not answering.agrees_with(vote.majority) and not answering.agrees_with(vote.answering)
+    return not is_news and boottime() - vote.at < _CLOCKS_KEPT_S
+
+
+def _status(node: Node, timeout: float) -> NodeStatus:
+    asked = boottime()
     try:
         answer = node.exchange(STATUS, b"{}", time.monotonic() + timeout)
     except (NotConnected, AnswerLost) as error:
@@ -533,9 +642,13 @@ def _status(node: Node, timeout: float) -> wire.StatusResponse:
         refused = read_error_answer(answer).error
         raise refused if isinstance(refused, NotPermitted) else Unavailable(str(refused))
     try:
-        return wire.decode(answer.body, wire.StatusResponse)
+        status = wire.decode(answer.body, NodeStatus)
     except msgspec.DecodeError as error:
         raise Unavailable(f"{STATUS}: the answer cannot be read: {error}") from error
+    if not answer.date:
+        return status
+    clock = Clock.of_answer(answer.date, asked, boottime())
+    return msgspec.structs.replace(status, clock_offset=clock.ahead_of(_our_clock()))
 
 
 def _writes(request: wire.TxnRequest) -> bool:

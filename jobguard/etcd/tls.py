@@ -52,7 +52,7 @@ class Certificates:
             raise UnusableCertificate("a certificate and its key are needed together")
         self.cert = cert
         self._key = key
-        self._cacert = cacert
+        self.cacert = cacert
         self._server = server
         self._in_use = self._identify_files(), self._load()  # one tuple, so no thread sees half of a change
         self._logged: list[tuple[int, ...]] = []  # the files last logged as unreadable
@@ -81,7 +81,7 @@ class Certificates:
         return context
 
     def _files(self) -> list[Path]:
-        return [path for path in (self.cert, self._key, self._cacert) if path is not None]
+        return [path for path in (self.cert, self._key, self.cacert) if path is not None]
 
     def _identify_files(self) -> list[tuple[int, ...]]:
         return [_identity(path) for path in self._files()]
@@ -106,11 +106,11 @@ class Certificates:
         context.hostname_checks_common_name = False
         if self.cert is not None and self._key is not None:
             _load_chain(context, self.cert, self._key)
-        if self._cacert is not None:
+        if self.cacert is not None:
             try:
-                context.load_verify_locations(self._cacert)
+                context.load_verify_locations(self.cacert)
             except ssl.SSLError:
-                raise UnusableCertificate(f"{self._cacert} holds no certificates in PEM form") from None
+                raise UnusableCertificate(f"{self.cacert} holds no certificates in PEM form") from None
             context.verify_mode = ssl.CERT_REQUIRED
         elif self._server is None:
             context.load_default_certs()

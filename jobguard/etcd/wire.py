@@ -424,6 +424,15 @@ class BackupStatus(Message, frozen=True):
     stopped: bool = False  # it has made none for two intervals, or cannot until an operator helps
 
 
+class NodeReport(Message, frozen=True):
+    """What a node of jobguard's own store knows about its host. An etcd and older builds send none."""
+
+    disk_full: bool = False
+    certificates: dict[str, int] = {}  # by path: when it expires, in seconds since 1970
+    open_urls: tuple[str, ...] = ()  # beyond loopback, where clients need no password and no certificate
+    open_peer_urls: tuple[str, ...] = ()  # where peers need no certificate, although users need passwords
+
+
 class StatusResponse(Response, frozen=True):
     version: str = ""
     dbSize: Int64 = ZERO
@@ -436,6 +445,7 @@ class StatusResponse(Response, frozen=True):
     isLearner: bool = False
     jobguard: str = ""  # the build of jobguard's own store; an etcd has no such field
     backups: BackupStatus | None = None  # None if the node makes none; an etcd has no such field either
+    jobguard_node: NodeReport | None = None
 
     @property
     def leads(self) -> bool:

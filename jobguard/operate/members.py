@@ -14,8 +14,9 @@ from urllib.parse import urlsplit
 
 from jobguard import observe
 from jobguard.client import Client
-from jobguard.errors import ConfigurationError, NotPermitted, ServerError, Unavailable
+from jobguard.errors import ConfigurationError, JobguardError, NotPermitted, ServerError, Unavailable
 from jobguard.etcd import wire
+from jobguard.etcd.loopback import is_loopback
 
 R = TypeVar("R", bound=wire.Response)
 
@@ -63,6 +64,10 @@ class MemberChangeRefused(ServerError):
     """The store refused the change, so the members stay as they are. The text says why, and what to do."""
 
 
+class HalfReplaced(JobguardError):
+    """A member was removed, and its successor may not have been added. The text says how to finish."""
+
+
 def find(client: Client, which: str) -> wire.Member:
     """Return the member with the name `which`, or else the member with that hexadecimal id.
 
@@ -83,9 +88,9 @@ def add(client: Client, peer_urls: Sequence[str], *, learner: bool = False) -> w
 
     Raises ConfigurationError if the new member is on another host, from which it could not reach the others.
     """
-    if not any(map(_is_local, peer_urls)):
+    if not any(map(is_loopback, peer_urls)):
         for member in client.members():
-            if member.name and all(map(_is_local, member.peerURLs)):
+            if member.name and all(map(is_loopback, member.peerURLs)):
                 raise ConfigurationError(_ONLY_LOCAL.format(name=member.name, url=member.peerURLs[0]))
     request = wire.MemberAddRequest(peerURLs=tuple(peer_urls), isLearner=learner)
     return _change(client, "/v3/cluster/member/add", request, wire.MemberAddResponse)
@@ -101,6 +106,21 @@ def remove(client: Client, member: wire.Member) -> wire.MemberChangeResponse:
     """Remove a member for good. Its process stops, and can come back only as a new member."""
     request = wire.MemberRemoveRequest(ID=member.ID)
     return _change(client, "/v3/cluster/member/remove", request, wire.MemberChangeResponse)
+
+
+def replace(client: Client, member: wire.Member) -> wire.MemberAddResponse:
+    """Remove a member, and add a new one at its peer URLs. The removal comes first, to keep the quorum.
+
+    Raises HalfReplaced if only the removal is known to be done.
+    """
+    remove(client, member)
+    try:
+        return add(client, member.peerURLs, learner=member.isLearner)
+    except JobguardError as error:
+        raise HalfReplaced(
+            f"{member.name} was removed, but adding it again failed ({error}). Unless {LIST} shows a new "
+            f"member, run `jobguard cluster member add {member.name} --peer-urls {','.join(member.peerURLs)}`"
+        ) from error
 
 
 def update(client: Client, member: wire.Member, peer_urls: Sequence[str]) -> wire.MemberChangeResponse:
@@ -180,12 +200,13 @@ def start_command(
         "initial-cluster": ",".join(f"{known_as}={url}" for known_as, url in together),
         "initial-cluster-state": "existing",
     }
+    # The store cannot know where the new host keeps its files, so these values are placeholders.
+    for prefix, urls in (("", clients), ("peer-", peers)):
+        if "https:" in urls:
+            flags |= {f"{prefix}cert-file": f"{name}.pem", f"{prefix}key-file": f"{name}-key.pem"}
+    if "https:" in peers:
+        flags["peer-trusted-ca-file"] = "ca.pem"
     return ["jobguard", "store", *(word for flag, value in flags.items() for word in (f"--{flag}", value))]
-
-
-def _is_local(url: str) -> bool:
-    host = urlsplit(url).hostname or ""
-    return host in ("localhost", "::1") or host.startswith("127.")
 
 
 def _host(url: str) -> str:

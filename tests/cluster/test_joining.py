@@ -22,7 +22,7 @@ OURS = "http://127.0.0.1:1"
 
 
 def knows(index: int, id: int, name: str = "", removed: tuple[int, ...] = ()) -> Roster:
-    said = About(name=name, peer_urls=(OURS,)).encode()
+    said = About(name=name, peer_urls=(OURS,), client_urls=(OURS,) if name else ()).encode()
     return Roster(
         cluster_id=7, configuration=Configuration((Member(id, True, said),), removed).encode(), index=index
     )

@@ -238,7 +238,7 @@ async def test_a_member_whose_disk_was_lost_comes_back_under_a_new_id(tmp_path: 
             election_timeout=ELECTION_MS,
         )
         cluster.configs[lost] = again
-        with pytest.raises(StartupError, match="ran before with data that is gone: remove it"):
+        with pytest.raises(StartupError, match="ran before with data that is gone: run"):
             await cluster.start(lost)
         await soon(other.remove_member(old))
         added = await soon(other.add_member(urls, is_learner=False))

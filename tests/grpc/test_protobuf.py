@@ -47,4 +47,6 @@ def test_any_bytes_are_a_message_or_malformed(data: bytes, method: str) -> None:
 
 def test_fields_have_their_names_in_json() -> None:
     for message, numbers in FIELD_NUMBERS.items():
-        assert set(numbers) == set(message.__struct_fields__) - {"jobguard", "backups"}, message
+        assert set(numbers) == set(message.__struct_fields__) - {"jobguard", "jobguard_node", "backups"}, (
+            message
+        )

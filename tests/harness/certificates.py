@@ -31,14 +31,22 @@ class Authority:
         self.cacert = directory / f"{name}.pem"
         self._ca.cert_pem.write_to_path(str(self.cacert))
 
-    def issue(self, name: str, *hosts: str, common_name: str | None = None, expired: bool = False) -> Pair:
-        """Issue a certificate for these hosts, by default for loopback."""
+    def issue(
+        self,
+        name: str,
+        *hosts: str,
+        common_name: str | None = None,
+        expired: bool = False,
+        days: float | None = None,
+    ) -> Pair:
+        """Issue a certificate for these hosts, by default for loopback. It lasts `days`, or for ever."""
         long_ago = datetime.now(UTC) - timedelta(days=30)
+        end = None if days is None else datetime.now(UTC) + timedelta(days=days)
         issued = self._ca.issue_cert(
             *(hosts or ("127.0.0.1", "localhost")),
             common_name=common_name,
             not_before=long_ago,
-            not_after=long_ago + timedelta(days=1) if expired else None,
+            not_after=long_ago + timedelta(days=1) if expired else end,
         )
         pair = Pair(self._directory / f"{name}.pem", self._directory / f"{name}-key.pem")
         pair.cert.write_bytes(b"".join(each.bytes() for each in issued.cert_chain_pems))

@@ -260,7 +260,7 @@ def test_a_member_that_founds_a_cluster_alone_has_a_random_id() -> None:
     assert first.cluster_id != second.cluster_id
     check_same_cluster(first, alone)
     check_same_cluster(identity_from(alone), alone)  # a file of before, which keeps its id
-    assert founding_identity(three) == identity_from(three)
+    assert founding_identity(three).cluster_id == 0  # until the founders have met
 
 
 def test_members_agree_on_their_ids_before_they_meet() -> None:

@@ -209,9 +209,8 @@ async def test_a_file_of_another_cluster_is_refused(
 
 
 async def test_a_file_of_another_member_is_refused(tmp_path: Path) -> None:
-    three = Members(tmp_path, 3)
-    await three.start(0)
-    await three.stop(0)
+    async with members(tmp_path) as three:
+        await three.leader()
     other = replace(three.configs[1], data_dir=three.configs[0].data_dir)
     with pytest.raises(StartupError, match="belongs to member 's1', but --name is 's2'"):
         await Node.start(other)

@@ -385,9 +385,9 @@ async def test_a_member_that_lost_its_data_says_what_to_do(
         commit = raft.last_index + 5
         heartbeat = Heartbeat(**peers, term=raft.term, commit=commit, context=1)
         member._replica.turns.handle(member._replica._receive, heartbeat)
-        assert "`member remove`" in str(await soon(member.failed()))
+        assert "member replace" in str(await soon(member.failed()))
         await three.stop(number)
-        with pytest.raises(StartupError, match="`member remove`"):
+        with pytest.raises(StartupError, match="member replace"):
             await three.start(number)
 
 
@@ -400,8 +400,7 @@ async def test_a_member_without_its_data_is_refused_under_its_old_id(tmp_path: P
         reborn = await three.start(follower)
         failure = await soon(reborn.failed())
         assert "ran before with data that is gone" in str(failure)
-        assert "`member remove`" in str(failure)
-        assert "`member add`" in str(failure)
+        assert "`jobguard cluster member replace s" in str(failure)
         assert reborn.header().revision == 1
 
 

@@ -271,7 +271,8 @@ def _settled(path: str, document: dict[str, Any]) -> dict[str, Any]:
     if path.endswith("/lease/leases") and "leases" in document:
         document["leases"].sort(key=lambda lease: int(lease["ID"]))
     if path.endswith(("/maintenance/status", "/maintenance/hash", "/member/list", "/auth/status")):
-        document.pop("jobguard", None)  # our own field
+        document.pop("jobguard", None)  # our own fields
+        document.pop("jobguard_node", None)
         return _names(document)
     return document
 

@@ -793,6 +793,7 @@ def members_and_status_have_their_fields(gateway: Gateway, base: int) -> Iterato
         assert member["ID"] == answer["header"]["member_id"]
     status = gateway.ok("/v3/maintenance/status")
     status.pop("jobguard", None)
+    status.pop("jobguard_node", None)
     yield list(status), list(status["header"]), status["version"]
     assert status["leader"] == status["header"]["member_id"]
 

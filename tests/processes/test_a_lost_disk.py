@@ -36,20 +36,20 @@ def test_an_emptied_node_refuses_also_after_its_peers_were_restarted(
         node.start()
     sentence = ended(lost)
     assert f"({lost.name}) ran before with data that is gone" in sentence
-    assert "`member remove`" in sentence
-    assert "`member add`" in sentence
+    assert f"`jobguard cluster member replace {lost.name}`" in sentence
     for node in others:
         node.wait_until_ready()
 
     for node in others:
         node.kill()
-    for _ in range(3):  # a supervisor goes on trying; alone it is told by nobody, and knows by itself
-        lost.start()
-        assert sentence.partition("member ")[2] in ended(lost)
+    lost.start()  # a supervisor keeps trying, also before the others are back
     for node in others:
         node.start()
     for node in others:
         node.wait_until_ready()
+    for _ in range(2):
+        assert "ran before with data that is gone" in ended(lost)
+        lost.start()
     with others[0].gateway() as gateway:
         assert gateway.ok("/v3/kv/range", {"key": "YQ=="})["count"] == "1"
 

@@ -71,7 +71,7 @@ def refusal(path: Path, kind: type[StartupError] = DatabaseDamaged) -> str:
     assert str(path) in sentence
     assert "\n" not in sentence
     if kind is DatabaseDamaged:
-        assert "member remove" in sentence
+        assert "member replace" in sentence
     return sentence
 
 

@@ -33,8 +33,7 @@ def test_a_peer_on_another_disk_or_an_old_copy_is_rejected(hello: Hello, welcome
     assert (refusal is None) is welcome
     if refusal is not None:
         assert refusal.fatal
-        assert "`member remove`" in refusal.reason
-        assert "`member add`" in refusal.reason
+        assert "member replace" in refusal.reason
 
 
 def test_a_peer_is_remembered_at_its_first_connection() -> None:

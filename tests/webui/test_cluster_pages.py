@@ -36,7 +36,7 @@ def test_the_thread_that_asks_a_hanging_member_ends_soon(monkeypatch: pytest.Mon
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         url = f"http://127.0.0.1:{deaf.getsockname()[1]}"
         with Client([url], timeout=60) as client:
-            assert ask_all(client, [WireMember(ID=int64(1), clientURLs=(url,))]) != []
+            assert ask_all(client, [WireMember(ID=int64(1), clientURLs=(url,))])[0] != []
             eventually(lambda: set(threading.enumerate()) <= before, what="the end of its thread")
 
 
@@ -44,7 +44,7 @@ def test_the_thread_that_asks_a_hanging_member_ends_soon(monkeypatch: pytest.Mon
     ("members", "begins"),
     [
         ([LEADER, FOLLOWER, member("s3", "follower")], []),
-        ([LEADER, FOLLOWER, GONE], ["start s3 again"]),
+        ([LEADER, FOLLOWER, GONE], ["start s3 again", "if its data is lost"]),
         ([member("s1", "no leader"), GONE, GONE], ["start s3, s3 again", "if most of them are lost"]),
         ([LEADER], ["three nodes survive"]),
         ([LEADER, FOLLOWER, FOLLOWER, member("s4", "learner", lag=0)], ["s4 has caught up"]),

@@ -3,26 +3,33 @@
 This works without a leader, too. No function here waits longer than PATIENCE_S for a dead member.
 """
 
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from datetime import UTC, datetime
 from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from jobguard.client import Client
-from jobguard.errors import JobguardError, NotPermitted
+from jobguard.errors import JobguardError, NotPermitted, WrongCluster
+from jobguard.etcd.client import MEMBERS, NodeStatus
+from jobguard.etcd.clocks import majority_offset, offset_text
 from jobguard.etcd.wire import Member as WireMember
-from jobguard.etcd.wire import StatusResponse
+from jobguard.etcd.wire import MemberListResponse, NodeReport, StatusResponse, decode
 from jobguard.observe.facts import real_etcd
+from jobguard.observe.facts.store_notices import Notice, notices
 
 PATIENCE_S = 1.0
+_CLOCK_ERROR_S = 4.0  # two offsets may differ by less because answers have whole seconds, and take time
 
 State = Literal["leader", "follower", "learner", "no leader", "unreachable", "unknown"]
 """Unknown means that the member answers, but tells its state to root alone."""
 
 _DENIED = "tells its state to root alone"
 _ELSEWHERE = "another member answers at"
+_EMPTY = "is new and empty, and waits for the other founders"
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,6 +37,10 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
     `lag` is how many log entries it is behind the member that has applied most. `version` is the release of
     etcd that it claims to be. `build` is the program that it runs, such as `jobguard 0.1.0`.
+
+    `clock_error_s` is by how much its clock is ahead of the majority's, or 0 if they agree. At `open_urls`
+    other hosts need no password and no certificate. At `open_peer_urls` peers need no certificate although
+    users need passwords. Both are null if the member does not report them.
     """
 
     id: str
@@ -44,13 +55,18 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     lag: int | None = None
     db_size_bytes: int | None = None
     trouble: str = ""
+    peer_urls: list[str] = []
+    disk_full: bool = False
+    clock_error_s: float = 0.0
+    open_urls: list[str] | None = None
+    open_peer_urls: list[str] | None = None
 
 
 class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     """All members of the store, and how well it is as a whole. `summary` says that in a sentence.
 
     If `health` is `degraded`, the store still serves reads and writes. If it is `down`, it serves no writes.
-    `advice` says what to do, the most urgent first.
+    `advice` says what to do, the most urgent first. `strays` names the nodes that answer for another cluster.
     """
 
     health: Literal["well", "degraded", "down"]
@@ -61,12 +77,15 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     advice: list[str] = []
     etcd: str = ""  # its release, if the store is a real etcd
+    strays: list[str] = []
+    notices: list[Notice] = []
 
 
 def cluster(client: Client) -> Cluster:
     """Ask all members of the store for their state at once. Raises Unavailable if none answers."""
-    listed = client.members(linearizable=False)
-    answers = ask_all(client, listed)
+    listed = _members(client)
+    answers, at_endpoints = ask_all(client, listed)
+    answers, strays = _of_one_cluster(listed, answers, at_endpoints)
     heard = [answer for answer in answers if isinstance(answer, StatusResponse)]
     leader_id = agreed_leader([a for each, a in zip(listed, answers, strict=True) if not each.isLearner])
     release = real_etcd.release(client)
@@ -78,23 +97,108 @@ def cluster(client: Client) -> Cluster:
         serves = _quorum_answers(client)
         leader_id = next((int(answer.leader) for answer in led if serves), 0)
     newest = max((int(answer.raftAppliedIndex) for answer in heard), default=0)
+    offsets = [offset for answer in heard if (offset := _clock_offset(answer)) is not None]
+    usual = majority_offset(offsets or [0.0])
     members = [
-        replace(member(each, answer, leader_id, newest), build=build(answer, release))
+        _with_host(
+            replace(member(each, answer, leader_id, newest), build=build(answer, release)), answer, usual
+        )
         for each, answer in zip(listed, answers, strict=True)
     ]
+    statuses = {
+        name_or_id(each): answer
+        for each, answer in zip(members, answers, strict=True)
+        if isinstance(answer, StatusResponse)
+    }
     members.sort(key=lambda each: (each.name, each.id))
     health, summary = assess(members, serves=serves)
+    if strays and health == "well":
+        health = "degraded"
     revision = max((int(answer.revision) for answer in heard), default=0)
     return Cluster(
         health=health,
-        summary=summary,
+        summary=" ".join((summary, *_causes(members, strays))),
         leader=next((name_or_id(each) for each in members if each.state == "leader"), None),
         term=max((int(answer.raftTerm) for answer in heard), default=0),
         members=members,
         revision=revision,
-        advice=list(etcd_advice(members, revision, serves=serves) if release else advice(members)),
+        advice=list(etcd_advice(members, revision, serves=serves) if release else advice(members, strays)),
         etcd=release,
+        strays=strays,
+        notices=list(notices(client, statuses, datetime.now(UTC))),
     )
+
+
+def _members(client: Client) -> Sequence[WireMember]:
+    try:
+        return client.members(linearizable=False)
+    except WrongCluster:  # that is for this module to explain
+        deadline = time.monotonic() + PATIENCE_S
+        answer = client.endpoints.ask(MEMBERS, b"{}", repeatable=True, deadline=deadline, patience=PATIENCE_S)
+        return decode(answer.body, MemberListResponse).members
+
+
+def _of_one_cluster(
+    listed: Sequence[WireMember],
+    answers: Sequence[StatusResponse | str],
+    at_endpoints: Mapping[str, StatusResponse],
+) -> tuple[list[StatusResponse | str], list[str]]:
+    """Replace each answer of another cluster by a text, and return also the names of those nodes.
+
+    Nodes that lost their data may found a cluster with the same members' ids. The one with a leader counts.
+    """
+    heard = [answer for answer in answers if isinstance(answer, StatusResponse) and answer.cluster_id]
+    ours = max(heard, key=lambda each: bool(each.leader)).cluster_id if heard else 0
+    kept: list[StatusResponse | str] = []
+    strays = []
+    for each, answer in zip(listed, answers, strict=True):
+        if isinstance(answer, str) or answer.cluster_id == ours != 0:
+            kept.append(answer)
+        elif answer.cluster_id:
+            kept.append(f"belongs to cluster {answer.cluster_id:x}, not to {ours:x}")
+            strays.append(each.name)
+        else:
+            kept.append(replace(answer, errors=(_EMPTY,)))
+    known = {int(each.ID) for each in listed}
+    unlisted = {url: answer for url, answer in at_endpoints.items() if answer.member_id not in known}
+    strays += [url for url, answer in unlisted.items() if ours and answer.cluster_id not in (0, ours)]
+    return kept, sorted(strays)
+
+
+def _clock_offset(answer: StatusResponse | str) -> float | None:
+    return answer.clock_offset if isinstance(answer, NodeStatus) else None
+
+
+def _with_host(known: Member, answer: StatusResponse | str, usual_offset: float) -> Member:
+    """Add what a member's answer says about its host. `usual_offset` is that of the majority's clock."""
+    if isinstance(answer, str):
+        return known
+    report, offset = answer.jobguard_node or NodeReport(), _clock_offset(answer)
+    troubles = list(answer.errors)
+    if report.disk_full:  # for etcd's tools, the node also shows that as an alarm of its own
+        own_alarm = f"memberID:{answer.member_id} alarm:NOSPACE"
+        troubles = ["its disk is full", *(each for each in troubles if not each.startswith(own_alarm))]
+    if offset is not None and abs(offset - usual_offset) > _CLOCK_ERROR_S:
+        known = replace(known, clock_error_s=float(round(offset - usual_offset)))
+        troubles.append(f"its clock is {offset_text(known.clock_error_s)} the majority's")
+    if answer.jobguard_node is not None:
+        known = replace(known, open_urls=list(report.open_urls), open_peer_urls=list(report.open_peer_urls))
+    return replace(known, disk_full=report.disk_full, trouble="; ".join(troubles))
+
+
+def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
+    """Yield a sentence for each problem that counting the nodes does not explain."""
+    for name in strays:
+        yield f"The data of {name} is of another cluster, so clients that reach both are refused."
+    for each in members:
+        if each.disk_full:
+            yield f"The disk of {name_or_id(each)} is full."
+        if each.clock_error_s:
+            yield f"The clock of {name_or_id(each)} is {offset_text(each.clock_error_s)} the majority's."
+        if each.trouble.startswith(_EMPTY):
+            yield f"{each.name} {_EMPTY}."
+        if not each.name:
+            yield f"The new member at {', '.join(each.peer_urls)} has not started yet."
 
 
 def _quorum_answers(client: Client) -> bool:
@@ -105,8 +209,10 @@ def _quorum_answers(client: Client) -> bool:
     return True
 
 
-def ask_all(client: Client, members: Sequence[WireMember]) -> list[StatusResponse | str]:
-    """Return the status of each member, or a text that says why there is none."""
+def ask_all(
+    client: Client, members: Sequence[WireMember]
+) -> tuple[list[StatusResponse | str], dict[str, StatusResponse]]:
+    """Return the status of each member, or why there is none; and by URL the status of other endpoints."""
     client = client.at(client.urls, timeout=PATIENCE_S)  # a process that ends waits for these threads
     announced = [each.clientURLs[0] if each.clientURLs else "" for each in members]
     # A real etcd may announce an address that speaks only gRPC, which this client does not use. So ask the
@@ -117,14 +223,18 @@ def ask_all(client: Client, members: Sequence[WireMember]) -> list[StatusRespons
         asked = [pool.submit(client.status, url) if url else None for url in announced]
         others = [pool.submit(client.status, url) for url in ours]
         wait([future for future in (*asked, *others) if future], timeout=PATIENCE_S)
-        heard = [other.result() for other in others if other.done() and other.exception() is None]
-        found = {answer.member_id: answer for answer in heard}
+        heard = {
+            url: other.result()
+            for url, other in zip(ours, others, strict=True)
+            if other.done() and other.exception() is None
+        }
+        found = {answer.member_id: answer for answer in heard.values()}
         return [
             answer
             if isinstance(answer, StatusResponse) or _ELSEWHERE in answer
             else found.get(each.ID, answer)
             for each, answer in zip(members, map(answer_of, asked, members), strict=True)
-        ]
+        ], heard
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 
@@ -160,6 +270,7 @@ def member(listed: WireMember, answer: StatusResponse | str, leader_id: int, new
         name=listed.name,
         state="unreachable",
         client_urls=list(listed.clientURLs),
+        peer_urls=list(listed.peerURLs),
         learner=listed.isLearner,
     )
     if answer == _DENIED:
@@ -174,7 +285,6 @@ def member(listed: WireMember, answer: StatusResponse | str, leader_id: int, new
         applied_index=int(answer.raftAppliedIndex),
         lag=newest - int(answer.raftAppliedIndex),
         db_size_bytes=int(answer.dbSize),
-        trouble="; ".join(answer.errors),
     )
 
 
@@ -216,12 +326,18 @@ def assess(
         return "down", f"{counted}, but the data of one differs: every write is refused."
     if has_alarm(members, "NOSPACE"):
         return "down", f"{counted}, but the store is full: reads go on, writes are refused."
+    full = sum(each.disk_full and each.state in ("leader", "follower") for each in voters)
+    if full and following - full < needed:
+        return "down", f"{counted}, but too few have disk space: writes are refused."
     if serves and following < needed:
         return "degraded", f"{counted} from here: reads and writes go on."
     if following < alive:
         counted += f", {following} of them follow{'s' * (following == 1)} the leader"
-    spare = f"{following - needed} more may fail" if following > needed else "no other may fail"
-    if alive < size or any(each.trouble or each.state == "no leader" for each in voters):
+    left = following - full - needed
+    spare = f"{left} more may fail" if left > 0 else "no other may fail"
+    unwell = any(each.trouble or each.state == "no leader" for each in voters)
+    awaits_third = size == 2 and not all(each.name for each in members)
+    if alive < size or unwell or awaits_third:
         return "degraded", f"{counted}: reads and writes go on, {spare}."
     return "well", f"{counted}, {spare.replace('other', 'node').replace(' more', '')}."
 
@@ -230,41 +346,58 @@ def has_alarm(members: Sequence[Member], kind: Literal["CORRUPT", "NOSPACE"]) ->
     return any(f"alarm:{kind}" in each.trouble for each in members)
 
 
-def advice(members: Sequence[Member]) -> Iterator[str]:
+def advice(members: Sequence[Member], strays: Sequence[str] = ()) -> Iterator[str]:
     voters = [each for each in members if not each.learner]
-    silent = [name_or_id(each) for each in members if each.state == "unreachable"]
-    if silent:
+    if strays:
         yield (
-            f"start {', '.join(silent)} again, or mend the network; a member whose data is lost comes back "
-            "as a new one: jobguard cluster member remove, then add, and an empty --data-dir"
+            f"stop {', '.join(strays)} and delete nothing: that may be the only copy of the earlier data. "
+            'Then choose which data to keep, as in "The store is suddenly empty" in docs/operations.md'
         )
-    if 2 * sum(each.state != "unreachable" for each in voters) <= len(voters):
+        return
+    if silent := [each.name for each in members if each.state == "unreachable" and each.name]:
+        yield f"start {', '.join(silent)} again, or fix the network"
+    with_data = [each for each in voters if each.state != "unreachable" and _EMPTY not in each.trouble]
+    if 2 * len(with_data) <= len(voters):
         yield (
-            "if most of them are lost for good, begin anew from one that is left: "
-            "jobguard store recover --force-new-cluster"
+            "if most of them are lost for good, or have lost their data, keep the data of the others, and "
+            "continue from one of these: jobguard store recover --force-new-cluster"
         )
+    elif silent:
+        yield f"if its data is lost, first run: jobguard cluster member replace {silent[0]}"
+    yield from _advice_on_hosts(members)
     if has_alarm(members, "NOSPACE"):
         yield (
             "make room, because nothing is written until then: jobguard cluster make-room deletes old "
             "history. Or free the disk, or raise --quota-backend-bytes; the alarm goes by itself"
         )
     if has_alarm(members, "CORRUPT"):
-        yield "the data of one member differs: remove the member that the alarm names, and add it again empty"
+        yield "the data of one member differs: jobguard cluster member replace, for the one in the alarm"
     for name in [name_or_id(each) for each in members if each.state == "learner" and each.lag == 0]:
         yield f"{name} has caught up and may vote: jobguard cluster member promote {name}"
-    if len(voters) < 3:
+    if len(voters) < 3 and all(each.name for each in members):
         yield "three nodes survive the loss of one: jobguard cluster member add"
 
 
+def _advice_on_hosts(members: Sequence[Member]) -> Iterator[str]:
+    for each in members:
+        if each.disk_full:
+            yield f"free some space on the disk of {name_or_id(each)}; the node catches up by itself"
+        if each.clock_error_s:
+            yield f"correct the clock of {name_or_id(each)} (NTP); until then jobs follow the other nodes"
+        if not each.name:
+            yield f"start the node at {', '.join(each.peer_urls)}"
+
+
 def etcd_advice(members: Sequence[Member], revision: int, *, serves: bool) -> Iterator[str]:
-    silent = [name_or_id(each) for each in members if each.state == "unreachable"]
+    silent = [name_or_id(each) for each in members if each.state == "unreachable" and each.name]
     if silent:
         yield (
-            f"start {', '.join(silent)} again, or mend the network; where it runs, add its HTTP address "
+            f"start {', '.join(silent)} again, or fix the network; where it runs, add its HTTP address "
             "(--listen-client-http-urls, if it has such a flag) to jobguard_endpoints"
         )
     if not serves and not any(each.state == "leader" for each in members):
         yield "if most of them are lost for good, restore etcd from a snapshot: etcdutl snapshot restore"
+    yield from _advice_on_hosts(members)
     if has_alarm(members, "NOSPACE"):
         yield (
             "make room, because nothing is written until then: jobguard cluster make-room. If jobguard's "

@@ -10,10 +10,11 @@ import msgspec
 from msgspec.structs import asdict
 
 from jobguard.client import Client
-from jobguard.observe.facts.cluster import Cluster
+from jobguard.errors import Unavailable, WrongCluster
 from jobguard.observe.facts.routes import Route
 from jobguard.observe.facts.runs import ABANDONED, occurrence_of
 from jobguard.observe.health.concern import ENDED, Concern
+from jobguard.observe.health.store import why_unreadable
 from jobguard.observe.views.overview import Overview, overview
 from jobguard.runs.recovery import NOT_PUBLISHED
 
@@ -54,28 +55,32 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def status(client: Client, *, stale: bool = False) -> Status:
-    return status_of(overview(client, stale=stale))
+    try:
+        return status_of(overview(client, stale=stale))
+    except (Unavailable, WrongCluster):
+        if not (concerns := why_unreadable(client)):
+            raise
+    attention = [Trouble(**asdict(each)) for each in concerns]
+    return Status(state="down", summary=f"{concerns[0].headline}.", attention=attention, jobs=0, running=0)
 
 
 def status_of(page: Overview) -> Status:
     state: Literal["well", "trouble", "down"] = "well"
     if page.cluster.health == "down":
         state = "down"
-    elif any(each.needs_attention for each in page.attention):
-        state = "trouble"
+    elif any(each.needs_attention and each.state != "degraded" for each in page.attention):
+        state = "trouble"  # no job suffers from a degraded store
     return Status(
         state=state,
         summary=page.headline,
-        attention=[
-            Trouble(**asdict(each) | {"fix": each.fix or _fix(each, page.cluster)}) for each in page.attention
-        ],
+        attention=[Trouble(**asdict(each) | {"fix": each.fix or _fix(each)}) for each in page.attention],
         jobs=page.jobs,
         running=page.running_now,
         stale=page.stale,
     )
 
 
-def _fix(concern: Concern, store: Cluster) -> str:
+def _fix(concern: Concern) -> str:
     again = _AGAIN_ON_A_HOST.get(concern.started_by, "start it again on a host, a command with --again")
     if concern.text == ABANDONED:
         if concern.job:
@@ -100,9 +105,7 @@ def _fix(concern: Concern, store: Cluster) -> str:
         return f"{_BY_STATE['not published']}; then: jobguard runs again"
     if concern.state in _BY_STATE:
         return _BY_STATE[concern.state]
-    if not concern.jobs:
-        return store.advice[0] if concern.subject == "The store" and store.advice else ""
-    if concern.state not in ("hanging", *ENDED):
+    if not concern.jobs or concern.state not in ("hanging", *ENDED):
         return ""
     if not concern.job:
         if concern.by_hosts:

@@ -6,6 +6,7 @@ from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
 from jobguard_store.addresses import parse_urls
 from jobguard_store.api.http_exchange import decode
+from jobguard_store.api.node_report import node_report
 from jobguard_store.api.responses import Body, header
 from jobguard_store.errors import BadMemberURLs, StartupError
 from jobguard_store.node.node import Node
@@ -116,5 +117,6 @@ async def status(node: Node, body: bytes) -> Body:
             isLearner=now.is_learner,
             jobguard=BUILD,
             backups=node.backup_schedule.status(),
+            jobguard_node=node_report(node),
         )
     )

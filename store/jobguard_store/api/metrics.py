@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import resource
 from collections.abc import Iterable, Iterator
@@ -10,6 +11,7 @@ from itertools import accumulate
 from jobguard_store.api.cluster import BUILD, ETCD_CLUSTER_VERSION, ETCD_VERSION
 from jobguard_store.api.error_codes import CODE_NAMES
 from jobguard_store.api.health import Page
+from jobguard_store.api.node_report import certificate_expiries
 from jobguard_store.api.routes import RPCS
 from jobguard_store.counters import Calls, Histogram
 from jobguard_store.node.node import Node
@@ -22,7 +24,7 @@ _PAGE_BYTES = resource.getpagesize()
 
 
 async def metrics(node: Node, query: bytes) -> Page:
-    families = (_member, _network, _disk, _keys, _leases, _calls, _process)
+    families = (_member, _network, _disk, _keys, _leases, _calls, _certificates, _process)
     return 200, PROMETHEUS, "".join([text for family in families for text in family(node)]).encode()
 
 
@@ -127,6 +129,16 @@ def _leases(node: Node) -> Iterator[str]:
     yield _counter(
         "etcd_debugging_lease_renewed_total", node.load().leases_renewed, "Renewals, counted by the leader."
     )
+
+
+def _certificates(node: Node) -> Iterator[str]:
+    if found := certificate_expiries(node.config):
+        yield _labelled(
+            "jobguard_certificate_expiry_timestamp_seconds",
+            "gauge",
+            "When the certificate in a file expires.",
+            [(f"file={json.dumps(path, ensure_ascii=False)}", expires) for path, expires in found.items()],
+        )
 
 
 def _calls(node: Node) -> Iterator[str]:

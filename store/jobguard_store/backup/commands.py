@@ -152,6 +152,12 @@ def restore(file: Path, skip_revisions: int, **flags: Any) -> None:
         del flags["initial_advertise_peer_urls"]
     made = restoring.restore(file, NodeConfig.from_flags(**flags), skip_revisions)
     click.echo(f"{flags['data_dir']} holds a member of {described(made)}")
+    if skip_revisions == REVISIONS_SKIPPED:
+        click.echo(
+            "If the store was restored or recovered since this backup was made, restore again with "
+            f"--skip-revisions {2 * REVISIONS_SKIPPED} or more. Otherwise fencing tokens go backwards.",
+            err=True,
+        )
 
 
 @click.command()

@@ -19,7 +19,7 @@ import msgspec
 from jobguard.etcd import wire
 from jobguard.etcd.tls import Certificates, explained
 from jobguard_store.addresses import address
-from jobguard_store.errors import AuthNotEnabled, StartupError
+from jobguard_store.errors import AuthNotEnabled, PermissionDenied, StartupError, UserEmpty
 from jobguard_store.storage.open_sqlite import SQLITE, sync_folder
 from jobguard_store.tls.flags import NO_TLS, TlsFiles
 
@@ -120,7 +120,10 @@ def _request_backup(endpoint: str, context: ssl.SSLContext, account: Account | N
         headers["authorization"] = token
     answer = _post(endpoint, context, "/v3/maintenance/snapshot", b"{}", headers)
     if answer.status != 200:
-        raise _Failed(_reason(answer.read()))
+        reason = _reason(answer.read())
+        if reason in (PermissionDenied.text, UserEmpty.text):
+            reason += ": a backup needs a user with the role root, because it holds all keys and users"
+        raise _Failed(reason)
     return answer
 
 

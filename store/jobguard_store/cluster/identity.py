@@ -1,12 +1,11 @@
 """Give the cluster and its members their ids, and check that a node's file and its flags belong together.
 
-The founders' ids are hashes of what all their flags have in common: the peer URLs and the token. So the
-founders agree on the ids before they have ever been connected. A member that joins later gets its id from
-`member add`. All ids are below 2^63, so that signed 64-bit integers hold them.
+The founders' ids are hashes of what all their flags have in common: the peer URLs and the token. A member
+that joins later gets its id from `member add`. All ids are below 2^63, so that signed 64-bit integers hold
+them.
 
-A member that founds a cluster alone draws a random cluster id. So if it is started again with an empty
-folder, its cluster has a new id. With a hashed id, clients would take the new cluster for the old one. They
-could not tell that their keys are gone, and fencing tokens would start again under the same id.
+A new cluster's id is random (see `cluster.founding`). Older builds used the hash of its founders' ids, and
+their clusters keep that id.
 
 Invariant: an identity never changes after a node's first start has stored it.
 """
@@ -21,6 +20,9 @@ from dataclasses import replace
 from jobguard_store.config import NEW, NodeConfig
 from jobguard_store.errors import StartupError
 from jobguard_store.storage.database import Identity, InitialMember
+
+NO_CLUSTER = 0
+"""The cluster id of an empty founder that has not agreed on one with the others yet."""
 
 
 def stable_id(parts: Iterable[str]) -> int:
@@ -39,13 +41,17 @@ def identity_from(config: NodeConfig) -> Identity:
         for voter in config.initial_cluster
     )
     own = next(member for member in members if member.name == config.name)
-    cluster = stable_id(("cluster", *(str(number) for number in sorted(member.id for member in members))))
-    return Identity(cluster, own.id, own.name, members)
+    return Identity(hash_of_founders(members), own.id, own.name, members)
+
+
+def hash_of_founders(members: Iterable[InitialMember]) -> int:
+    return stable_id(("cluster", *(str(number) for number in sorted(member.id for member in members))))
 
 
 def founding_identity(config: NodeConfig) -> Identity:
-    agreed = identity_from(config)
-    return agreed if len(agreed.initial_members) > 1 else replace(agreed, cluster_id=new_id())
+    """Return the identity that an empty founder starts with. Only a single founder knows its cluster's id."""
+    flagged = identity_from(config)
+    return replace(flagged, cluster_id=NO_CLUSTER if len(flagged.initial_members) > 1 else new_id())
 
 
 def new_id() -> int:

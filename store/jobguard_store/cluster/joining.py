@@ -1,8 +1,8 @@
-"""Ask the members of a running cluster for the id of this node, which has been added but has no data yet.
+"""Ask the members of a running cluster for the id of this node, which has no data yet.
 
-`member add` has given the node its id. The node asks all members for the member list, and finds its entry
-there by its peer URLs. If the lists differ, the member that has applied the most log entries is right. A
-member that lags may still list an earlier node that had the same URLs.
+The node is a founder that starts late, or `member add` has given it an id. It asks all members for the member
+list, and finds its entry there by its peer URLs. If the lists differ, the member that has applied the most
+log entries is right. A member that lags may still list an earlier node that had the same URLs.
 
 Invariant: a node without data never takes the id of a member that has run before. It would not know how that
 member had voted, and could vote a second time in the same term.
@@ -13,11 +13,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping
+from dataclasses import replace
 
 from jobguard.etcd.tls import explained
 from jobguard_store.addresses import Address, address
-from jobguard_store.cluster.members import about, data_is_gone
+from jobguard_store.cluster.identity import NO_CLUSTER, identity_from
+from jobguard_store.cluster.members import about, data_is_gone, was_removed
 from jobguard_store.cluster.messages import Roster, RosterRequest
 from jobguard_store.cluster.transport import BadFrame, encode_frame, read_frame
 from jobguard_store.config import NodeConfig
@@ -41,25 +43,52 @@ async def join(config: NodeConfig) -> Identity:
         raise StartupError(
             "--initial-cluster-state existing needs an --initial-cluster that names the members to ask."
         )
-    tls = PeerTls(config.peer_tls)
     loop = asyncio.get_running_loop()
     deadline = loop.time() + PATIENCE_S
     reason = f"no member of the cluster answers at {', '.join(urls)}."
     while True:
-        if rosters := await _ask_all(urls, tls):
-            roster = max(rosters, key=lambda roster: roster.index)
-            configuration = Configuration.decode(roster.configuration)
-            if configuration.level > config.level:
-                raise TooOld("the cluster", configuration.level, config.level)
-            member = _with_our_urls(config, configuration)
-            if member is not None and not (name := about(member).name):
-                return Identity(roster.cluster_id, member.id, config.name, ())
-            reason = _has_run_before(config, member.id, name) if member is not None else _not_added(config)
-            if member is not None and len(rosters) == len(urls):
+        rosters = await ask_others(config)
+        if (roster := newest(rosters)) is not None:
+            place = place_in(config, roster)
+            if isinstance(place, Identity):
+                return place
+            reason = place
+            has_run = _with_our_urls(config, Configuration.decode(roster.configuration)) is not None
+            if has_run and len(rosters) == len(config.initial_cluster) - 1:
                 raise StartupError(reason)  # no silent member is left that might know a newer member list
         if loop.time() >= deadline:
             raise StartupError(reason)
         await asyncio.sleep(ASK_AGAIN_S)
+
+
+async def free_place(config: NodeConfig) -> Identity | None:
+    """Ask the members once, and return the identity that their cluster has for an empty node, if any."""
+    roster = newest(await ask_others(config))
+    place = place_in(config, roster) if roster is not None else None
+    return place if isinstance(place, Identity) else None
+
+
+def place_in(config: NodeConfig, roster: Roster) -> Identity | str:
+    """Return the identity of an empty node in the cluster of `roster`, or why it has none. Raises TooOld."""
+    configuration = Configuration.decode(roster.configuration)
+    if configuration.level > config.level:
+        raise TooOld("the cluster", configuration.level, config.level)
+    member, flagged = _with_our_urls(config, configuration), identity_from(config)
+    if member is None:
+        gone = flagged.member_id in configuration.removed
+        return f"{was_removed(flagged.member_id)}." if gone else _not_added(config)
+    said = about(member)
+    if not said.name:
+        return Identity(roster.cluster_id, member.id, config.name, ())
+    if said.client_urls:  # a member announces them as soon as it runs
+        return _has_run_before(config, member.id, said.name)
+    if member.id == flagged.member_id and flagged.cluster_id in (roster.founders, roster.cluster_id):
+        return replace(flagged, cluster_id=roster.cluster_id)
+    return (
+        f"cluster {roster.cluster_id:x} was restored, or founded with another --initial-cluster or "
+        "--initial-cluster-token: set this node up like the others, or run `jobguard cluster member replace "
+        f"{said.name}`."
+    )
 
 
 async def removed(config: NodeConfig, identity: Identity) -> bool:
@@ -67,8 +96,14 @@ async def removed(config: NodeConfig, identity: Identity) -> bool:
     return any(
         roster.cluster_id == identity.cluster_id
         and identity.member_id in Configuration.decode(roster.configuration).removed
-        for roster in await _ask_all(_urls_of_others(config), PeerTls(config.peer_tls))
+        for roster in (await ask_others(config)).values()
     )
+
+
+def newest(rosters: Mapping[str, Roster]) -> Roster | None:
+    """Return the list of the member that has applied most. None if no member of a cluster has answered."""
+    of_members = (roster for roster in rosters.values() if roster.cluster_id != NO_CLUSTER)
+    return max(of_members, key=lambda roster: roster.index, default=None)
 
 
 def _urls_of_others(config: NodeConfig) -> list[str]:
@@ -92,22 +127,28 @@ def _has_run_before(config: NodeConfig, member_id: int, name: str) -> str:
 def _not_added(config: NodeConfig) -> str:
     return (
         f"the cluster has no member with the peer URLs {', '.join(config.initial_advertise_peer_urls)}: "
-        "add it first, with `member add`."
+        f"run `jobguard cluster member add {config.name} --peer-urls "
+        f"{','.join(config.initial_advertise_peer_urls)}`, and start it again."
     )
 
 
-async def _ask_all(urls: Sequence[str], tls: PeerTls) -> list[Roster]:
-    answers = await asyncio.gather(*(_ask(address(url), tls) for url in urls))
-    return [roster for roster in answers if roster is not None]
+async def ask_others(config: NodeConfig, *, as_founder: bool = False) -> dict[str, Roster]:
+    """Ask the other members in --initial-cluster for their member lists. Return the answers by name."""
+    others = [each for each in config.initial_cluster if each.name != config.name]
+    asked = [(each.name, address(url)) for each in others for url in each.peer_urls]
+    tls = PeerTls(config.peer_tls) if any(where.tls for _, where in asked) else None
+    request = RosterRequest(founder=config.name if as_founder else "")
+    answers = await asyncio.gather(*(_ask(where, tls, request) for _, where in asked))
+    return {name: roster for (name, _), roster in zip(asked, answers, strict=True) if roster is not None}
 
 
-async def _ask(where: Address, tls: PeerTls) -> Roster | None:
+async def _ask(where: Address, tls: PeerTls | None, request: RosterRequest) -> Roster | None:
     try:
         async with asyncio.timeout(ANSWER_S):
-            context = tls.context(tls=where.tls)
+            context = tls and tls.context(tls=where.tls)
             reader, writer = await asyncio.open_connection(where.host, where.port, ssl=context)
             try:
-                writer.write(encode_frame(RosterRequest()))
+                writer.write(encode_frame(request))
                 answer = await read_frame(reader)
             finally:
                 writer.close()

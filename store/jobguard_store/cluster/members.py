@@ -55,15 +55,16 @@ def founders(identity: Identity) -> Configuration:
 
 def data_is_gone(member_id: int, name: str) -> str:
     return (
-        f"member {member_id:x} ({name}) ran before with data that is gone: remove it with `member remove` "
-        "and add it under a new id with `member add`"
+        f"member {member_id:x} ({name}) ran before with data that is gone: run `jobguard cluster member "
+        f"replace {name}`, and start it again. If most members have lost their data, keep the data of the "
+        "others, and run `jobguard store recover` on one of them"
     )
 
 
 def was_removed(member_id: int) -> str:
     return (
-        f"member {member_id:x} was removed from the cluster: to come back it needs a new id, "
-        "by `member add`, an empty --data-dir and --initial-cluster-state existing"
+        f"member {member_id:x} was removed from the cluster: to bring it back, run `jobguard cluster member "
+        "add` (unless it was replaced), and start it again"
     )
 
 

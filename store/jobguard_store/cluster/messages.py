@@ -95,14 +95,18 @@ class SnapshotTaken:
 class RosterRequest:
     """Asks for the member list. An added node sends it in place of a Hello, because it has no id yet."""
 
+    founder: str = ""  # the sender's name, if it is an empty founder that may draw a new cluster's id
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Roster:
     """The member list that the sender has applied, as the answer to a RosterRequest."""
 
-    cluster_id: int
+    cluster_id: int  # 0 if the sender is an empty founder; its list is empty then
     configuration: bytes  # as `raft.configuration` encodes it
     index: int = 0  # the last applied entry; if two lists differ, the one with the higher index is right
+    founders: int = 0  # a hash of their ids; older builds do not send it, and use it as the cluster's id
+    has_seen_a_cluster: bool = False  # the sender is empty, and a cluster has refused it
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

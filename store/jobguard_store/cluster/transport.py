@@ -212,6 +212,7 @@ class Inbound(Frames):
             self.transport.on_message(message)
             return
         if isinstance(message, RosterRequest) and self._introduction is None:
+            self.transport.on_founder(message.founder)
             self._answer_and_close(self.transport.roster())
             return
         if not isinstance(message, Hello | SnapshotHello) or self._introduction is not None:
@@ -420,6 +421,7 @@ class Transport:
         on_expelled: Callable[[str], None],
         on_failed: Callable[[BaseException], None],
         required_level: Callable[[], int],  # of log commands that a peer must be able to read
+        on_founder: Callable[[str], None] = lambda _: None,  # gets the `founder` of each RosterRequest
     ) -> None:
         self.hello = hello
         self.welcome = Welcome(sender=hello.sender, level=hello.level)
@@ -429,6 +431,10 @@ class Transport:
         self.on_expelled = on_expelled
         self.on_failed = on_failed
         self.required_level = required_level
+        self.on_founder = on_founder
+        self._has_cluster = asyncio.Event()
+        if hello.cluster_id:
+            self._has_cluster.set()
         self._members: Mapping[int, tuple[Address, ...]] = {}
         self._peers: dict[int, Peer] = {}
         self._moving: dict[int, Peer] = {}  # members that change their address, at the new one
@@ -463,6 +469,11 @@ class Transport:
                 where = f"{address.host}:{address.port}"
                 raise cannot_listen("--listen-peer-urls", where, error) from None
             self._servers.append(server)
+
+    def founded(self, cluster_id: int) -> None:
+        """Let peers of this cluster connect, after the founders have agreed on its id."""
+        self.hello = dataclasses.replace(self.hello, cluster_id=cluster_id)
+        self._has_cluster.set()
 
     def follow(self, members: Mapping[int, tuple[Address, ...]]) -> None:
         """Connect to `members`, and disconnect from other peers, unless they have connected to this node."""
@@ -539,6 +550,7 @@ class Transport:
             self.on_failed(error)
 
     async def refusal(self, hello: Hello) -> Unwelcome | None:
+        await self._has_cluster.wait()  # a founder may learn the id a moment after its peers
         ours = self.hello
         if hello.cluster_id != ours.cluster_id:
             return Unwelcome(

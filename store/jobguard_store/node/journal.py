@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from jobguard_store.machine.results import ChangeEvent, Rows
 from jobguard_store.node.writer import DISK_FULL_RETRY_S, QueuedBatch, Writer
 from jobguard_store.raft.messages import HardState, Message, Ready, Snapshot
-from jobguard_store.storage.database import Database
+from jobguard_store.storage.database import Database, Identity
 from jobguard_store.storage.file_errors import DiskFull
 from jobguard_store.storage.member_disks import Life
 from jobguard_store.storage.snapshot import Staged
@@ -134,6 +134,10 @@ class Journal:
         If the member ever comes back with another disk, it has lost its data, and this node rejects it.
         """
         await self._writer.call(lambda: self._database.remember(member, life))
+
+    async def write_identity(self, identity: Identity) -> None:
+        """Store this founder's identity, with the id that the founders have agreed on. Raises DiskFull."""
+        await self._writer.call(lambda: self._database.write_identity(identity))
 
     async def expel(self, reason: str) -> None:
         """Store that this node must never start again, and why. Raises DiskFull."""

@@ -113,6 +113,10 @@ class Node:
         return self._replica.raft.leader is not None
 
     @property
+    def disk_full(self) -> bool:
+        return self._replica.journal.disk_full
+
+    @property
     def lease_ttl_min(self) -> int:
         """The shortest TTL that a lease may have, in seconds: 1.5 election timeouts, rounded up."""
         return -(-3 * self.config.election_timeout_ms // 2000)

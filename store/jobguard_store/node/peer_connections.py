@@ -11,14 +11,17 @@ import asyncio
 import contextlib
 import logging
 import secrets
+from dataclasses import replace
 
 from jobguard_store.addresses import address
 from jobguard_store.cluster.command_levels import CommandLevels
+from jobguard_store.cluster.founding import agree_on_id, has_seen_a_cluster
 from jobguard_store.cluster.hold_back_commits import Outgoing
+from jobguard_store.cluster.identity import NO_CLUSTER, hash_of_founders
 from jobguard_store.cluster.joining import removed
 from jobguard_store.cluster.member_changes import MemberChanges
 from jobguard_store.cluster.members import Members, about, life_of, was_removed
-from jobguard_store.cluster.messages import Hello, Unwelcome
+from jobguard_store.cluster.messages import Hello, Roster, Unwelcome
 from jobguard_store.cluster.transport import Transport
 from jobguard_store.config import NodeConfig, RequestLimits
 from jobguard_store.errors import Removed, StartupError
@@ -46,13 +49,15 @@ class Neighbours:
     ) -> None:
         identity, loaded = opened.identity, opened.loaded
         self._config = config
-        self._identity = identity
+        self.identity = identity
         self._raft = raft
         self._journal = journal
         self._turns = turns
         self._loop = asyncio.get_running_loop()
         self._dialled = NOBODY  # the configuration whose members `transport` dials
         self._admitting = asyncio.Lock()
+        self._founders_that_asked: set[str] = set()
+        self._storing_id = False
         self.introduced = asyncio.Event()  # the members' list has our name and our client URLs
         self.members = Members(raft.log.configuration_at(loaded.applied_index), loaded.lives)
         hello = Hello(
@@ -74,6 +79,7 @@ class Neighbours:
             on_expelled=self.expelled,
             on_failed=turns.fail,
             required_level=lambda: raft.configuration.level,
+            on_founder=self._founder_asked,
         )
         self.outgoing = Outgoing(self.transport)
         self.changes = MemberChanges(raft, self.outgoing.post, limits)
@@ -87,10 +93,42 @@ class Neighbours:
             pause_s=config.heartbeat_s,
         )
 
+    async def found_cluster(self) -> None:
+        """Agree with the other founders on the cluster's id, unless this node knows it."""
+        if self.identity.cluster_id != NO_CLUSTER:
+            return
+        agreed = replace(self.identity, cluster_id=await agree_on_id(self._config, self._founders_that_asked))
+        self._storing_id = True
+        try:
+            await self._journal.write_identity(agreed)
+        except DiskFull:
+            raise StartupError(f"the disk of {self._config.data_dir} is full: make room first.") from None
+        self.identity, self._storing_id = agreed, False
+        log.info("member %s belongs to the new cluster %x", agreed.name, agreed.cluster_id)
+        self.transport.founded(agreed.cluster_id)
+        self._turns.schedule()
+
+    def _founder_asked(self, name: str) -> None:
+        if any(name == each.name for each in self.identity.initial_members):
+            self._founders_that_asked.add(name)
+
+    def roster(self, applied_index: int) -> Roster:
+        """Return the answer to a RosterRequest."""
+        us = self.identity
+        empty = us.cluster_id == NO_CLUSTER
+        return Roster(
+            cluster_id=us.cluster_id,
+            configuration=(NOBODY if empty else self.members.configuration).encode(),
+            index=applied_index,
+            # While it stores an id, this node must not count as an empty founder, or another would draw one.
+            founders=0 if self._storing_id else hash_of_founders(us.initial_members),
+            has_seen_a_cluster=empty and has_seen_a_cluster(self._config),
+        )
+
     def dial(self) -> None:
-        if self._raft.configuration is not self._dialled:
+        if self._raft.configuration is not self._dialled and self.identity.cluster_id != NO_CLUSTER:
             self._dialled = self._raft.configuration
-            others = [member for member in self._dialled.members if member.id != self._identity.member_id]
+            others = [member for member in self._dialled.members if member.id != self.identity.member_id]
             self.transport.follow(
                 {member.id: tuple(map(address, about(member).peer_urls)) for member in others}
             )
@@ -105,13 +143,13 @@ class Neighbours:
         for member in gone:
             # The leader tells it. If that message is lost, the member dials again now, and is refused.
             self._loop.call_later(self._config.election_s, self.transport.close_inbound, member)
-        if self._identity.member_id in gone:
+        if self.identity.member_id in gone:
             self._turns.in_background(self._leave())
 
     def introduce(self) -> None:
         """Ask the leader to enter this node's name and client URLs in the member list if they are missing."""
-        us = self.members.configuration.member(self._identity.member_id)
-        name, client_urls = self._identity.name, self._config.advertise_client_urls
+        us = self.members.configuration.member(self.identity.member_id)
+        name, client_urls = self.identity.name, self._config.advertise_client_urls
         if us is not None and (about(us).name, about(us).client_urls) == (name, client_urls):
             self.introduced.set()
         else:
@@ -136,8 +174,8 @@ class Neighbours:
         """Wait until a leader connects to this new member, and tells it who the members are."""
         while not self._raft.configuration.members:
             # If this node has been removed again, no leader ever connects to it. So it has to ask.
-            if await removed(self._config, self._identity):
-                self.expelled(was_removed(self._identity.member_id))
+            if await removed(self._config, self.identity):
+                self.expelled(was_removed(self.identity.member_id))
                 return
             await asyncio.sleep(self._config.election_s)
 
@@ -156,7 +194,7 @@ class Neighbours:
 
     async def _leave(self) -> None:
         """Have the process stop this node, because the node was removed from the cluster."""
-        reason = f"{was_removed(self._identity.member_id)}."
+        reason = f"{was_removed(self.identity.member_id)}."
         with contextlib.suppress(DiskFull):
             await self._journal.expel(reason)
         # Until the process stops it, the node goes on working. The request to remove it may have come to this

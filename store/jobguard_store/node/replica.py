@@ -31,7 +31,6 @@ from jobguard_store.cluster.messages import (
     Question,
     Reconfigure,
     Reconfigured,
-    Roster,
     Step,
     Told,
 )
@@ -57,6 +56,8 @@ from jobguard_store.raft.messages import HeartbeatReply, PreVoteRequest, Ready
 from jobguard_store.snapshots.copy_state import interruptible
 from jobguard_store.snapshots.from_peers import SnapshotReceiver
 from jobguard_store.snapshots.to_peers import SnapshotSender
+from jobguard_store.storage.database import Identity
+from jobguard_store.storage.file_errors import DiskFull
 from jobguard_store.tls.flags import PeerTls
 
 log = logging.getLogger("jobguard_store.replica")
@@ -75,7 +76,6 @@ class Replica:
     def __init__(self, config: NodeConfig, opened: Opened, tls: PeerTls) -> None:
         loaded, database = opened.loaded, opened.database
         self.config = config
-        self.identity = opened.identity
         self.limits = config.request_limits(loaded.boot)
         self.durable_term = loaded.hard_state.term
         self._database = database
@@ -114,6 +114,10 @@ class Replica:
             config, lambda: self.identity.cluster_id, lambda: space.sizes.total
         )
         self.passwords = Passwords()
+
+    @property
+    def identity(self) -> Identity:
+        return self.neighbours.identity
 
     # --- requests of this node's callers ----------------------------------------------------------
 
@@ -352,7 +356,10 @@ class Replica:
             on_failed=self.turns.fail,
         )
         if self.raft.node_id in self.neighbours.members.configuration.removed:
-            raise StartupError(f"{was_removed(self.raft.node_id)}.")
+            reason = f"{was_removed(self.raft.node_id)}."
+            with contextlib.suppress(DiskFull):  # so the next start asks whether this node was replaced
+                await self.journal.expel(reason)
+            raise StartupError(reason)
         self.neighbours.levels.refuse_what_we_cannot_read()
         alone = self.raft.configuration.ids == (self.raft.node_id,)
         try:
@@ -361,7 +368,7 @@ class Replica:
                 on_message=partial(self.turns.handle, self._receive),
                 on_hello=self.neighbours.admit,
                 on_snapshot=self._receiver.receive,
-                roster=self._roster,
+                roster=lambda: self.neighbours.roster(self.state.applied_index),
             )
         except StartupError as error:
             if not alone:
@@ -371,18 +378,12 @@ class Replica:
         while self.raft.configuration.voters == (self.raft.node_id,) and self.raft.role is Role.FOLLOWER:
             self.raft.tick()
         self.neighbours.dial()
+        self.turns.in_background(self.neighbours.found_cluster())
         self.turns.in_background(self.journal.sweep())
         self.turns.in_background(self.journal.trim())
         self.turns.in_background(self.neighbours.wait_to_be_dialled())
         self.turns.in_background(self._inspect())
         self.turns.handle(self._tick)
-
-    def _roster(self) -> Roster:
-        return Roster(
-            cluster_id=self.identity.cluster_id,
-            configuration=self.neighbours.members.configuration.encode(),
-            index=self.state.applied_index,
-        )
 
     async def _inspect(self) -> None:
         """Check the pages of the file that the start did not read. A damaged page ends this node."""

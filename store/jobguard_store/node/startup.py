@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 
-from jobguard_store.cluster.identity import check_same_cluster, founding_identity
-from jobguard_store.cluster.joining import join
+from jobguard_store.cluster.identity import NO_CLUSTER, check_same_cluster, founding_identity
+from jobguard_store.cluster.joining import free_place, join
 from jobguard_store.config import NEW, NodeConfig
 from jobguard_store.errors import StartupError
 from jobguard_store.node.writer import Writer
+from jobguard_store.storage import open_sqlite
 from jobguard_store.storage.database import Database, Identity, Loaded
-from jobguard_store.storage.file_errors import DiskFull
+from jobguard_store.storage.file_errors import DiskFull, explained
 
 log = logging.getLogger("jobguard_store")
 
@@ -31,21 +32,50 @@ async def open_file(config: NodeConfig) -> Opened:
     try:
         database = await writer.call(lambda: Database.open(config.database_path))
         loaded = await writer.call(database.load)
+        place = None
         if loaded.expelled is not None:
-            raise StartupError(loaded.expelled)
+            place = await _place_of_successor(config, loaded)
+            await writer.call(database.close)
+            _set_aside(config, loaded)
+            database = await writer.call(lambda: Database.open(config.database_path))
+            loaded = await writer.call(database.load)
         identity, begins = loaded.identity, "going on where it stopped"
         if identity is None:
-            identity = found = (
-                founding_identity(config) if config.initial_cluster_state == NEW else await join(config)
-            )
-            await writer.call(lambda: database.write_identity(found))  # on disk before any peer hears of it
+            identity = found = place or await _first_identity(config)
+            if found.cluster_id != NO_CLUSTER:  # on disk before any peer hears of it
+                await writer.call(lambda: database.write_identity(found))
             begins = "new and empty"
         check_same_cluster(identity, config)
-        who = identity.name, identity.cluster_id, config.data_dir.absolute()
-        log.info("%s: member %s of cluster %x has its data in %s", begins, *who)
+        cluster = "a new cluster" if identity.cluster_id == NO_CLUSTER else f"cluster {identity.cluster_id:x}"
+        who = identity.name, cluster, config.data_dir.absolute()
+        log.info("%s: member %s of %s has its data in %s", begins, *who)
     except BaseException as error:
         await writer.stop(database.close if database is not None else None)
         if isinstance(error, DiskFull):
             raise StartupError(f"the disk of {config.data_dir} is full: make room first.") from None
         raise
     return Opened(identity, loaded, database, writer)
+
+
+async def _first_identity(config: NodeConfig) -> Identity:
+    if config.initial_cluster_state != NEW:
+        return await join(config)
+    return await free_place(config) or founding_identity(config)
+
+
+async def _place_of_successor(config: NodeConfig, loaded: Loaded) -> Identity:
+    """Return the identity of the member that replaces this expelled one. Raises StartupError without one."""
+    old, new = loaded.identity, await free_place(config)
+    if old is None or new is None or new.cluster_id != old.cluster_id or new.member_id == old.member_id:
+        raise StartupError(loaded.expelled)
+    check_same_cluster(old, config)
+    return new
+
+
+def _set_aside(config: NodeConfig, loaded: Loaded) -> None:
+    """Move the file of an expelled member into a folder of its own. Only an operator deletes data."""
+    assert loaded.identity is not None
+    folder = config.data_dir / f"replaced-{loaded.identity.member_id:x}"
+    with explained(config.database_path):
+        open_sqlite.move(config.database_path, folder)
+    log.warning("this node was replaced: its old data is in %s, which you may delete", folder.absolute())

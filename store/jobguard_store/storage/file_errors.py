@@ -66,8 +66,8 @@ def explained(path: Path) -> Iterator[None]:
 
 def damaged(path: Path, reason: str) -> DatabaseDamaged:
     return DatabaseDamaged(
-        f"{path} is damaged ({_one_line(reason)}): move it away and bring this node back as a new member"
-        " (`member remove`, then `member add`), its peers have the data"
+        f"{path} is damaged ({_one_line(reason)}): move it away, run `jobguard cluster member replace`, "
+        "and start this node again; its peers have the data"
     )
 
 

@@ -102,6 +102,19 @@ def remove(path: Path) -> None:
         Path(f"{path}{suffix}").unlink(missing_ok=True)
 
 
+def move(path: Path, folder: Path) -> None:
+    """Move a node's closed file into `folder`. Raises DatabaseInUse."""
+    with lock(path):
+        folder.mkdir(mode=0o700, exist_ok=True)
+        newest = generation(path, newest_generation(path))
+        # The database goes last. After a crash in between, a write-ahead log alone would count as damage.
+        for suffix in ("-shm", "-wal", ""):
+            with suppress(FileNotFoundError):
+                os.rename(f"{newest}{suffix}", folder / f"{newest.name}{suffix}")
+        sync_folder(folder / newest.name)
+        sync_folder(path)
+
+
 def remove_leftovers(path: Path) -> None:
     for number in range(newest_generation(path)):
         remove(generation(path, number))

@@ -12,7 +12,8 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from jobguard_store.cluster.members import Members
+from jobguard_store.cluster import joining
+from jobguard_store.cluster.members import About, Members, about
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import Compact, ExpireLease
 from jobguard_store.machine.results import Applied, ChangeEvent
@@ -54,9 +55,14 @@ def writes_on_behind_a_gap() -> Any:
 
 
 # covers("R1")
-def lets_a_wiped_disk_vote() -> Any:
+@contextmanager
+def lets_a_wiped_disk_vote() -> Iterator[None]:
     """A member that has lost its data, and so its votes, is let in again under its old id."""
-    return mock.patch.object(Members, "refusal", return_value=None)
+    with (
+        mock.patch.object(joining, "about", lambda member: About("founder", about(member).peer_urls)),
+        mock.patch.object(Members, "refusal", return_value=None),
+    ):
+        yield
 
 
 # covers("R12")

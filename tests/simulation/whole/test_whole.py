@@ -45,7 +45,7 @@ CAUGHT: list[tuple[Callable[[], AbstractContextManager[Any]], Temper, int]] = [ 
     (bugs.promises_before_the_disk, POWER_CUTS, 5),
     (
         bugs.writes_on_behind_a_gap,
-        Temper(faults=("full disk", "stop"), trouble_pause=1.0, clients=2, pause=0.1),
+        Temper(faults=("full disk", "stop"), trouble_pause=0.7, clients=2, pause=0.1),
         10,
     ),
     (bugs.lets_a_wiped_disk_vote, replace(POWER_CUTS, faults=("lose data",)), 10),
