@@ -198,7 +198,7 @@ class Scenario:
     def half_sent(self) -> tuple[Occurrence, Active] | None:
         for kv in self.client.prefix(self.keys.prefix("active", JOB)).kvs:
             occurrence = self.keys.occurrence(kv.key)
-            if (last := self.progress(occurrence)) and last.done == len(RECIPIENTS) // 2:
+            if (last := self.progress(occurrence)) and (last.done or 0) < len(RECIPIENTS) - 1:
                 return occurrence, decode(kv.value, Active)
         return None
 
