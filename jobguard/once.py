@@ -203,6 +203,9 @@ class Turn:
         """
         if self._me.holder.pid != os.getpid():
             return False
+        if error and not final and self.progress.is_interrupted:
+            self.lose()  # probably `checkpoint` has raised LockLost, and the rest of the work is still to do
+            return True
         try:
             again = self._owner._finish(self._me, error, output, stays=stays, final=final)
         except BaseException:

@@ -40,9 +40,19 @@ class StoredProgress:
     after_resumable: Callable[[], None] = lambda: None  # called whenever another attempt could continue
     may_resume: bool = True
     was_read: bool = False
+    was_refused: bool = False  # because the claim is gone
 
     def __post_init__(self) -> None:
         self._latest = self.found
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether a resumable body has lost its claim, so that an error is no reason to end its run."""
+        try:
+            self.check()
+        except LockLost:
+            self.was_refused = True
+        return self.was_refused and self.was_read and self._latest is not None
 
     def last_checkpoint(self) -> Any:
         self.was_read = self.may_resume
@@ -70,6 +80,7 @@ class StoredProgress:
             self._latest, self.revision = new, answer.mod_revision
             return True
         if not answer.holds:
+            self.was_refused = True
             raise LockLost(f"{self.run.job} {self.run.stamp}: its claim is gone, so no checkpoint was stored")
         self.revision = answer.there.mod_revision if answer.there else 0
         return False

@@ -110,7 +110,7 @@ def store(
 def forget_orphans(keys: Keys, fence: Fence, runs: list[Occurrence]) -> Transaction[bool]:
     """Delete the checkpoints of those `runs`, up to 60, that are not open and have no verdict any more.
 
-    Hosts delete the checkpoints of the jobs that they start themselves.
+    An older beat trims a verdict without its checkpoint. Hosts see to the jobs that they start themselves.
     """
 
     def reasons_to_keep(run: Occurrence) -> tuple[bytes, ...]:

@@ -44,6 +44,23 @@ def test_the_next_try_resumes(client: Client, is_async: bool) -> None:
     assert (steps, runs(client).items[0].verdict, stored(client)) == ([1, 2, 3, 4], "ran", 0)
 
 
+def test_a_function_that_loses_its_lease_resumes_without_a_further_try(client: Client) -> None:
+    found = []
+
+    def work() -> None:
+        run = jobguard.current()
+        found.append(run.last_checkpoint)
+        run.checkpoint(1)
+        if run.attempt == 1:
+            holder = client.get(once.holder_key(Keys(client.namespace), "report"))
+            assert holder
+            client.revoke(holder.lease)
+        run.checkpoint(2)
+
+    client.once("report", **YEARLY)(work)()
+    assert (found, runs(client).items[0].verdict) == ([None, 1], "ran")
+
+
 def die_at(client: Client, value: int) -> bool:
     """Take the run, store a checkpoint, and lose the lease. Return whether the run could be taken."""
     turn = client.once("report", **YEARLY).take()

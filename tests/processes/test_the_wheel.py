@@ -120,6 +120,7 @@ def test_the_demo_kills_worker_beat_and_store_and_each_run_is_once_only(
     for step in (
         "rejected attempt 1: already",
         "killed worker",
+        "resumed it as attempt",
         "killed beat",
         "killed store",
         "both workers have it",

@@ -218,10 +218,9 @@ class ClaimedRun:
 
     def _leave_if_shutting_down(self) -> None:
         notes = notes_of(self.delivery.request)
-        # The next attempt is the call in the schedule, so it cannot continue a call with other arguments.
-        if self.process.directory.is_shutting_down() and not (
-            self.delivery.header.own_call or notes.retry_at
-        ):
+        # The next attempt is the call in the schedule, so it cannot continue a retry with other arguments.
+        is_other_call = self.delivery.header.own_call and self.delivery.r > 0
+        if self.process.directory.is_shutting_down() and not is_other_call and not notes.retry_at:
             notes.told_to_leave = True
             raise current.HandedOver(_LEAVING)
 
@@ -244,6 +243,9 @@ class ClaimedRun:
                 self._leave_to_next_attempt()
             case How.RETURNED | How.IGNORED | How.RAISED if notes.told_to_leave and not notes.replaced:
                 self._leave_to_next_attempt()
+            case How.RAISED if self.progress and self.progress.is_interrupted:
+                # Probably the LockLost of `checkpoint`. A verdict would leave the rest of the work undone.
+                raise self.abandon(f"its claim was gone, and the body raised {end.error}")
             case _ if notes.skipped:
                 self._finish(Verdict.SKIPPED, reason=notes.skipped)
             case How.RETURNED:

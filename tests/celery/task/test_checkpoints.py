@@ -130,6 +130,23 @@ def test_a_body_whose_claim_is_gone_cannot_move_the_checkpoint(bench: Bench, wor
     assert worker.value(occurrence) == "1"
 
 
+def test_a_body_that_outlives_its_lease_is_left_to_the_next_attempt(
+    bench: Bench, worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No pool but prefork can stop it, so it ends by an error. That must not become the run's verdict."""
+    occurrence = bench.plan("digest", "t")
+
+    def body(run: jobguard.Run) -> None:
+        run.checkpoint(run.last_checkpoint or 1)
+        bench.client.delete(bench.keys.active(occurrence))
+        monkeypatch.setattr(worker.process, "holds", lambda _: False)
+        run.checkpoint(2)
+
+    with pytest.raises(LockLost):
+        worker.deliver(occurrence, body)
+    assert (bench.done(occurrence), worker.value(occurrence)) == (None, "1")
+
+
 @pytest.mark.parametrize("arrives", ["at once", "after the next one"])
 def test_a_write_without_an_answer_never_moves_the_checkpoint_back(
     bench: Bench, worker: Worker, monkeypatch: pytest.MonkeyPatch, arrives: str
@@ -268,11 +285,17 @@ def test_a_worker_that_shuts_down_passes_the_next_attempt_on(
     assert (steps, sent, bench.attempt(occurrence, 2)) == ([1], [2], None)
 
 
+def test_a_message_of_the_projects_own_scheduler_is_handed_over(bench: Bench, worker: Worker) -> None:
+    worker.process.directory.announce_shutdown()
+    with pytest.raises(Ignore, match="attempt 2 continues"):
+        worker.deliver(bench.plan("digest", "t", own_call=True), partial(count_to_three, []), own_call=True)
+
+
 def test_a_body_that_another_worker_could_not_continue_runs_to_its_end(bench: Bench, worker: Worker) -> None:
     worker.process.directory.announce_shutdown()
-    reports, other_arguments = bench.plan("reports", "t"), bench.plan("other arguments", "t")
+    reports, other_arguments = bench.plan("reports", "t"), bench.plan("other arguments", "t", r=1)
     worker.deliver(reports, lambda run: run.checkpoint(None, done=1))
-    worker.deliver(other_arguments, partial(count_to_three, []), own_call=True)
+    worker.deliver(other_arguments, partial(count_to_three, []), r=1, own_call=True)
     assert {bench.verdict(each).verdict for each in (reports, other_arguments)} == {Verdict.RAN}
 
 

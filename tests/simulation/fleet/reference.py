@@ -253,6 +253,7 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             died |= (
                 "was not renewed" in done.reason and last is not None and last.stood_still(last.ended or 0.0)
             )
+            died |= "was gone, and the body raised" in done.reason and run.lost_at_progress is not None
             return done.lost == run.reruns and (cut_off or has_no_key or died or how in ("", "stopped"))
         case "missed":
             return unstarted and (not run.is_included(-slack) or run.planned > run.latest_start - slack)
