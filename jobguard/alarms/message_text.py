@@ -16,7 +16,7 @@ from jobguard.alarms.causes import Problem, Recovery
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.schedules import job_id
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.runs.records.alarm import Message
+from jobguard.runs.records.alarm import JOBS_KEPT, Message
 
 _TITLE_MAX, _LINE_MAX = 200, 500
 _JOBS_NAMED, _OTHERS_NAMED = 12, 3
@@ -120,7 +120,8 @@ class Writer:
         alarm = report.alarm
         yield f"The problem is over, {duration((now - alarm.began).total_seconds())} after the first alarm."
         if succeeded := [name for name in alarm.jobs if name in jobs]:
-            yield f"Succeeded: {_some(succeeded, _JOBS_NAMED)}"
+            label = "Succeeded" if len(alarm.jobs) < JOBS_KEPT else "Succeeded, among others"
+            yield f"{label}: {_some(succeeded, _JOBS_NAMED)}"
         if removed := [name for name in alarm.jobs if name not in jobs]:
             yield f"Removed: {_some(removed, _JOBS_NAMED)}"
         yield from self._link("Web UI")

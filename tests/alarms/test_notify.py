@@ -47,7 +47,7 @@ def test_twelve_failures_are_one_message_and_their_recovery_is_another(
     assert titles(service) == said
     assert mail.subjects == [f"jobguard ({desk.client.namespace}): {each}" for each in said]
     failed, recovered = chat_texts(service)
-    for text in (failed, mail.mails[0].get_body().get_content()):
+    for text in (failed, mail.mails[0].get_body(("plain",)).get_content().replace("\xa0", " ")):
         assert "the database is down" in text
         assert "One of the runs: https://jobs.example.org/runs/" in text
         assert "Runbook: https://wiki.example.org/db" in text

@@ -30,10 +30,12 @@ def test_a_card_shows_who_is_on_it_until_its_problem_is_over(
     desk.add("digest", "report")
     desk.fail("digest", "report")
     (address,) = re.findall(r'href="(/problems/\w+)"', pages.get("/").text)
-    assert f'action="{address}/acknowledge"' in pages.get(address).text
+    assert "with your name, ada" in pages.get(address).text
     pages.post(f"{address}/acknowledge", data={"reason": "<restoring>"}, headers=OURS)
     for page in ("/", f"/schedules/{observe.job_id('report')}"):
-        assert re.search(r"<strong>ada.*</strong> is on it since .*: &lt;restoring&gt;", pages.get(page).text)
+        assert re.search(
+            r"<strong>ada.*</strong> has been on it since .*: &lt;restoring&gt;", pages.get(page).text
+        )
     entry = observe.audit(desk.client).items[0]
     assert (entry.action, entry.target, entry.what) == ("acknowledge", "2 jobs failed for one reason", "")
 
@@ -48,7 +50,7 @@ def test_a_card_shows_who_is_on_it_until_its_problem_is_over(
     )
     desk.fail("report")
     expire_all(app)
-    assert "is on it" not in pages.get("/").text
+    assert "on it since" not in pages.get("/").text
 
     assert (
         api.post(f"/api/v1{address}/acknowledge", json={"reason": "x"}).get_json()["acknowledged"]["note"]
@@ -56,7 +58,7 @@ def test_a_card_shows_who_is_on_it_until_its_problem_is_over(
     )
     assert api.get("/api/v1/status").get_json()["attention"][0]["acknowledged"]["note"] == "x"
     assert api.post(f"/api/v1{address}/unacknowledge").get_json()["acknowledged"] is None
-    assert "is on it" not in pages.get("/").text
+    assert "on it since" not in pages.get("/").text
 
 
 def test_the_first_page_says_whether_alarms_get_through_and_their_links_open(

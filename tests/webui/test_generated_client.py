@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from flask import Flask
 
-from jobguard import Client
+from jobguard import Client, observe
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import Deploy
@@ -87,6 +87,7 @@ def test_a_generated_client_works_for_every_operation(
             "livez",
             "readyz",
             "document_show",
+            "alarms_show",
             "audit_index",
             "cluster_cluster",
             "cluster_doctor",
@@ -125,6 +126,9 @@ def test_a_generated_client_works_for_every_operation(
         assert [each.args for each in ask("schedules_index").parsed.items] == [[{"a": None}]]
         assert len(ask("schedules_fires", job.id, count=3).parsed.fires) == 3
         ended(client, done("nightly", 60, Verdict.FAILED))
+        cause = next(each.cause for each in observe.status(client).attention if "nightly" in each.jobs)
+        assert ask("alarms_acknowledge", cause, body=why).parsed.acknowledged.note == "a test"
+        ask("alarms_unacknowledge", cause, body=why)
         wanted = [models.RunsPreviewAgainVerdictItem.FAILED]
         (bad,) = ask("runs_preview_again", verdict=wanted).parsed.runs
         ask("runs_start_all_again", body=models.AllAgain(count=1, verdict=["failed"]))

@@ -153,7 +153,7 @@ class Operator:
         assert f">{status['summary']}</h1>" in first
         said = [each["acknowledged"] for each in status["attention"]]
         assert [each["acknowledged"] for each in told["attention"]] == said
-        assert first.count(" is on it since ") == sum(map(bool, said[:20]))
+        assert first.count(" on it since ") == sum(map(bool, said[:20]))
         assert first.count("<article") == min(len(causes), 20)
         assert f"<strong>{status['running']}</strong> running" in first
         assert status["running"] == len(self._json(f"{API}/runs", verdict="running")["items"])
