@@ -26,6 +26,7 @@ from jobguard.runs import claim_endings, claims
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.job_summary import JobSummary, Summarised
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import Header
 from jobguard.runs.records.operator import Audit
@@ -1139,6 +1140,20 @@ def test_old_verdicts_are_deleted_but_for_the_last_one_of_a_planned_job(stage: S
     for _ in range(8):
         trimmer.trim()
     assert [left(stage, each) for each in ("work", "quarterly", "backfilled")] == [[5], [80], [100]]
+
+
+def test_verdicts_that_hosts_or_the_summaries_still_need_stay_beyond_the_limits(stage: Stage) -> None:
+    """Without its verdict, a host that starts late would run the job again."""
+    latest = START - timedelta(minutes=70)
+    once = OnceJob(job="cron", task="t", text="", fingerprint="", since=latest, latest=latest)
+    stage.client.put(stage.keys.once("cron"), encode(once))
+    ended(stage, [70, 80], "cron")
+    counted = stage.client.get(stage.keys.summarised())
+    assert counted
+    ended(stage, [70, 80], "uncounted")
+    stage.client.put(counted.key, counted.value)
+    trimmed(stage, age=timedelta(minutes=60))
+    assert (left(stage, "cron"), left(stage, "uncounted")) == ([70], [80, 70])
 
 
 def test_a_history_that_is_gone_since_it_was_found_is_left_alone(

@@ -4,11 +4,13 @@ import json
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
+import msgspec
 import pytest
 
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.operate.audited import Actor
+from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Verdict
 from tests.celery.kept_scheduler.conftest import Project
 from tests.harness.workers import until
@@ -131,6 +133,19 @@ def test_a_subclass_sends_its_own_messages_after_an_outage_and_for_a_finished_on
     until(lambda: shop.ran("once") == 2, "the triggered run has run")
     assert len(shop.journal("ticket")) == 2
     assert "sent again" not in second.log
+
+
+def test_rows_need_no_permission_and_their_stored_copies_are_not_trusted(project: Make) -> None:
+    shop = project("with_django")
+    shop.django("add('once', at=after(0))")
+    shop.worker()
+    shop.leading_beat(JOBGUARD_ALLOWED_TASKS="")
+    until(lambda: shop.ran("once") and shop.stored()["once"].finished, "it has run")
+    forged = msgspec.structs.replace(shop.stored()["once"], task="db.drop")
+    shop.client.put(shop.bench.keys.schedule("once"), encode(forged))
+    schedules.trigger(shop.client, "once", actor=ACTOR)
+    until(lambda: len(shop.bodies("once")) == 2, "the row's own task has run again")
+    assert not shop.concern("not sent")
 
 
 def test_a_one_off_waits_for_its_earlier_run_and_is_not_skipped(project: Make) -> None:
