@@ -23,7 +23,7 @@ from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import TOGETHER
 
-_LOWERED = 0.8  # each round cuts the largest histories to this part of the round before
+_LOWERED = 0.8  # each round cuts the largest histories at least to this part of their size
 _AUDIT_SHARE = 1 / 4
 _SOON, _NEVER = timedelta(minutes=1), timedelta.max
 
@@ -85,7 +85,9 @@ class Shrink:
         spared = dict.fromkeys(existing, stage.spared)
         left = sorted(self.jobs, key=lambda each: each.revision)
         while left := [each for each in left if each.verdicts > spared.get(each.job, 0)]:
-            level, exhausted = _LOWERED * max(each.bytes for each in left), set()
+            if self.size <= target:
+                return
+            level, exhausted = min(_LOWERED, target / self.size) * max(each.bytes for each in left), set()
             for history in [each for each in left if each.bytes >= level]:
                 if self.size <= target:
                     return

@@ -54,10 +54,11 @@ def _by_job(client: EtcdClient, prefix: bytes) -> Iterator[tuple[str, int, Seque
             jobs[kv.key[len(prefix) :].partition(b"/")[0]].append(kv)
         *whole, (last, oldest) = jobs.items()
         yield from ((_name(job), len(kvs), kvs) for job, kvs in whole)
-        yield _name(last), *_with_newest(client, prefix + last + b"/", oldest)
+        count, sample = _with_newest(client, prefix + last + b"/", oldest)
+        yield _name(last), count, sample
         start = max(prefix_end(prefix + last + b"/"), page.kvs[-1].key + b"\0")
         # Read many small histories in one page, and only a sample of a large one.
-        limit = min(_SAMPLE * len(jobs), _PAGE_MAX)
+        limit = min(4 * limit, _PAGE_MAX) if count <= 3 * _SAMPLE else _SAMPLE
 
 
 def _with_newest(client: EtcdClient, prefix: bytes, oldest: Sequence[KeyValue]) -> tuple[int, list[KeyValue]]:

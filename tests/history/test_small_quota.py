@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from jobguard.client import Client, put_op
+from jobguard.client import Client, compare_present, put_op
 from jobguard.errors import ServerError
+from jobguard.etcd.space import read_space
 from jobguard.once import Once, Turn
 from jobguard.runs.job_summary import Summarised
 from jobguard.runs.keys import Keys
@@ -40,9 +41,7 @@ def redis_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @contextmanager
 def small_store(kind: Kind, folder: Path) -> Iterator[tuple[Node, Client]]:
     """Run a node, with a client. Our own store has users, and the client is not root."""
-    # The quota leaves out an estimate of the Raft log, which must be small compared with it.
-    flags = ["--quota-backend-bytes", str(QUOTA)]
-    flags += ["--snapshot-count", "200"] if kind == "jobguard" else ["--unsafe-no-fsync"]
+    flags = ["--quota-backend-bytes", str(QUOTA), *(() if kind == "jobguard" else ["--unsafe-no-fsync"])]
     with running(kind, folder / "store", extra=flags) as cluster:
         if kind == "jobguard":
             add_app(cluster.nodes[0])
@@ -163,3 +162,14 @@ def test_status_names_the_command_that_empties_a_full_store(kind: Kind, tmp_path
         assert "were successes that no summary counted yet. The store accepts writes" in made.stdout
         client.put(client.key("probe"), "1")
         assert len(client.prefix(Keys().prefix("done")).kvs) > 100
+
+
+def test_the_raft_log_does_not_count_against_the_quota(tmp_path: Path) -> None:
+    """Each entry takes a page of its own, which is nearly twice its size. None of them writes a key."""
+    with small_store("jobguard", tmp_path) as (node, client):
+        for _ in range(1500):
+            client.txn([compare_present(client.key("absent"))], [put_op(client.key("k"), "x" * 2100)])
+        client.put(client.key("data"), "x" * (QUOTA // 8))
+        used = eventually(lambda: (space := read_space(client)) and space.used > QUOTA // 8 and space.used)
+        assert used < QUOTA // 2
+        assert not was_full(node)

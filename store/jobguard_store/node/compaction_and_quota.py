@@ -183,7 +183,12 @@ class Space:
         self.sizes = await asyncio.to_thread(self._database.sizes)
         # Only keys, values and their history count. Free pages are given back to the file system. The Raft
         # log has a limit of its own, and would not shrink if a user deleted keys.
-        self.used = in_use = max(self.sizes.in_use - self.log.weight, 0)
+        in_use = max(self.sizes.in_use - self.log.weight, 0)
+        # The log's pages take up to twice its weight. With a small quota, that difference could fill it.
+        if 0 < self._quota < min(4 * in_use, 8 * (self.sizes.in_use - in_use)):
+            exact = await asyncio.to_thread(self._database.in_use_without_log)
+            in_use = exact or in_use
+        self.used = in_use
         self.history.crowded = 0 < CROWDED_AT * self._quota < in_use
         change = self._alarm_change(in_use)
         if change is None or self._proposing:

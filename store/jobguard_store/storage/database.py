@@ -466,6 +466,17 @@ class Database:
             )
         return Sizes(total=size * pages, in_use=size * (pages - free))
 
+    def in_use_without_log(self) -> int | None:
+        """Return the bytes in use besides the Raft log, if SQLite can tell. This reads the whole log."""
+        with self._reading() as tx:
+            if not tx.exec_driver_sql("SELECT sqlite_compileoption_used('ENABLE_DBSTAT_VTAB')").scalar():
+                return None
+            in_use: int = tx.exec_driver_sql(
+                "SELECT page_size * (page_count - freelist_count) - (SELECT sum(pgsize) FROM dbstat "
+                "WHERE name = 'log') FROM pragma_page_size, pragma_page_count, pragma_freelist_count"
+            ).scalar_one()
+        return in_use
+
     @contextmanager
     def _reading(self) -> Iterator[Connection]:
         with self._switching:  # SQLite opens a file step by step, and it must not be replaced meanwhile
