@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -110,6 +111,7 @@ def test_a_secure_cluster_from_its_first_start_to_a_restore(site: Site) -> None:
         site.env |= {"BROKER": broker.url, "JOBGUARD_ENABLED": "1", "JOBGUARD_CONFIG_DIR": "cluster/app"}
         the_apps_folder_is_all_that_programs_need(site)
     certificates_are_renewed_and_a_host_is_added(site)
+    a_lost_disk_is_replaced(site)
     a_backup_is_restored_with_its_users(site)
 
 
@@ -156,7 +158,7 @@ def the_apps_folder_is_all_that_programs_need(site: Site) -> None:
     site.start("doctor", "celery -A proj jobguard doctor")
     assert site.running["doctor"].wait(90) == 0
     findings = (site.folder / "doctor.log").read_text()
-    assert set(re.findall(r"^(?:warn|fail) +(\w+)", findings, re.MULTILINE)) <= {"alarms"}, findings
+    assert set(re.findall(r"^(?:warn|fail) +(\w+)", findings, re.MULTILINE)) == set(), findings
     site.start("run", "jobguard run --lock nightly -- touch done")
     assert site.running["run"].wait(90) == 0
     assert (site.folder / "done").exists()
@@ -179,6 +181,21 @@ def certificates_are_renewed_and_a_host_is_added(site: Site) -> None:
     )
     taken = site.jobguard("cluster", "add-host", f"s5={ADDED}:{site.port}", "--out", site.out)
     assert ("has this name or this address" in taken.stderr, (site.out / "s5").exists()) == (True, False)
+
+
+def a_lost_disk_is_replaced(site: Site) -> None:
+    """In the order of a pod, which is restarted before the operator has done anything."""
+    host = HOSTS[2]
+    assert site.stop(host) == 0
+    shutil.rmtree(site.folder / "data" / host)
+    site.start_node(host)
+    assert site.running[host].wait(90) == 1
+    site.logs(host, "member replace")
+    site.succeeds("cluster", "member", "replace", host, "--config-dir", site.out / "admin")
+    site.start_node(host)
+    site.logs(host, "ready:")
+    site.rejects_strangers(host)
+    site.logs(host, "backed up to")
 
 
 def a_backup_is_restored_with_its_users(site: Site) -> None:
