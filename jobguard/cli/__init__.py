@@ -15,7 +15,7 @@ import click
 COMMANDS = {
     "acknowledge": ("jobguard.cli.notify", "Say that you are on a problem, so its alarm is not repeated."),
     "checkpoint": ("jobguard.cli.checkpoint", "Store how far a command of `run --once` has come."),
-    "cluster": ("jobguard.cli.cluster", "Show whether the store is well, and change its members."),
+    "cluster": ("jobguard.cli.cluster", "Set up the store, check it, and change members and users."),
     "config": ("jobguard.cli.config", "Read, set and watch the live configuration."),
     "demo": (None, "Start a store, beats, workers and the web UI, kill some of them, and watch the runs."),
     "doctor": ("jobguard.cli.doctor", "Find what is wrong, or soon will be, and say what to do."),

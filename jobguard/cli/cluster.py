@@ -14,7 +14,7 @@ from jobguard.operate.make_room import make_room
 
 @click.group()
 def cluster() -> None:
-    """Show whether the store is well, and change its members."""
+    """Set up the store, check it, and change members and users."""
 
 
 cluster.add_command(member)
