@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from jobguard.celery.beat.keep_budget import BudgetKeeper
 from jobguard.client import Client, put_op
 from jobguard.history.budget import weighed
 from jobguard.history.one_offs import REMEMBERED, remove_finished
@@ -18,7 +19,8 @@ from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import Cursor
-from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind
+from jobguard.settings import Settings
+from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind, eventually
 
 THEN = datetime(2020, 1, 1, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
@@ -168,6 +170,17 @@ def test_a_one_off_is_removed_a_week_after_its_success(client: Client) -> None:
     staying = ["failed", "imported", "only triggered", "regular", "started again"]
     assert names(client, "schedules") == names(client, "cursors") == staying
     assert left(client, "ran") == [5]
+
+
+def test_the_leading_beat_removes_finished_one_offs(client: Client) -> None:
+    planned(client, "order", once_at=5)
+    ended(client, "order", range(5, 6))
+    keeper = BudgetKeeper(Settings(endpoints=client.urls, namespace=client.namespace), leads=lambda: True)
+    keeper.start()
+    try:
+        eventually(lambda: not names(client, "schedules"))
+    finally:
+        keeper.close()
 
 
 def test_finished_one_offs_go_before_failures_do(client: Client) -> None:

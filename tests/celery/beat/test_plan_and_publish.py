@@ -14,6 +14,7 @@ from jobguard.celery.beat.entries import Job, PlainMessage
 from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.recover_runs import Upkeep
 from jobguard.celery.beat.send_as_leader import LeadershipEnded, Stale
+from jobguard.celery.beat.summarise_jobs import Summaries
 from jobguard.celery.beat.trim_history import HistoryLimits, HistoryTrimmer
 from jobguard.celery.worker.reaper import lose_unstarted
 from jobguard.client import Client
@@ -1217,6 +1218,9 @@ def test_a_removed_definition_is_kept_while_a_run_of_it_is_open(stage: Stage) ->
     stage.upkeep(stage.term())
     assert [each.verdict for each in stage.done("made")] == [Verdict.LATE]
     stage.now += timedelta(days=1)
+    summaries = Summaries(stage.term())
+    summaries.round()
+    summaries.close()
     trimmed(stage, age=timedelta(0))
     assert removed(stage) == []
 
