@@ -11,6 +11,7 @@ from jobguard.client import Client, put_op
 from jobguard.history.budget import weighed
 from jobguard.history.one_offs import REMEMBERED, remove_finished
 from jobguard.history.summarise import catch_up
+from jobguard.observe.facts.due_runs import names_in_history
 from jobguard.operate.definition import Definition
 from jobguard.runs.history_budget import budget, weight
 from jobguard.runs.job_summary import JobSummary
@@ -145,6 +146,14 @@ def test_what_prevents_a_duplicate_or_is_not_summarised_never_goes(client: Clien
     summary = client.get(keys.summary("cron"))
     assert summary
     assert decode(summary.value, JobSummary).ended == {"ran": 30}
+
+
+def test_a_job_that_hosts_started_after_their_last_summary_is_found(client: Client) -> None:
+    ended(client, "old", range(1))
+    catch_up(client)
+    client.put(Keys(client.namespace).once("new"), "{}")
+    ended(client, "new", range(1))
+    assert names_in_history(client) == ["new", "old"]
 
 
 def test_a_large_audit_log_loses_its_oldest_entries(client: Client) -> None:

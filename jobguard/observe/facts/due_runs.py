@@ -44,10 +44,11 @@ def job_names(client: Client, *, limit: int = 0, stale: bool = False) -> list[st
 
 def names_in_history(client: Client, *, stale: bool = False) -> list[str]:
     """Return the names of all jobs that may have ended runs."""
-    schedules, summaries = _names_under(client, ("schedules", "summaries"), 0, stale)
+    # Where no beat runs, hosts write summaries only now and then, so a new job of theirs may have none.
+    schedules, by_hosts, summaries = _names_under(client, ("schedules", "once", "summaries"), 0, stale)
     if not summaries:  # no beat that keeps them has led yet, so look at each verdict
         (summaries,) = _names_under(client, ("done",), 0, stale)
-    return sorted(schedules | summaries)
+    return sorted(schedules | by_hosts | summaries)
 
 
 def _names_under(client: Client, kinds: Sequence[str], limit: int, stale: bool) -> list[set[str]]:
