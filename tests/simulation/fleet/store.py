@@ -27,6 +27,7 @@ from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import Command, ExpireLease, GrantLease, Range, RevokeLease, Txn
 from jobguard_store.machine.results import ChangeEvent, HistoricRange
 from jobguard_store.node.answer_types import Answer, Header, LeaseStatus, NodeStatus
+from jobguard_store.tls.flags import TlsFiles
 from tests.simulation.fleet.kernel import Kernel, Strand
 
 URL = "http://store.example:2379"
@@ -48,6 +49,8 @@ class Store:
 
     lease_ttl_min = _TTL_MIN_S
     backup_schedule = SimpleNamespace(status=lambda: None)  # it makes no backups
+    disk_full = authentication_is_on = False
+    config = SimpleNamespace(listen_client_urls=(), client_tls=TlsFiles(), peer_tls=TlsFiles())
 
     def __init__(self, kernel: Kernel, cluster_id: int = 7001) -> None:
         self.kernel = kernel
