@@ -8,11 +8,11 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.stopping import StoppableBody
-from jobguard.host.stacks import Call, calls_from, current_greenlet, offer_stacks
+from jobguard.host.stacks import Call, calls_from, current_greenlet, offer_stack
 
 logger = get_logger(__name__)
 
-_running: dict[str, tuple[StoppableBody, object]] = {}  # in the main process, by nonce, with the greenlet
+_running: dict[str, tuple[StoppableBody, object]] = {}  # by nonce, with the greenlet
 
 
 @contextmanager
@@ -20,8 +20,6 @@ def readable(process: PoolProcess, body: StoppableBody) -> Iterator[None]:
     """Let the main process read the body's stack during a `with` block."""
     if process.report_file:
         _offer(process)
-        yield
-        return
     _running[body.nonce] = body, current_greenlet()
     try:
         yield
@@ -32,9 +30,14 @@ def readable(process: PoolProcess, body: StoppableBody) -> Iterator[None]:
 @cache
 def _offer(process: PoolProcess) -> None:
     try:
-        offer_stacks(*process.directory.stack_files(process.pid))
+        offer_stack(*process.directory.stack_files(process.pid), _only_stack)
     except (OSError, RuntimeError) as error:  # the latter if no thread can be started
         logger.warning("jobguard: operators cannot see the stacks of this process: %s", error)
+
+
+def _only_stack() -> list[Call]:
+    """Return the stack of this pool process, which runs one body at a time."""
+    return next(filter(None, map(stack_here, list(_running))), [])
 
 
 def stack_here(nonce: str) -> list[Call] | None:

@@ -154,7 +154,7 @@ class WorkerDirectory:
     lease                  the worker's lease
     child-<pid>            what a pool process does
     guards-<pid>-<task>    the process claims the runs of the task
-    ask-<pid>, dump-<pid>  a pipe to ask the process for its stacks, and the answer
+    ask-<pid>, dump-<pid>  a pipe to ask the process for its stack, and the answer
     log-<pid>              the last log lines of its body
     unsent-<nonce>         a transaction that a pool process leaves to the main process to send
     stop-<nonce>           a claim that is gone, so its body shall stop

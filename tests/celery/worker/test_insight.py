@@ -43,10 +43,10 @@ def stack_in(bench: Bench, run: Occurrence, function: str) -> Stack:
     return until(ask, f"{run.job} is in {function}", 30)
 
 
-def assert_seen_in_c(bench: Bench, *, holds_gil: bool) -> None:
-    run, pipe = bench.plan(f"in C {holds_gil}", "in_c"), bench.gate(f"pipe {holds_gil}")
+def assert_seen_in_c(bench: Bench) -> None:
+    run, pipe = bench.plan("in C", "in_c"), bench.gate("pipe")
     os.mkfifo(pipe)
-    bench.send(run, "in_c", 1, str(pipe), holds_gil)
+    bench.send(run, "in_c", 1, str(pipe), False)
     until(lambda: "library.poll(" in stack_in(bench, run, "read_in_c").frames[-1].code, "it blocks", 30)
     found = stack_in(bench, run, "read_in_c")
     assert [each.function for each in found.frames] == ["in_c", "read_in_c"]
@@ -59,7 +59,7 @@ def assert_seen_in_c(bench: Bench, *, holds_gil: bool) -> None:
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
 def test_stack_result_and_log_lines(bench: Bench, pool: str) -> None:
     bench.worker("-P", pool, "-c", "2", app=APP, JOBGUARD_RECORD_OUTPUT="1")
-    assert_seen_in_c(bench, holds_gil=False)
+    assert_seen_in_c(bench)
 
     runs = {name: bench.plan(name, "chatter") for name in (["ann"] if pool == "solo" else ["ann", "bob"])}
     for name, run in runs.items():
@@ -85,7 +85,13 @@ def test_stack_result_and_log_lines(bench: Bench, pool: str) -> None:
 
 def test_a_pool_process_that_cannot_answer_for_itself(bench: Bench) -> None:
     bench.worker(app=APP, JOBGUARD_RECORD_OUTPUT="1")
-    assert_seen_in_c(bench, holds_gil=True)
+    in_c, pipe = bench.plan("holds the GIL", "in_c"), bench.gate("pipe")
+    os.mkfifo(pipe)
+    bench.send(in_c, "in_c", 1, str(pipe), True)
+    bench.started(in_c)
+    until(lambda: "holds the GIL" in stack_of(bench, in_c).why_none, "it blocks", 30)
+    pipe.write_text("go")
+    assert bench.verdict(in_c).verdict is Verdict.RAN
 
     killed, never = bench.plan("killed", "chatter"), str(bench.gate("never"))
     bench.send(killed, "chatter", 1, "killed", never)
