@@ -24,3 +24,12 @@ def test_an_acknowledgement_ends_with_its_problem() -> None:
     assert not holds(state="hanging", since=NOW + hour)
     of_the_store = Acknowledgement(by="ann", at=NOW)
     assert [applies(of_the_store, card, {}, NOW + hours * hour) for hours in (23, 25)] == [True, False]
+
+
+def test_a_job_that_stayed_failed_does_not_silence_the_next_outage() -> None:
+    card = Concern(urgent=True, subject="2 jobs", state="failed", text="", jobs=["hourly", "monthly"])
+    said = Acknowledgement(by="ann", at=NOW, jobs=["monthly"])
+    monthly = JobHealth(job="monthly", state="failed")
+    for minutes, holds in ((-1, True), (1, False)):
+        hourly = JobHealth(job="hourly", state="failed", succeeded_at=NOW + timedelta(minutes=minutes))
+        assert applies(said, card, {"hourly": hourly, "monthly": monthly}, NOW + timedelta(days=7)) == holds

@@ -41,7 +41,9 @@ def applies(said: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHealt
     """Whether the problem that was acknowledged has lasted until now."""
     if not said.jobs:
         return now - said.at < LASTS
-    return any(_has_lasted(jobs[name], said.at) for name in {*said.jobs} & {*concern.jobs} & jobs.keys())
+    # Other jobs may join the same outage. But if one of them has succeeded meanwhile, this is a new one.
+    is_the_same = not {*said.jobs}.isdisjoint(concern.jobs)
+    return is_the_same and all(_has_lasted(jobs[name], said.at) for name in concern.jobs)
 
 
 def _has_lasted(job: JobHealth, since: datetime) -> bool:
