@@ -3,6 +3,7 @@
 import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from signal import SIGTERM
 
 import pytest
 from click.testing import CliRunner, Result
@@ -11,7 +12,7 @@ from jobguard import Client
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.cli import main
 from jobguard.settings import Settings
-from tests.harness import accounts, debian
+from tests.harness import accounts, debian, releases
 from tests.harness.certificates import Authority, Tls
 from tests.harness.stores import CALM, Cluster, Kind, Node, eventually, make, running
 from tests.processes.changes import data_dir, flag
@@ -249,3 +250,38 @@ def test_the_doctor_warns_of_users_without_peer_certificates(kind: Kind, tmp_pat
         root = {"JOBGUARD_USERNAME": "root", "JOBGUARD_PASSWORD": accounts.ROOT_PASSWORD}
         peers = flag(store.nodes[0], "--listen-peer-urls")
         says(store.endpoints, "doctor", f"peers need no certificate at {peers}", **root)
+
+
+def test_backups_that_have_stopped_are_named(tmp_path: Path) -> None:
+    (tmp_path / "no folder").touch()
+    with running("jobguard", tmp_path, extra=["--backup-dir", str(tmp_path / "no folder")]) as store:
+        for line in ("cluster status", "doctor", "status"):
+            answer = says(store.endpoints, line, "The backups of s1 have stopped, and it has none")
+        assert answer.exit_code == 1
+        with store.nodes[0].gateway() as gateway:
+            accounts.add_user(gateway, accounts.enable(gateway), "app")
+        app = {"JOBGUARD_USERNAME": "app", "JOBGUARD_PASSWORD": accounts.PASSWORD}
+        refused = told(store.endpoints, f"store backup {tmp_path / 'copy'}", **app)
+        assert "a backup needs a user with the role root" in refused.stderr
+
+
+def test_a_released_cluster_keeps_its_id_and_takes_in_an_empty_node(unstarted: Cluster) -> None:
+    released = releases.build(releases.RELEASES[0])
+    s1, s2, s3 = unstarted.nodes
+    todays = {node.name: node.command for node in (s1, s2)}
+    for node in (s1, s2):
+        node.command = ["env", "PYTHONSAFEPATH=1", f"PYTHONPATH={released}", *node.command]
+    start(s1, s2)
+    before = cluster_id(s1)
+    start(s3)  # a founder of today's build, which comes late
+    lose_data(s3)
+    assert "ran before with data that is gone" in refusal(s3)
+    assert told([s1.url], "cluster member replace s3").exit_code == 0
+    start(s3)
+    says(unstarted.endpoints, "cluster status", "3 of 3 nodes answer")
+    for node in (s1, s2):
+        node.kill(SIGTERM)
+        node.command = todays[node.name]
+        start(node)
+    says(unstarted.endpoints, "cluster status", "well: 3 of 3")
+    assert {cluster_id(node) for node in unstarted.nodes} == {before}
