@@ -84,7 +84,7 @@ def last_hours(
     *ended, entries = read(client, [*asked, changed], stale=stale).ranges
     runs = {job: list(ended_runs(kvs)) for job, kvs in zip(names, ended, strict=True)}
     for run in going:
-        if run.job in runs and run.started_at:
+        if run.job in runs:
             runs[run.job].append(run)
     lanes = [
         Lane(

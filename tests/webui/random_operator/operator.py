@@ -17,6 +17,7 @@ from werkzeug.wrappers import Response
 
 from jobguard import observe
 from jobguard.cli import main
+from jobguard.observe.health.job_health import job_health
 from jobguard_webui.formats import state_name
 from jobguard_webui.shared_reading import expire_all
 from tests.harness.sample_records import NOW
@@ -142,8 +143,21 @@ class Operator:
         result = runner.invoke(main, [*arguments, "-o", "json"], catch_exceptions=False)
         return result.exit_code, json.loads(result.stdout)
 
+    def _states(self) -> list[tuple[str, str]]:
+        return [(each.job, each.state) for each in job_health(self.world.client).items]
+
     def compare(self) -> None:
         """Check that pages, REST, commands and metrics agree with each other, and with what was done."""
+        before = self._states()
+        expire_all(self.app)
+        try:
+            self._compare()
+        except AssertionError:
+            if self._states() == before:
+                raise
+            self.compare()  # a run has become late or begun to hang meanwhile, which happens to it only once
+
+    def _compare(self) -> None:
         world, status = self.world, self._json(f"{API}/status")
         exit_code, told = self._command("status")
         assert (told["summary"], exit_code) == (status["summary"], int(status["state"] != "well"))
