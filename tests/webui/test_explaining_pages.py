@@ -16,7 +16,8 @@ from jobguard.runs.keys import Keys, task_id
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Active, Attempt, Open, Verdict
-from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
+from jobguard_webui.shared_reading import expire_all
+from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of, worker
 from tests.harness.stores import Kind
 from tests.webui.conftest import OURS
 
@@ -66,6 +67,14 @@ def test_a_card_says_who_paused_its_job(client: Client, pages: FlaskClient) -> N
     card = pages.get("/").text.partition('aria-label="digest"')[2].partition("</article>")[0]
     assert "by ada (shared token): I am on it" in card
     assert ("Resume…" in card, "Pause…" in card) == (True, False)
+
+
+def test_a_card_warns_while_jobs_have_no_worker(client: Client, app: Flask, pages: FlaskClient) -> None:
+    add(client, "digest")
+    assert "No worker is connected" in pages.get("/").text
+    worker(client, "prefork", lease=client.grant(600).id)
+    expire_all(app)
+    assert "No worker is connected" not in pages.get("/").text
 
 
 def test_a_failure_is_marked_once_a_repeat_of_it_has_succeeded(client: Client, pages: FlaskClient) -> None:

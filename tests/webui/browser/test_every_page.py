@@ -11,7 +11,7 @@ from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOT_SOON, done, ended, queue, run_of, worker
 from tests.webui.browser.conftest import signed_in
 
-ANN = Actor(by="ann", via="test", reason="asked for by all customers")
+ANN = Actor(by="ann", via="test", reason="asked_for_by_all_customers" * 15)
 
 
 @pytest.mark.parametrize("width", [390, 1440])
@@ -58,6 +58,14 @@ def test_on_a_phone_the_header_has_two_lines_and_a_menu(tab: Page, width: int) -
     expect(tab.get_by_role("button", name="Sign out")).to_be_visible()
     tab.get_by_role("link", name="Audit").click()
     expect(tab.get_by_role("heading", name="Audit")).to_be_visible()
+
+
+def test_on_a_wide_screen_the_header_has_one_line_even_in_a_wide_font(tab: Page) -> None:
+    tab.set_viewport_size({"width": 1280, "height": 900})
+    tab.evaluate("document.body.style.letterSpacing = '0.1em'")
+    header = tab.get_by_role("banner").bounding_box()
+    assert header
+    assert (header["height"] < 60, overflow(tab)) == (True, [])
 
 
 def test_ticked_jobs_stay_ticked_while_the_page_updates_itself(client: Client, tab: Page) -> None:
