@@ -27,7 +27,7 @@ from jobguard.etcd.wire import RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verdict
+from jobguard.runs.records.run import RERUN_PATIENCE, Active, Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.transaction_parts import (
     Ops,
     Seen,
@@ -135,14 +135,17 @@ def retry(
 
 
 def hand_over(
-    keys: Keys, record: Open, *, token: int, claimed: Attempt, at: datetime
+    keys: Keys, record: Open, *, token: int, claimed: Attempt, at: datetime, expires: bool
 ) -> Transaction[Written | Gone]:
     """End an attempt that has stopped at a checkpoint, and open the next one for the leading beat to publish.
 
-    The attempt does not count as lost. The parameters and the result are those of `retry`.
+    The attempt does not count as lost. If the job's message `expires`, the next one gets a day, because a
+    deploy may take longer than the job allows. The other parameters and the result are those of `retry`.
     """
     ended = msgspec.structs.replace(claimed, outcome=Outcome.HANDED_OVER, ended=at)
     following = next_attempt(record, lost=record.lost, not_before=at)
+    if expires and following.expires is None:
+        following = msgspec.structs.replace(following, expires=at + RERUN_PATIENCE)
     return _continue_as(keys, record, following, token, claimed, ended)
 
 

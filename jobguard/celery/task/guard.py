@@ -277,8 +277,9 @@ class ClaimedRun:
     def _leave_to_next_attempt(self) -> NoReturn:
         """Open the next attempt, and raise Ignore. That attempt has another task id, and calls the links."""
         claim, now = self.claim, self.process.client.store_time()
+        keys, expires = self.process.keys, bool(self.delivery.request.expires)
         step = claim_endings.hand_over(
-            self.process.keys, claim.opened.record, token=claim.token, claimed=claim.attempt, at=now
+            keys, claim.opened.record, token=claim.token, claimed=claim.attempt, at=now, expires=expires
         )
         answer = self._send(step)
         if isinstance(answer, claim_endings.Gone):

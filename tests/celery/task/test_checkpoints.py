@@ -250,6 +250,24 @@ def test_a_resumable_body_hands_over_at_each_checkpoint_of_a_worker_that_shuts_d
     assert worker.task.AsyncResult(attempt.task_id).state == "REVOKED"
 
 
+@pytest.mark.parametrize("expires", [False, True])
+def test_a_short_expiry_does_not_end_a_run_while_its_only_worker_restarts(
+    bench: Bench, worker: Worker, expires: bool
+) -> None:
+    occurrence, now = bench.plan("digest", "t"), bench.client.store_time()
+
+    def body(run: jobguard.Run) -> None:
+        worker.task.request.expires = (now + timedelta(seconds=15)).isoformat() if expires else None
+        count_to_three([], run)
+
+    with pytest.raises(Ignore, match="attempt 2 continues"):
+        worker.deliver_and_shut_down(occurrence, body, 1)
+    following = bench.open(occurrence)
+    assert following
+    # Without an expiry in the record, the beat gives the message that of the job, if it has one.
+    assert following.expiry_lasting(now + timedelta(days=1)) if expires else following.expires is None
+
+
 @pytest.mark.parametrize("swallows", [False, True])
 def test_a_body_that_hands_over_has_not_completed_even_if_it_returns(
     bench: Bench, worker: Worker, swallows: bool
