@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import cached_property
 from time import sleep
 from typing import Any
@@ -13,15 +13,13 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.runs import checkpoints
 from jobguard.runs.checkpoints import Position, Refused
 from jobguard.runs.job_summary import JobSummary
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.keys import REPEATS, Keys, Occurrence
 from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.run import Checkpoint, Done, Verdict
 
 _ASK_S = 1.0  # then look at the lease again
 _PAUSE_S = 0.05
 _PAGE_FIRST, _PAGE = 4, 200  # verdicts; the run before has usually succeeded
-_REPEATS = timedelta(milliseconds=1)
-"""A run that an operator starts again is planned a microsecond later. It is the same work, not later work."""
 
 
 @dataclass(kw_only=True)
@@ -95,7 +93,7 @@ class StoredProgress:
 
 def last_success(client: EtcdClient, keys: Keys, run: Occurrence) -> datetime | None:
     """Return the latest planned time before that of `run` at which its job has succeeded."""
-    before = run.nominal - _REPEATS
+    before = run.nominal - REPEATS
     # Within a second, keys are not in the order of their times: "00Z" follows "00.000001Z".
     end = keys.done(Occurrence(run.job, before.replace(microsecond=0))) + b"\0"
     prefix, limit = keys.prefix("done", run.job), _PAGE_FIRST

@@ -6,12 +6,15 @@ percent-encoded, so a job may have any name. Times are in UTC.
 
 import uuid
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
 from jobguard.etcd import txn
 
 _TASK_IDS = uuid.UUID("6ba6d1f5-6d9f-5b0e-9a4f-0f2b5d8f4c11")
+
+REPEATS = timedelta(milliseconds=1)
+"""A run that an operator starts again is planned a microsecond later. It is the same work, not later work."""
 
 RUN_RECORDS = ("done", "attempts", "checkpoints")
 """The keys that a run leaves behind are <one of these>/<job>/<nominal>, or below that. They count against the

@@ -54,7 +54,7 @@ def test_each_trouble_is_told_once_and_then_its_end() -> None:
     assert receiver.hears(digest("hanging", "1")) == [("digest", "hanging")]
     assert receiver.hears(digest("hanging", "1"), minute=600) == []
     assert receiver.hears(digest("failed", "1"), minute=601) == [("digest", "failed")]
-    assert receiver.hears(after("ran", 2), minute=602) == [("digest", "recovered")]
+    assert receiver.hears(after("ran", 2, succeeded_at=planned(602)), minute=602) == [("digest", "recovered")]
     assert receiver.hears(digest("well"), minute=603) == []
     assert receiver.hears(digest("failed", "2"), minute=604) == [("digest", "failed")]
     assert len(set(receiver.ids)) == 4
@@ -94,6 +94,17 @@ def test_the_repeat_of_an_earlier_run_is_a_success_too() -> None:
     receiver = Receiver()
     receiver.hears(digest("failed", "5"), minute=6)
     assert receiver.hears(after("ran", 0, succeeded_at=planned(7)), minute=8) == [("digest", "recovered")]
+
+
+def test_a_backfill_has_not_recovered_by_a_later_run_that_succeeded_before_the_alarm() -> None:
+    for problem in ("not started", "hanging"):
+        receiver = Receiver()
+        assert len(receiver.hears(digest(problem, "0"), minute=60)) == 1
+        assert receiver.hears(after("ran", 30, running=1, succeeded_at=planned(31)), minute=61) == []
+        # By a worker whose clock is behind.
+        assert receiver.hears(after("ran", 0, succeeded_at=planned(59)), minute=62) == [
+            ("digest", "recovered")
+        ]
 
 
 def test_an_old_failure_is_not_reported_again_when_the_late_run_starts() -> None:

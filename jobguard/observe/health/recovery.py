@@ -10,6 +10,7 @@ from datetime import datetime
 
 from jobguard.observe.facts.runs import occurrence_of
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.runs.keys import REPEATS
 
 
 def has_recovered(job: JobHealth, *, run_id: str, since: datetime | None, at: datetime) -> bool:
@@ -20,9 +21,12 @@ def has_recovered(job: JobHealth, *, run_id: str, since: datetime | None, at: da
     if (job.troubled and job.state != "slower") or not job.last_succeeded:
         return False
     assert job.last_run
-    # Planned times need no clocks that agree. Only the repeat of an earlier run is recognised by the clock.
+    # Planned times need no clocks that agree. But a run that was due between the alarm's run and the alarm
+    # may have succeeded long before, if the alarm is about a backfill.
     planned = _planned_time(run_id, since) or at
-    return job.last_run >= planned or (job.succeeded_at is not None and job.succeeded_at > at)
+    if planned <= job.last_run < planned + REPEATS or job.last_run >= max(planned, at):
+        return True
+    return job.succeeded_at is not None and job.succeeded_at > at
 
 
 def is_old_news(job: JobHealth, *, run_id: str, since: datetime | None) -> bool:

@@ -15,7 +15,7 @@ from jobguard.observe.facts.locks import election_leaders
 from jobguard.observe.facts.runs import occurrence_of
 from jobguard.observe.health.attention import attention
 from jobguard.observe.health.job_health import HealthCheck
-from jobguard.runs.keys import Occurrence
+from jobguard.runs.keys import REPEATS, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.transaction_parts import kvs
@@ -128,13 +128,13 @@ class Observer:
         return event.job, event.event, event.run_id or event.since, attempt
 
     def _has_succeeded_since(self, alarm: JobEvent) -> bool:
-        """Whether a run has succeeded after the alarm, or one that was due no earlier than its run."""
+        """Whether a run has succeeded after the alarm, or the alarm's own run has."""
         due = occurrence_of(alarm.run_id).nominal if alarm.run_id else alarm.since
         assert due
         verdicts = (decode(each.value, Done) for each in records(self.world.store.machine, "done"))
         return any(
             done.job == alarm.job
             and done.verdict is Verdict.RAN
-            and (done.nominal >= due or done.finished > alarm.at)
+            and (due <= done.nominal < due + REPEATS or max(done.nominal, done.finished) >= alarm.at)
             for done in verdicts
         )
