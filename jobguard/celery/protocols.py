@@ -9,6 +9,7 @@ class Context(Protocol):
 
     id: str
     retries: int
+    expires: object
     hostname: str | None
     args: Sequence[Any] | None
     kwargs: Mapping[str, Any] | None
