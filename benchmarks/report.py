@@ -1,16 +1,16 @@
-"""The results as Markdown: a table for each kind of work, and what was to be reached."""
+"""The results as Markdown: a table for each kind of work."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from benchmarks.midnight import FLOOR, OURS, PEER_S_MAX, WORK
 from benchmarks.plan import Plan
 from benchmarks.results import Quantity, Results, Row
-from benchmarks.targets import Target, Verdict, judge
 
 
 @dataclass(frozen=True)
 class Section:
-    """Works that are told in one table, and what their sizes count."""
+    """Works that are shown in one table, and what their sizes count."""
 
     title: str
     sizes: str
@@ -28,7 +28,7 @@ class Listing:
 
 
 SUBJECTS = ("etcd", "jobguard")
-MORE: dict[Quantity, str] = {"processor": "processor µs", "memory": "MiB"}
+MORE: dict[Quantity, str] = {"processor": "CPU µs", "memory": "MiB"}
 OF_A_TASK: dict[Quantity, str] = {
     "pool processes": "pool µs",
     "main process": "main process µs",
@@ -42,7 +42,7 @@ REQUESTS = Section(
         *("put", "put to a follower", "linearizable range", "serializable range"),
         *("compare and swap", "lease keepalive"),
     ),
-    "The processor time is that of all three nodes for one request.",
+    "The CPU time is that of all three nodes for one request.",
 )
 WATCH = Section(
     "Watch",
@@ -68,35 +68,36 @@ TASK = Listing(
     "Celery task",
     "Tasks that do nothing, in a prefork worker of two children, results kept: how many of those that wait "
     "are done per second, and how long one takes from being sent until its result is there. The broker and "
-    "the store's three nodes are there in each case. The processor time for each task is that of the "
+    "the store's three nodes are there in each case. The CPU time for each task is that of the "
     "worker's pool processes, of its main process, and of the three nodes.",
 )
 TAKEOVERS = ("takeover after kill -9", "takeover after SIGTERM")
 
 
-def markdown(
-    plan: Plan, results: Results, machine: Sequence[tuple[str, str]], targets: Sequence[Target]
-) -> str:
+def markdown(plan: Plan, results: Results, machine: Sequence[tuple[str, str]]) -> str:
     return "\n".join(
         [
-            "# Ours beside its peers",
+            "# Benchmark results",
             "",
-            "Written by `make bench`. Three nodes of each store on one machine, asked through the same JSON "
-            f"gateway with `wrk` (one thread); medians of {results.rounds} rounds, in each of which the "
-            f"stores take turns, {plan.seconds:g} s a measurement after a warm-up. Live keys, leases and "
-            "nodes are measured in every other round. In its turn a store is alone on the machine, on empty "
-            "files of the same disk, and as durable as it is by default. Only the ratios mean anything on "
-            "another machine.",
+            "Written by `make bench`. Everything runs on [one machine](#machine), and takes turns with its "
+            "peers. Only the ratios mean anything on another machine.",
             "",
-            "![rates as a ratio to etcd's, and how they change with what a store holds](RESULTS.svg)",
+            "![when the last of many jobs begins, and the store's rates compared with etcd's](RESULTS.svg)",
             "",
-            *told(targets, results),
+            *midnight(plan, results),
+            *takeovers(results),
+            *listed(TASK, results),
+            *listed(LOCK, results),
+            "## How the stores are measured",
+            "",
+            "Three nodes of each store, asked through the same JSON gateway with `wrk` (one thread). Figures "
+            f"are medians of {results.rounds} rounds, {plan.seconds:g} s a measurement after a warm-up. Live "
+            "keys, leases and nodes are measured in every other round. In its turn a store is alone on the "
+            "machine, on empty files of the same disk, and as durable as it is by default.",
+            "",
             *compared(REQUESTS, results),
             *(line for build in other_builds(results) for line in compared(REQUESTS, results, build)),
             *(line for section in (WATCH, *GROWTH) for line in compared(section, results)),
-            *listed(LOCK, results),
-            *listed(TASK, results),
-            *takeovers(results),
             "## Machine",
             "",
             *table(("", ""), machine),
@@ -104,28 +105,49 @@ def markdown(
     )
 
 
-def told(targets: Sequence[Target], results: Results) -> Iterator[str]:
-    yield from ("## Targets", "", "At so many connections, unless it says otherwise.", "")
-    verdicts = [judge(target, results) for target in targets]
+def midnight(plan: Plan, results: Results) -> Iterator[str]:
+    rows = results.rows(WORK)
+    if not rows:
+        return
+    yield from ("## Many jobs that are due at once", "")
+    yield (
+        f"Each job has a crontab for the same minute, and a task that only writes down the time. One prefork "
+        f"worker has {plan.pool_processes} processes, the broker is Redis, and jobguard's store has three "
+        f"nodes. django-celery-beat uses SQLite. A peer gets {PEER_S_MAX:g} s at most. For {rows[0].size:,} "
+        f"jobs, the floor and jobguard are medians of {len(results.samples[rows[0], OURS])} turns; the other "
+        f"lines are one turn each. jobguard's CPU time includes the {plan.settle_s:g} s after the last body "
+        "began, in which it finishes its records."
+    )
+    yield ""
+    shown: tuple[Quantity, ...] = ("first", "beat", "worker", "store")
     yield from table(
-        ("target", "measured", "bound", "ratio", ""),
+        ("jobs", "", "last body begins after", "× the floor", "first, s", "beat ms", "worker ms", "store ms"),
         [
             (
-                each.target.what,
-                number(each.measured),
-                f"{each.target.sense} {number(each.bound)}",
-                share(each),
-                str(each),
+                f"{row.size:,}",
+                subject,
+                last_body(row, subject, results),
+                ratio(results.median(row, subject, "seconds"), results.median(row, FLOOR, "seconds")),
+                *(number(results.median(row, subject, each)) for each in shown),
             )
-            for each in verdicts
+            for row in rows
+            for subject in results.subjects(WORK)
+        ],
+    )
+    yield from ("The milliseconds are CPU time for each run. Afterwards, with nothing due:", "")
+    yield from table(
+        ("jobs", "beat and three nodes, % of a core", "largest node, MiB"),
+        [
+            (f"{row.size:,}", *(number(results.median(row, OURS, each)) for each in ("idle", "memory")))
+            for row in rows
         ],
     )
 
 
-def share(verdict: Verdict) -> str:
-    if verdict.measured is None or not verdict.bound:
-        return ""
-    return f"{verdict.measured / verdict.bound:.2f} × the bound"
+def last_body(row: Row, subject: str, results: Results) -> str:
+    if (seconds := results.median(row, subject, "seconds")) is not None:
+        return f"{number(seconds)} s"
+    return f"{results.median(row, subject, 'begun') or 0:,.0f} had begun after {PEER_S_MAX:g} s"
 
 
 def other_builds(results: Results) -> list[str]:

@@ -7,8 +7,13 @@ from statistics import median
 from typing import Literal
 
 # rate per second; p50 and p99 in ms; memory in MiB; seconds of what is done once a round;
-# processor time in µs for one request or task: of all nodes, and of a worker's main process and its children
-Quantity = Literal["rate", "p50", "p99", "memory", "processor", "main process", "pool processes", "seconds"]
+# CPU time in µs for one request or task: of all nodes, and of a worker's main process and its children
+# of jobs that are due at once: how many have begun, and seconds until the first; CPU time in ms for each run,
+# of the beat, the worker and the store; and percent of a core while nothing is due
+Quantity = Literal[
+    "rate", "p50", "p99", "memory", "processor", "main process", "pool processes", "seconds",
+    "begun", "first", "beat", "worker", "store", "idle",
+]  # fmt: skip
 Sample = Mapping[Quantity, float]
 
 
@@ -23,16 +28,6 @@ class Row:
         return f"{self.work}, {self.size:,}"
 
 
-@dataclass(frozen=True, slots=True)
-class Point:
-    """One number of the report."""
-
-    work: str
-    size: int
-    subject: str
-    quantity: Quantity
-
-
 @dataclass
 class Results:
     samples: dict[tuple[Row, str], list[Sample]] = field(default_factory=lambda: defaultdict(list))
@@ -44,9 +39,6 @@ class Results:
         """None when no round measured it."""
         found = [sample[quantity] for sample in self.samples.get((row, subject), ()) if quantity in sample]
         return median(found) if found else None
-
-    def at(self, point: Point) -> float | None:
-        return self.median(Row(point.work, point.size), point.subject, point.quantity)
 
     def rows(self, work: str) -> list[Row]:
         return sorted({row for row, _ in self.samples if row.work == work}, key=lambda row: row.size)

@@ -4,11 +4,11 @@ import xml.etree.ElementTree as ET
 
 import pytest
 
+from benchmarks.midnight import FLOOR, OURS, WORK
 from benchmarks.plan import FULL
-from benchmarks.plot import svg
+from benchmarks.plot import LABEL_WIDTH, svg
 from benchmarks.report import markdown
 from benchmarks.results import Results, Row
-from benchmarks.targets import TARGETS
 
 SVG = "{http://www.w3.org/2000/svg}"
 
@@ -29,39 +29,45 @@ def results() -> Results:
 
 
 def test_the_report_has_the_medians_and_what_they_are_worth(results: Results) -> None:
-    lines = markdown(FULL, results, [("Python", "3.11")], TARGETS).splitlines()
+    lines = markdown(FULL, results, [("Python", "3.11")]).splitlines()
     assert "| put | 64 | 10,000 | 12,000 | 1.20 × | 5.00 / 20.0 | 5.00 / 12.3 |" in lines
     assert "| put with live keys | 1,000,000 | – | 11,000 | – | – / – | 5.00 / 12.0 | – | 400 |" in lines
     assert "| PySyncObj | 4.90 | 203 / 240 |" in lines
     assert "| plain Celery | 1,000 | 2.00 / 5.00 |" in lines
     assert "| takeover after kill -9 | redbeat | 1,500 |" in lines
     assert "| Python | 3.11 |" in lines
-    (missed,) = (line for line in lines if line.startswith("| put at 64: rate"))
-    assert missed.endswith("| **missed by 20.0%** |")
-    (met,) = (line for line in lines if line.startswith("| put at 64: p99"))
-    assert met.endswith("| met |")
+
+
+def test_the_report_opens_with_the_jobs_and_shows_a_peer_that_did_not_finish(results: Results) -> None:
+    row = Row(WORK, 10_000)
+    results.record(row, FLOOR, {"begun": 10_000, "seconds": 10.0})
+    results.record(row, OURS, {"begun": 10_000, "seconds": 25.0, "first": 0.2, "store": 3.0, "memory": 150})
+    results.record(row, "redbeat", {"begun": 5_525, "first": 1.0, "beat": 7.0})
+    lines = markdown(FULL, results, []).splitlines()
+    assert next(line for line in lines if line.startswith("## ")) == "## Many jobs that are due at once"
+    assert "| 10,000 | jobguard | 25.0 s | 2.50 × | 0.20 | – | – | 3.00 |" in lines
+    assert "| 10,000 | redbeat | 5,525 had begun after 120 s | – | 1.00 | 7.00 | – | – |" in lines
+    assert "5,525 had begun after 120 s" in svg(results)
 
 
 def test_another_build_has_its_own_table(results: Results) -> None:
     results.record(Row("put", 64), "jobguard on Python 3.14", {"rate": 15_000.0, "p50": 4.0, "p99": 11.0})
-    lines = markdown(FULL, results, [], TARGETS).splitlines()
+    lines = markdown(FULL, results, []).splitlines()
     title = lines.index("## Requests to jobguard on Python 3.14")
     assert "| put | 64 | 10,000 | 15,000 | 1.50 × | 5.00 / 20.0 | 4.00 / 11.0 |" in lines[title:]
 
 
 def test_what_was_not_measured_has_no_table(results: Results) -> None:
-    assert "## Watch" not in markdown(FULL, results, [], TARGETS)
-    assert "## Requests" not in markdown(FULL, Results(), [], TARGETS)
+    assert "## Watch" not in markdown(FULL, results, [])
+    assert "## Requests" not in markdown(FULL, Results(), [])
 
 
-def test_the_plot_draws_bars_to_scale_and_what_was_to_be_reached(results: Results) -> None:
-    root = ET.fromstring(svg(results, TARGETS))
+def test_the_plot_draws_bars_to_scale(results: Results) -> None:
+    root = ET.fromstring(svg(results))
     bars = [float(bar.get("width", "")) for bar in root.iter(f"{SVG}rect")]
     ratio, few, many = bars
-    (wanted,) = (line for line in root.iter(f"{SVG}line") if line.get("class") == "wanted")
     (equal,) = (line for line in root.iter(f"{SVG}line") if line.get("class") == "equal")
-    begin = float(equal.get("x1", "")) - ratio / 1.2  # where the bars begin
-    assert float(wanted.get("x1", "")) - begin == pytest.approx(ratio / 1.2 * 1.5, abs=0.2)
+    assert float(equal.get("x1", "")) == pytest.approx(LABEL_WIDTH + ratio / 1.2, abs=0.2)
     assert many / few == pytest.approx(11 / 12, abs=0.01)
     words = [text.text for text in root.iter(f"{SVG}text")]
     assert "put, 64" in words
@@ -69,4 +75,4 @@ def test_the_plot_draws_bars_to_scale_and_what_was_to_be_reached(results: Result
 
 
 def test_the_plot_of_nothing_is_a_picture_too() -> None:
-    assert ET.fromstring(svg(Results(), TARGETS)).tag == f"{SVG}svg"
+    assert ET.fromstring(svg(Results())).tag == f"{SVG}svg"

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.__main__ import FAMILIES
+from benchmarks.midnight import MODES
 from tests.harness import debian, releases
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -76,7 +77,7 @@ def folders() -> list[Path]:
 
 def test_a_quick_run_measures_everything() -> None:
     """In two halves at once: most of it is waiting for processes to come up."""
-    celery = ["--only", "task", "--only", "takeover"]
+    celery = ["--only", "midnight", "--only", "task", "--only", "takeover"]
     others = [word for name in FAMILIES if name not in celery for word in ("--only", name)]
     with benchmark("--quick", *celery) as (one, one_mark), benchmark("--quick", *others) as (other, mark):
         output, progress = other.communicate(timeout=PATIENCE_S)
@@ -91,6 +92,8 @@ def test_a_quick_run_measures_everything() -> None:
         assert words in output
     assert "| etcd3gw on etcd |" in output
     assert "| jobguard, guarded |" in celery_output
+    for scheduler in MODES:
+        assert re.search(rf"^\| 20 \| {re.escape(scheduler)} \| [\d.]+ s \|", celery_output, re.MULTILINE)
     assert "| takeover after SIGTERM | jobguard |" in celery_output
 
 
