@@ -16,7 +16,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo quick test bounds chaos chaos-celery hosts late-writers sim fuzz parity check up bench failover isolation scale viewers rows clean help
+.PHONY: demo quick test bounds chaos chaos-celery hosts late-writers sim fuzz parity check up bench failover isolation scale viewers rows schedules clean help
 
 help:
 	@echo "Try it"
@@ -45,7 +45,7 @@ help:
 	@echo "  SECONDS=600 lets sim, fuzz, chaos and chaos-celery run longer than a minute"
 	@echo ""
 	@echo "Measure it"
-	@echo "  make bench         compare with etcd, other locks and plain Celery; writes benchmarks/RESULTS.md in about 25 minutes"
+	@echo "  make bench         compare with other schedulers, etcd and other locks; writes benchmarks/RESULTS.md in about 40 minutes"
 	@echo "                     (ARGS=\"--only put --rounds 3\" for a part, which writes nothing)"
 	@echo "                     (the store also runs on Python 3.14, if there is a python3.14)"
 	@echo "  make failover      how long clients cannot write when the leader dies, hangs, is cut off or stops"
@@ -53,6 +53,7 @@ help:
 	@echo "  make scale         start, memory and catching up of a node with a million keys"
 	@echo "                     (ARGS=\"--revisions 10000000 --folder DIR\" gives it a past, and keeps the file)"
 	@echo "  make viewers       how long the first page of the web UI takes with 25 viewers, 5,000 jobs and 100,000 runs"
+	@echo "  make schedules     what 100,000 run-time schedules cost: adding them, one change, a takeover, the first page, memory"
 	@echo "  make rows          what 5,000 rows of django-celery-beat cost an idle beat, and how soon an edit takes effect"
 
 $(READY): pyproject.toml constraints.txt
@@ -142,6 +143,9 @@ viewers: $(READY)
 
 rows: $(READY)
 	@$(BIN)/python -m benchmarks.rows $(ARGS)
+
+schedules: $(READY)
+	@$(BIN)/python -m benchmarks.many_schedules $(ARGS)
 
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis

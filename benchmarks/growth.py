@@ -5,7 +5,7 @@ import os
 from benchmarks import filling, wrk
 from benchmarks.requests import KEYS_PUT
 from benchmarks.results import Row
-from benchmarks.session import Session, leader, memory_mib
+from benchmarks.session import Session, leader, node_memory_mib
 
 CONNECTIONS = 64
 
@@ -19,7 +19,7 @@ def keys(session: Session) -> None:
             filled = count
             os.sync()
             sample = wrk.measure(session.plan, cluster, leads, "put", CONNECTIONS, count)
-            memory = memory_mib(leads)
+            memory = node_memory_mib(leads)
             session.record(Row("put with live keys", count), subject, {**sample, "memory": memory})
 
 
@@ -31,7 +31,7 @@ def leases(session: Session) -> None:
             filling.leases(leads.url, range(granted, count))
             granted = count
             sample = wrk.measure(session.plan, cluster, leads, "keepalive", CONNECTIONS, count)
-            memory = memory_mib(leads)
+            memory = node_memory_mib(leads)
             session.record(Row("keepalive of leases", count), subject, {**sample, "memory": memory})
 
 

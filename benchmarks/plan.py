@@ -26,6 +26,7 @@ class Plan:
     by_crontab: bool = True  # as users write them; intervals need not wait for a whole minute
     start_s: float = 12.0  # for a scheduler to start, before they are due
     start_s_per_job: float = 0.003
+    kill_in_burst: bool = True  # it takes enough jobs to keep a beat busy for a while
     settle_s: float = 6.0
     idle_s: float = 20.0
     session_ttl_s: int | None = None  # by default as users have it
@@ -53,6 +54,7 @@ QUICK = Plan(
     pool_processes=1,
     by_crontab=False,
     start_s=6.0,
+    kill_in_burst=False,
     settle_s=0.0,
     idle_s=0.2,
     session_ttl_s=5,

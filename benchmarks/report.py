@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from benchmarks.midnight import FLOOR, OURS, PEER_S_MAX, WORK
+from benchmarks.midnight import FLOOR, KILLED_IN_BURST, OURS, PEER_S_MAX, WORK
 from benchmarks.plan import Plan
 from benchmarks.results import Quantity, Results, Row
 
@@ -71,7 +71,7 @@ TASK = Listing(
     "the store's three nodes are there in each case. The CPU time for each task is that of the "
     "worker's pool processes, of its main process, and of the three nodes.",
 )
-TAKEOVERS = ("takeover after kill -9", "takeover after SIGTERM")
+TAKEOVERS = ("takeover after kill -9", KILLED_IN_BURST, "takeover after SIGTERM")
 
 
 def markdown(plan: Plan, results: Results, machine: Sequence[tuple[str, str]]) -> str:
@@ -222,7 +222,8 @@ def takeovers(results: Results) -> Iterator[str]:
     yield from ("## Takeover by another beat", "")
     yield (
         "Seconds from the signal to the leading beat until another has published. For redbeat it is what is "
-        "left of its lock, which a killed beat cannot release: no other beat schedules before."
+        "left of its lock, which a killed beat cannot release: no other beat schedules before. The many jobs "
+        "are the largest number above; each of them must begin exactly once."
     )
     yield ""
     yield from table(

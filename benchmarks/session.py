@@ -91,10 +91,14 @@ def leader(cluster: Cluster) -> Node:
     return leader_of(cluster.nodes)
 
 
-def memory_mib(node: Node) -> float:
-    """What the process has of its own: pages of files, which etcd maps and SQLite reads, are left out."""
+def node_memory_mib(node: Node) -> float:
     assert node.process is not None
-    lines = Path(f"/proc/{node.process.pid}/status").read_text().splitlines()
+    return memory_mib(node.process.pid)
+
+
+def memory_mib(pid: int) -> float:
+    """What the process has of its own: pages of files, which etcd maps and SQLite reads, are left out."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon:")) / 1024
 
 
