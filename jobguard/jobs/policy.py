@@ -22,6 +22,7 @@ from jobguard.jobs.window import in_utc
 
 DEFAULTS = "*"
 _CATCH_UP_MAX = 50  # one transaction of the store carries so many, with the missed ones beside them
+_SPREAD_MAX_S = 86400
 _SECONDS_MAX = 36525 * 86400.0  # any date of today plus this is still a date that Python knows
 
 
@@ -74,6 +75,12 @@ def _seconds(value: Any) -> float:
     return number
 
 
+def _window(value: Any) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= _SPREAD_MAX_S:
+        raise ValueError(f"a number of seconds from 0 to {_SPREAD_MAX_S} is needed")
+    return float(value)
+
+
 def _moment(value: Any) -> datetime:
     try:
         return in_utc(value if isinstance(value, datetime) else datetime.fromisoformat(value))
@@ -116,6 +123,9 @@ class Policy:
     until: datetime | None = _policy(None, _moment)  # noqa: RUF009 - a field like the others
     """The job's end date: no run is due at this time or later."""
 
+    spread: float = _policy(0.0, _window)
+    """The seconds within which each run is delayed. It is stored next to what `stored` returns."""
+
     # For alarms. These four are stored as an `About`, and never by `stored`.
     description: str = _policy("", READERS["description"])
     owner: str = _policy("", READERS["owner"])
@@ -136,7 +146,7 @@ class Policy:
         }
 
 
-STORED_POLICIES = tuple(Policy().stored(0))
+STORED_POLICIES = (*Policy().stored(0), "spread")
 """What can be chosen for a schedule at run time. Workers read the others from their own configuration."""
 
 

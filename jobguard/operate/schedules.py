@@ -356,7 +356,8 @@ def _definition_of(record: StoredSchedule) -> Definition:
             name: value
             for name, value in as_chosen(record.policy, fail_chosen=record.fail_chosen).items()
             if name in STORED_POLICIES
-        },
+        }
+        | ({"spread": record.spread} if record.spread else {}),
         **msgspec.structs.asdict(record.about),
     )
 

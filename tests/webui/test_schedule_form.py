@@ -74,6 +74,7 @@ def test_a_wrong_text_is_explained(field: str, given: dict[str, Any], told: str)
                 "overlap": "allow",
                 "catch_up": {"all": 7},
                 "start_deadline": 60,
+                "spread": 600,
             },
         ),
     ],

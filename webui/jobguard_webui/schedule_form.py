@@ -51,6 +51,7 @@ def fields_of(definition: Definition) -> MultiDict[str, str]:
         "reruns": _reruns(on_lost),
         "catch_up": str(catch_up["all"] if isinstance(catch_up, dict) else int(catch_up == "last")),
         "start_deadline": period_text(policy["start_deadline"]) if "start_deadline" in policy else "",
+        "spread": period_text(policy["spread"]) if policy.get("spread") else "",
         **{name: str(getattr(definition, name)) for name in READERS},
     }
     fields = MultiDict(_empty() | given | _when(definition))
@@ -77,8 +78,9 @@ def read_definition(form: MultiDict[str, str]) -> Definition:
     }
     if form.get("reruns", "").strip():
         policy["on_lost"] = {"rerun": reruns} if reruns else "fail"
-    if form.get("start_deadline", "").strip():
-        policy["start_deadline"] = _period(form, "start_deadline")
+    policy |= {
+        name: _period(form, name) for name in ("start_deadline", "spread") if form.get(name, "").strip()
+    }
     return Definition(
         task=task,
         args=_read_json(form, "args", list, 'a list such as ["all", 7]'),

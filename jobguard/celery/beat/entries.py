@@ -27,6 +27,7 @@ from jobguard.jobs.message_times import AT_ONCE, Timing, timing_of
 from jobguard.jobs.policy import Policy, from_stored, policies
 from jobguard.jobs.polled import PollAnswer, Polled
 from jobguard.jobs.rows import Row, settle
+from jobguard.jobs.spread import delay_of
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import (
     DAY,
@@ -85,6 +86,11 @@ class Job:
     entry: Any = None  # a plain beat entry with the job's message
     since: datetime | None = None  # the runs after this time are owed
 
+    @property
+    def delay(self) -> timedelta:
+        """How long `spread` holds back each run. A schedule that is polled about the present has no delay."""
+        return _NOTHING if isinstance(self.times, Polled) else delay_of(self.name, self.policy.spread)
+
     def settled(self, stored: StoredSchedule | None, now: datetime, *, is_new: bool) -> "Job":
         """Return the job of a row with its planned times, which may depend on its `stored` definition."""
         assert self.row is not None
@@ -97,8 +103,10 @@ class Job:
         return record.fingerprint in (self.times.fingerprint, self.former_fingerprint)
 
     def due(self, cursor: datetime, now: datetime) -> Due:
-        """Return the runs due after `cursor` and until `now`, and which of them this job's policy starts."""
-        return due(self.times, cursor, now, catch_up=self.policy.catch_up, within=self.catch_up_within)
+        """Return the runs due after `cursor` whose delay is over by `now`, and which of them start."""
+        return due(
+            self.times, cursor, now - self.delay, catch_up=self.policy.catch_up, within=self.catch_up_within
+        )
 
     def definition(self, since: datetime, version: int, by: str = "") -> StoredSchedule:
         """Return the record that stores this job. `since` is when its planned times came into force."""
@@ -113,6 +121,7 @@ class Job:
             since=since,
             policy=self.policy.stored(self.reruns),
             fail_chosen=self.policy.on_lost == 0,
+            spread=self.policy.spread,
             source=self.source,
             by=by,
             args=plain.args,
@@ -131,14 +140,16 @@ class Job:
         `several` says that more than one missed run is started now. `behind` makes the run wait for earlier
         runs, which are waiting for a worker.
         """
-        overlap = self.policy.overlap
+        overlap, released = self.policy.overlap, nominal + self.delay
         deadline = start_deadline(self.times, nominal, now, self.policy.start_deadline)
+        if self.policy.start_deadline is not None:
+            deadline += self.delay
         # Several missed runs run one after the other. The policy `skip` would drop all but the first.
         if overlap == "queue-one" or (overlap == "skip" and several):
             overlap = "wait"
         if overlap == "wait" and self.policy.start_deadline is None:
             deadline = now + DAY  # it can start only when another run ends, however long that takes
-        deadline += self.timing.delay(nominal)
+        deadline += self.timing.delay(released)
         expires = self.timing.planned_expiry(nominal, deadline)
         if self._extension:
             deadline = max(deadline, expires or now + self._extension)
@@ -150,12 +161,12 @@ class Job:
             job=self.name,
             nominal=nominal,
             task=self.task,
-            trigger="catch-up" if several or now - nominal > GRACE else "schedule",
+            trigger="catch-up" if several or now - released > GRACE else "schedule",
             overlap=overlap,
             reruns=self.reruns,
             deadline=deadline,
             planner="" if overlap == "wait" else planner,
-            eta=self.timing.start(nominal),
+            eta=self.timing.start(released) or (released if self.delay else None),
             expires=expires,
         )
 
@@ -232,7 +243,7 @@ def stored_job(record: StoredSchedule) -> Job:
 
     Raises ValueError or ConfigurationError if this version cannot read what a later one wrote.
     """
-    policy = from_stored(record.policy, fail_chosen=record.fail_chosen)
+    policy = replace(from_stored(record.policy, fail_chosen=record.fail_chosen), spread=record.spread)
     times = times_of(record.fingerprint)
     return Job(
         record.job,

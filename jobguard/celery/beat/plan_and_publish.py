@@ -210,7 +210,9 @@ class Leader:
             # The first planning after a restore starts no run that is due by then, because it may have run
             # before. So plan at once. At the next due time, that run would be left out, too.
             return self.clock()
-        return next_look(self.jobs[name].times, cursor.record.nominal)
+        job = self.jobs[name]
+        due = next_look(job.times, cursor.record.nominal)
+        return due and due + job.delay
 
     # --- planning ---
 
@@ -286,7 +288,7 @@ class Leader:
         # Each run that was sent while the store was away gets a record of its own, and a transaction writes
         # only a limited number of records.
         sent = heapq.nsmallest(TOGETHER, (each for each in self.sent_offline.get(name, ()) if each > cursor))
-        return sent[-1] if sent else now
+        return sent[-1] + self.jobs[name].delay if sent else now
 
     def _open_or_end(
         self, job: Job, found: Due, control: Control, now: datetime, planner: str

@@ -11,6 +11,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.jobs.preview import Fire, in_words, preview
+from jobguard.jobs.spread import delay_of
 from jobguard.jobs.times import times_of
 from jobguard.jobs.window import split_window
 from jobguard.observe.consistent_reads import (
@@ -55,6 +56,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     since: datetime
     policy: dict[str, Any]
     fail_chosen: bool = False  # `on_lost` was set to "fail", so a resumable run is not started again either
+    spread: float = 0.0  # that policy, in seconds
+    delay_seconds: float = 0.0  # by which it holds back each run of this job
     due_next: datetime | None
     until: datetime | None = None
     ended: bool = False
@@ -190,6 +193,8 @@ def _schedule(kv: KeyValue, said: KeyValue | None) -> Schedule:
         since=definition.since,
         policy=definition.policy,
         fail_chosen=definition.fail_chosen,
+        spread=definition.spread,
+        delay_seconds=delay_of(definition.job, definition.spread).total_seconds(),
         due_next=_due_next(definition, control.until and control.until - _JUST_BEFORE if paused else now),
         until=until,
         # Without words, only the beat knows whether another run comes before the end date.

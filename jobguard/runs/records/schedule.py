@@ -39,6 +39,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     since: datetime  # no run is owed for the time before
     policy: dict[str, Any] = {}  # see Policy.stored
     fail_chosen: bool = False  # the user has set `on_lost` to "fail"; in `policy` the default looks the same
+    spread: float = 0.0  # that policy; released builds would refuse it in `policy`
     source: str = CODE
     by: str = ""  # who made or changed it last: an operator, or the host of the beat that installed it
     args: list[Any] = []
@@ -63,7 +64,8 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     def changes_from(self, before: "StoredSchedule") -> str:
         """Describe what has changed since `before`. Arguments may be secret, so their values are left out."""
         old, new = (
-            {"times": each.text, "task": each.task, "version": each.version, **each.policy}
+            {"times": each.text, "task": each.task, "version": each.version, "spread": each.spread}
+            | each.policy
             for each in (before, self)
         )
         facts = [

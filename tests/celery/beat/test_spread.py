@@ -1,0 +1,98 @@
+"""The policy `spread` holds each run back by a fixed delay, and leaves its planned time alone."""
+
+from collections import Counter
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+
+from jobguard import schedules
+from jobguard.celery.beat.entries import Job, PlainMessage
+from jobguard.celery.beat.send_without_store import OfflineSender
+from jobguard.errors import ConfigurationError
+from jobguard.jobs.policy import policy_of
+from jobguard.jobs.spread import delay_of
+from jobguard.observe.health.overdue import Lateness
+from tests.celery.stage import START, Stage, job, operators
+
+HOUR_S, SPREAD_S = 3600, 3000
+DELAY_S = delay_of("digest", SPREAD_S).total_seconds()
+ANN = schedules.Actor(by="ann", via="test", reason="")
+
+
+def digest(**policy: object) -> Job:
+    return job("digest", HOUR_S, spread=SPREAD_S, **policy)
+
+
+def test_a_delay_never_changes_and_jobs_fill_the_window_evenly() -> None:
+    assert delay_of("digest", 600) == timedelta(seconds=28.019)
+    minutes = Counter(delay_of(f"customer {number}", 600).seconds // 60 for number in range(10_000))
+    assert sorted(minutes) == list(range(10))
+    assert all(900 < count < 1100 for count in minutes.values())
+
+
+@pytest.mark.covers("spread")
+def test_a_run_is_held_back_and_keeps_its_planned_time(stage: Stage) -> None:
+    leader = stage.term(digest(catch_up="none", start_deadline=10))
+    stage.at(HOUR_S + DELAY_S - 0.001)
+    assert leader.plan_due() == START + timedelta(seconds=HOUR_S + DELAY_S)
+    assert (stage.sent, stage.open("digest")) == ([], [])
+
+    stage.at(HOUR_S + DELAY_S)
+    leader.plan_due()
+
+    assert stage.sent == [("03:00:00", 1, 0)]
+    (run,) = stage.open("digest")
+    assert (run.trigger, run.deadline) == ("schedule", stage.now + timedelta(seconds=10))
+
+
+def test_a_beat_with_other_code_takes_over_and_keeps_the_delay(stage: Stage) -> None:
+    stage.term(replace(digest(), plain=PlainMessage()), version=2)
+    stored = stage.schedule("digest")
+    assert stored
+    assert "spread" not in stored.policy  # a released beat would refuse the job
+    stage.at(HOUR_S + 1)
+    older = stage.term(job("digest", HOUR_S), version=1)
+    assert older.plan_due() == START + timedelta(seconds=HOUR_S + DELAY_S)
+    assert stage.sent == []
+
+
+def test_a_run_is_late_only_after_its_delay(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = stage.term(digest())
+    with operators(stage) as client:
+        monkeypatch.setattr(client, "store_time", lambda: stage.now)
+
+        def late_at(seconds: float) -> list[str]:
+            stage.at(HOUR_S + DELAY_S + seconds)
+            return [each.state for each in Lateness(client).look().items]
+
+        assert (late_at(31), late_at(29)) == (["not planned"], [])
+        leader.plan_due()
+        assert (late_at(29), late_at(31)) == ([], ["not started"])
+
+
+def test_a_run_that_was_sent_without_the_store_is_held_back_and_not_sent_again(stage: Stage) -> None:
+    leader = stage.term(digest(no_quorum="run-unguarded"))
+    leader.sent_offline = sent = {}
+    offline = OfflineSender(leader, sent)
+    for seconds, count in ((HOUR_S, 0), (HOUR_S + DELAY_S, 1)):
+        stage.at(seconds)
+        offline.send_due()
+        assert len(stage.sent) == count
+    leader.plan_due()
+    assert len(stage.sent) == 1
+    assert [run.published for run in stage.open("digest")] == [1]
+
+
+def test_a_run_time_schedule_keeps_its_spread_through_a_change(stage: Stage) -> None:
+    with operators(stage) as client:
+        hourly = schedules.Definition(task="t", every_seconds=HOUR_S, policy={"spread": SPREAD_S})
+        assert schedules.add(client, "digest", hourly, actor=ANN).delay_seconds == DELAY_S
+        assert schedules.get(client, "digest").policy["spread"] == SPREAD_S
+    assert stage.term().jobs["digest"].delay.total_seconds() == DELAY_S
+
+
+@pytest.mark.parametrize("value", [-1, "10m", True, float("nan"), 86401])
+def test_a_wrong_window_is_refused(value: object) -> None:
+    with pytest.raises(ConfigurationError, match="a number of seconds from 0 to 86400"):
+        policy_of({"digest": {"spread": value}}, "digest")
