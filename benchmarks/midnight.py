@@ -160,7 +160,7 @@ def prepared(session: Session, subject: str, jobs: int, earliest: float) -> Iter
         (port,) = free_ports(1)
         stack.enter_context(ValkeyServer(port=port, data_dir=session.new_folder()))
         cluster = stack.enter_context(session.store("jobguard")) if subject == OURS else None
-        step = 60 if plan.by_crontab else 1
+        step = 60 if plan.by_crontab and subject != FLOOR else 1
         due = step * math.ceil(earliest / step)
         environment = {
             **os.environ,

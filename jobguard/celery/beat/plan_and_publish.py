@@ -6,14 +6,15 @@ leader publishes the message, and notes that in the run's record.
 If the leader dies before it publishes, its successor finds the open run and publishes it. If it dies before
 it writes the note, its successor may publish a second message. Workers start only one of the two.
 
-Jobs that are due together are planned together, and then published part by part. Before the leader publishes
-a part, it writes its nonce, a random id, into the field `planner` of each record. If that field is empty, a
-successor knows that the message was never sent.
+Jobs that are due together are planned and published part by part, so workers start while the leader plans.
+Before it publishes a run, its nonce, a random id, is in the record's field `planner`. If that field is empty,
+a successor knows that the message was never sent.
 """
 
 import heapq
 import secrets
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -218,27 +219,31 @@ class Leader:
 
     def plan_due(self) -> datetime | None:
         """Plan and publish due runs of a limited number of jobs. Return when the next job is due."""
-        now = self.clock()
-        planned = self._plan_all(self._agenda.take(now, _TURN), now)
-        for position in range(0, len(planned), TOGETHER):
-            self._publish_part(planned[position : position + TOGETHER])
+        now, until = self.clock(), time.monotonic() + _TURN_S
+        due = deque(self._agenda.take(now, _TURN))
+        while due:
+            planned = self._plan_part(due, now, until)
+            for position in range(0, len(planned), TOGETHER):
+                self._publish_part(planned[position : position + TOGETHER])
+            if time.monotonic() >= until:
+                break
+        for name in due:
+            self._agenda.put(name, now)
         return self._agenda.next()
 
-    def _plan_all(self, names: Sequence[str], now: datetime) -> list[Seen[Open]]:
-        """Write the due runs of these jobs to the store. Return those that need not wait for another run."""
+    def _plan_part(self, due: deque[str], now: datetime, until: float) -> list[Seen[Open]]:
+        """Take the next jobs from `due`, and write their runs. Return those that wait for no other run."""
         plans: list[Plan] = []
-        began = time.monotonic()
-        for position, name in enumerate(names):
-            if position and time.monotonic() - began > _TURN_S:
-                self._agenda.put(name, now)
-                continue
+        planner = self.nonce if self._broker_away_until <= self.clock() else ""
+        while due and len(plans) < TOGETHER:
+            name = due.popleft()
             with self._isolated(name):
-                # Only the first part gets our nonce now, because only it is published at once.
-                at_once = len(plans) < TOGETHER and self._broker_away_until <= now
-                if plan := self._plan_job(name, now, self.nonce if at_once else ""):
+                if plan := self._plan_job(name, now, planner):
                     plans.append(plan)
                 else:
                     self._put_on_agenda(name)
+            if time.monotonic() >= until:
+                break
         return [planned for part in _split_by_transaction(plans) for planned in self._write(part)]
 
     def _plan_job(self, name: str, now: datetime, planner: str) -> Plan | None:

@@ -1,5 +1,6 @@
 """What a turn of the scheduler costs, counted in steps, so the result does not depend on the machine."""
 
+import math
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import count, product
@@ -24,7 +25,7 @@ from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Cursor, Deploy, Identity
 from jobguard.runs.state import RunState
-from jobguard.runs.transaction_parts import Fence, Seen
+from jobguard.runs.transaction_parts import TOGETHER, Fence, Seen
 from tests.harness.ports import REFUSING
 from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.stores import PLUGINS_KINDS, Kind, running
@@ -137,6 +138,8 @@ def test_after_a_downtime_a_turn_sends_a_thousand_runs_at_most() -> None:
     assert following
     assert following > stage.now
     assert len(set(stage.sent)) == MANY
+    # Each part is planned, and noted as published. A job with many missed runs is planned alone.
+    assert stage.store.asked == 2 * 10 * math.ceil(1000 / TOGETHER) + DUE
 
 
 class Walked(dict[Any, Any]):
@@ -215,12 +218,11 @@ def test_a_thousand_that_are_due_at_once_are_planned_in_two_seconds(kind: Kind, 
 
     def planned_s() -> float:
         keys = Keys(f"scale {next(tries)}")
-        now, sent, planned_by = START, [], []
+        now, sent = START, []
 
         def publish(record: Any, job: Any) -> Sent:
-            if not sent:
-                planned_by.append(watch.seconds)
-                assert client.prefix(keys.prefix("open"), keys_only=True).count == 1000
+            if not sent:  # workers need not wait until all are planned
+                assert client.prefix(keys.prefix("open"), keys_only=True).count == TOGETHER
             sent.append(record.job)
             return Sent.YES
 
@@ -233,11 +235,12 @@ def test_a_thousand_that_are_due_at_once_are_planned_in_two_seconds(kind: Kind, 
         now += timedelta(minutes=1)
         with Stopwatch() as watch:
             leader.plan_due()
+            seconds = watch.seconds
         opened = [decode(kv.value, Open) for kv in client.prefix(keys.prefix("open")).kvs]
         assert len(opened) == len(set(sent)) == len(sent) == 1000
         assert {each.published for each in opened} == {1}
         assert {each.planner for each in opened} == {leader.nonce}
-        return planned_by[0]
+        return seconds
 
     with running(kind, tmp_path) as cluster, Client(cluster.endpoints, timeout=30) as client:
         best_of(3, planned_s, under=2.0)

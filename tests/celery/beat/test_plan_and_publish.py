@@ -652,8 +652,10 @@ def test_a_successor_knows_which_of_many_messages_were_never_sent(stage: Stage) 
         leader.plan_due()
     signed = {each.job for job in jobs for each in stage.open(job.name) if each.planner}
     assert signed == {job.name for job in jobs[:TOGETHER]}
-    stage.upkeep(stage.term(*jobs))
-    assert set(stage.tried) == {job.name for job in jobs[TOGETHER:]}
+    successor = stage.term(*jobs)
+    successor.plan_due()
+    stage.upkeep(successor)
+    assert sorted(stage.tried) == [job.name for job in jobs[TOGETHER:]]
 
 
 # --- definitions ---
