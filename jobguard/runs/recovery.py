@@ -62,7 +62,7 @@ class Workers(Enum):
     MIXED = auto()  # some do not guard their tasks, and may have taken the message
     UNASKED = auto()  # not asked about this run; all guard their tasks, or the run names the others
     RECEIVED = auto()  # one that guards its tasks has received the message
-    PERHAPS = auto()  # all guard their tasks; one is silent or held up by a rate limit, and may have it
+    PERHAPS = auto()  # all guard their tasks; one is silent, or the queue is held up and may have it
     GUARDED = auto()  # all guard their tasks, and none has the message
 
 

@@ -8,6 +8,7 @@ the scheduler sees the last answer.
 """
 
 import time
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from threading import Thread
@@ -44,6 +45,8 @@ _GAP_S = 2.0
 """The shortest time between two questions."""
 _GONE_S = 30.0
 """A worker that stopped answering within this time may have taken a message along."""
+BACKLOG = 50
+"""If more runs wait for a queue that is not empty, its workers are busy. Copies would slow them down."""
 
 AttemptKey = tuple[Occurrence, int]  # a run, and the number of its attempt
 
@@ -257,11 +260,12 @@ class Fleet:
         answers = ask(self._app, RECEIVED, asked, ids=list(ids.values()), tasks=tasks)
         received = {each for answer in answers.values() for each in answer["received"]}
         limited = {each for answer in answers.values() for each in answer["limited"]}
-        behind = {
-            route
-            for route in wanted
-            if route.task in limited and route.queue and holds_messages(self._app, route.queue)
+        waiting = Counter(route.queue for route in attempts.values())
+        slow = {route for route in wanted if route.task in limited or waiting[route.queue] > BACKLOG}
+        filled = {
+            queue for queue in {each.queue for each in slow} if queue and holds_messages(self._app, queue)
         }
+        behind = {route for route in slow if route.queue in filled}
         unheard = [self._nodes.get(name) for name in {*silent, *asked} - answers.keys()]
         now = time.monotonic()
         self._attempts = {key: known for key, known in self._attempts.items() if now - known[0] < _FRESH_S}

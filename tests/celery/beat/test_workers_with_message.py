@@ -19,7 +19,7 @@ from jobguard.celery import ask_workers
 from jobguard.celery.ask_workers import Route, WorkerNode, ask, can_be_asked, route_of
 from jobguard.celery.beat import workers_with_message
 from jobguard.celery.beat.entries import Job
-from jobguard.celery.beat.workers_with_message import Fleet
+from jobguard.celery.beat.workers_with_message import BACKLOG, Fleet
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request
 from jobguard.runs.keys import Keys, Occurrence
@@ -363,7 +363,9 @@ def test_a_message_that_a_guarded_worker_has_is_not_with_an_unguarded_one(bench:
     assert fleet.state_for(noted, planned()) is Workers.UNASKED, "so the beat asks before it ends the run"
 
 
-def test_behind_a_rate_limit_a_message_may_still_be_in_its_queue(bench: Bench, app: Celery) -> None:
+def test_behind_a_rate_limit_or_a_backlog_a_message_may_still_be_in_its_queue(
+    bench: Bench, app: Celery
+) -> None:
     """The worker has taken as many messages as it may, and they wait for the rate limit."""
     fleet = Fleet(app, bench.client, bench.keys)
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1", TEST_RATE="1/h")
@@ -372,6 +374,14 @@ def test_behind_a_rate_limit_a_message_may_still_be_in_its_queue(bench: Bench, a
     until(lambda: answered(fleet, minute=1) is Workers.RECEIVED, "the second waits in the worker")
     assert answered(fleet, minute=4) is Workers.PERHAPS
     assert answered(fleet, planned(queue="mail"), minute=4) is Workers.GUARDED
+
+    # A task without a rate limit counts as held up only if many of its runs wait, as after a burst.
+    other = replace(planned(), name="other", task="celery.backend_cleanup")
+    for count, state in ((BACKLOG, Workers.GUARDED), (BACKLOG + 1, Workers.PERHAPS)):
+        runs = [structs.replace(run(minute, other.task), job="other") for minute in range(count)]
+        fleet.ask_about({"other": other}, runs)
+        fleet._asking.join()
+        assert {fleet.state_for(each, other) for each in runs} == {state}
 
 
 def test_a_broker_without_remote_control_is_named(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
