@@ -62,7 +62,7 @@ def news(
             if last and has_recovered(job, run_id=last.run_id, since=last.since, at=last.at):
                 yield _event(RECOVERED, job, last, now, "A run has succeeded.")
             continue
-        if last and is_old_news(job, run_id=last.run_id, since=last.since):
+        if last and _is_old_news(job, last):
             continue
         event = EVENTS[job.state]
         if (event == "late" and not late_jobs) or not is_alarming(job):
@@ -72,6 +72,15 @@ def news(
             yield _event(event, job, last, now, job.why)
     for name, last in gone.items():
         yield _event(RECOVERED, JobHealth(job=name, state="removed"), last, now, "The job was removed.")
+
+
+def _is_old_news(job: JobHealth, last: JobEvent) -> bool:
+    """Whether a verdict shows again only because the late run of the `last` event has started.
+
+    That run may be older than the verdict's, as when it is caught up.
+    """
+    was_hidden = job.running > 0 and job.state == job.last_verdict and job.last_run == last.hidden_run
+    return was_hidden or is_old_news(job, run_id=last.run_id, since=last.since)
 
 
 def _event(event: str, job: JobHealth, last: JobEvent | None, now: datetime, why: str) -> JobEvent:
@@ -87,4 +96,5 @@ def _event(event: str, job: JobHealth, last: JobEvent | None, now: datetime, why
         since=job.since,
         run_id=job.run_id,
         about=job.about,
+        hidden_run=None if job.state in ENDED else job.last_run,
     )

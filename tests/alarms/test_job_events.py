@@ -137,3 +137,15 @@ def test_an_event_that_is_found_again_has_the_same_id() -> None:
 
 def test_each_state_of_trouble_has_an_event() -> None:
     assert EVENTS.keys() == {"hanging", *LATE, *Verdict} - FINE
+
+
+def test_a_verdict_is_not_sent_again_when_an_older_late_run_starts() -> None:
+    def job(state: str, since: datetime, running: int = 0) -> JobHealth:
+        return JobHealth(
+            job="digest", state=state, since=since, running=running, last_run=NIGHT, last_verdict="missed"
+        )
+
+    receiver = Receiver()
+    assert receiver.hears(job("missed", NIGHT)) == [("digest", "missed")]
+    assert receiver.hears(job("not started", NIGHT - timedelta(days=1))) == [("digest", "late")]
+    assert receiver.hears(job("missed", NIGHT, running=1)) == []
