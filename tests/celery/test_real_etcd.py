@@ -89,7 +89,7 @@ def test_a_user_who_may_not_read_its_status_finds_it_well(tmp_path: Path) -> Non
             assert not any("recover" in each for each in seen.advice)
             checks = found(client)
             assert checks["endpoints"].status == "pass"
-            assert checks["quorum"].text == "1 of 1 node answers, no node may fail."
+            assert checks["quorum"].text == "The store's only node is up. If it fails, no job can start."
             assert checks["versions"].fix.startswith("upgrade etcd to 3.5.")
 
 

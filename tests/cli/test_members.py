@@ -123,7 +123,7 @@ def test_a_member_joins_by_the_printed_command_votes_leads_moves_and_leaves(
 
 def test_a_learner_that_has_not_started_costs_a_store_of_one_nothing(store: Store) -> None:
     added = json.loads(done(store, f"cluster member add s2 --peer-urls http://{REFUSING} --learner -o json"))
-    comes_to(store, "cluster status", "well: 1 of 1 node answers")
+    comes_to(store, "cluster status", "well: The store's only node is up")
     done(store, f"cluster member remove {added['member']['id']} --yes")
 
 

@@ -126,8 +126,8 @@ def test_an_answer_from_another_member_does_not_count() -> None:
 
 def test_the_page_shows_the_members(pages: FlaskClient) -> None:
     page = pages.get("/cluster/").text
-    assert "1 of 1 node answers" in page
-    for words in ("leader", "no node may fail", "Three nodes survive the loss of one", "iB<"):
+    assert "only node is up" in page
+    for words in ("leader", "If it fails, no job can start", "Three nodes survive the loss of one", "iB<"):
         assert words in page
 
 

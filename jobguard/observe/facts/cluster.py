@@ -339,6 +339,8 @@ def assess(
     awaits_third = size == 2 and not all(each.name for each in members)
     if alive < size or unwell or awaits_third:
         return "degraded", f"{counted}: reads and writes go on, {spare}."
+    if size == 1:
+        return "well", "The store's only node is up. If it fails, no job can start."
     return "well", f"{counted}, {spare.replace('other', 'node').replace(' more', '')}."
 
 
