@@ -1,7 +1,8 @@
 """Decide which messages people get: one for each cause, and one when it has recovered. Reads no clock.
 
 The causes are the cards of the first page. A new cause is reported once no more jobs are joining it, so that
-the message names them all. Jobs that join later add no message, but they must recover, too.
+the message names them all. Jobs that join later add no message, but they must recover, too. If their problem
+outlasts that of the reported jobs, it is a new cause.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -81,13 +82,18 @@ class Causes:
         before, self._gathering = self._gathering, {}
         alarming = list(_alarming(concerns, jobs))
         causes = {concern.cause for concern, _ in alarming}
-        gone = [alarm for cause, alarm in alarms.items() if cause not in causes]
         system = [concern for concern, names in alarming if not names]
-        over = [each for each in gone if _is_over(each, jobs, system, settled)]
-        lingering = [each for each in gone if each not in over]
-        steps = list(_recoveries(over))
+        troubled = {name for _, names in alarming for name in names}
+        ending = (_without_newcomers(each, troubled) for each in alarms.values())
+        over = {
+            each.cause: each
+            for each in ending
+            if (each.jobs or each.cause not in causes) and _is_over(each, jobs, system, settled)
+        }
+        lingering = [each for cause, each in alarms.items() if cause not in causes and cause not in over]
+        steps = list(_recoveries([*over.values()]))
         for concern, names in alarming:
-            if alarm := alarms.get(concern.cause):
+            if concern.cause not in over and (alarm := alarms.get(concern.cause)):
                 steps += _follow_up(alarm, concern, names, jobs, now)
             elif (settled or concern.state not in LATE) and self._has_gathered(before, concern, names, now):
                 steps += _first_report(concern, names, jobs, lingering, now)
@@ -152,12 +158,13 @@ def _follow_up(
     new = _sightings(
         [name for name in names if name not in alarm.jobs][: JOBS_KEPT - len(alarm.jobs)], jobs, now
     )
-    grown = replace(alarm, jobs=alarm.jobs | new, headline=concern.headline) if new else alarm
+    grown = replace(alarm, jobs=alarm.jobs | new) if new else alarm
     runs = _digest(names, jobs)
     is_due = now - alarm.at >= (REMIND if runs == alarm.runs else AGAIN)
     is_paused = bool(names) and all(jobs[name].paused for name in names)
     if is_due and not concern.acknowledged and not is_paused:
-        yield Step(replace(grown, at=now, runs=runs), report=Problem(concern, names, again=True))
+        reported = replace(grown, at=now, runs=runs, headline=concern.headline)
+        yield Step(reported, report=Problem(concern, names, again=True))
     elif grown is not alarm:
         yield Step(grown)
 
@@ -166,8 +173,14 @@ def _sightings(names: Sequence[str], jobs: Mapping[str, JobHealth], now: datetim
     return {name: Sighting(at=now, run_id=jobs[name].run_id, since=jobs[name].since) for name in names}
 
 
+def _without_newcomers(alarm: Alarm, troubled: set[str]) -> Alarm:
+    """Leave out the `troubled` jobs that joined after the last message. They can get their own."""
+    jobs = {name: seen for name, seen in alarm.jobs.items() if seen.at <= alarm.at or name not in troubled}
+    return replace(alarm, jobs=jobs)
+
+
 def _is_over(alarm: Alarm, jobs: Mapping[str, JobHealth], system: Sequence[Trouble], settled: bool) -> bool:
-    """Whether a cause that the first page does not show any more has really ended."""
+    """Whether the jobs of an alarm have recovered, or a problem of the system has not merely been hidden."""
     if alarm.jobs:
         return all(
             name not in jobs or has_recovered(jobs[name], run_id=seen.run_id, since=seen.since, at=seen.at)

@@ -83,6 +83,25 @@ def test_a_job_that_joins_later_adds_no_message_but_must_recover_too() -> None:
     assert person.alarms == {}
 
 
+def test_a_job_that_joined_gets_its_own_message_once_the_reported_ones_have_recovered() -> None:
+    for cause in ("database", "another"):
+        person = Person()
+        assert person.learns(0, bad("a"), bad("b")) == ["database 2"]
+        assert person.learns(100, well("a", 90), bad("b"), bad("c", 100)) == []
+        now = well("a", 90), well("b", 190), bad("c", 190, cause)
+        assert person.learns(200, *now) == ["recovered database 2", f"{cause} 1"]
+        assert person.learns(300, *now[:2], well("c", 290)) == [f"recovered {cause} 1"]
+
+
+def test_a_recovery_has_the_headline_that_was_reported() -> None:
+    person, card = Person(), system("database", "failed", "a")
+    person.learns(0, replace(card, headline="a failed"), bad("a"))
+    person.learns(100, replace(card, headline="2 jobs failed"), bad("a"), bad("b", 100))
+    assert person.alarms["database"].headline == "a failed"
+    assert person.gets(2 * HOUR, replace(card, headline="2 jobs failed"), bad("a"), bad("b", 100))
+    assert person.alarms["database"].headline == "2 jobs failed"
+
+
 def test_more_failures_are_reported_each_hour_and_an_old_one_each_day() -> None:
     often, once, paused = Person(), Person(), Person()
     assert [m for m in range(180) if often.gets(60 * m, bad("a", 60 * m))] == [1, 61, 121]
