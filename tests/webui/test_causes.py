@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
 from jobguard.observe import Cluster
+from jobguard.observe.facts.routes import route
 from jobguard.observe.health.attention import attention
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.same_error import essence
@@ -78,6 +79,23 @@ def test_commands_share_a_concern_only_if_they_printed_the_same_error() -> None:
     assert "db down" in found[-1].text
     assert len({each.cause for each in found}) == 5
     assert attention(STORE, [], jobs[-1:])[0].cause == found[-1].cause
+
+
+def test_one_busy_or_missing_worker_is_one_cause_however_many_queues_it_has() -> None:
+    def cards(**workers: tuple[str, ...]) -> list[observe.Concern]:
+        entries = [
+            Worker(worker=name, host="h", pid=1, since=NOW, queues=queues, tasks=task_digests(["t"]))
+            for name, queues in workers.items()
+        ]
+        jobs = [
+            JobHealth(job=queue, state="not started", why="It waits.", route=route("t", queue, entries))
+            for queue in "abc"
+        ]
+        return [each for each in attention(STORE, [], jobs) if each.is_about_jobs]
+
+    assert [each.jobs for each in cards(w1=("a", "b"), w2=("c",))] == [["a", "b"], ["c"]]
+    assert [(each.jobs, each.text) for each in cards()] == [(["a", "b", "c"], "For example a: It waits.")]
+    assert [each.jobs for each in cards(w1=("c",))] == [["a"], ["b"], ["c"]]  # each needs its own -Q
 
 
 @pytest.fixture

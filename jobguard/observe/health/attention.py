@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from jobguard.observe.facts.cluster import Cluster
 from jobguard.observe.facts.locks import Leader
 from jobguard.observe.facts.other_beats import OtherBeat
+from jobguard.observe.facts.routes import Route
 from jobguard.observe.facts.schedulers import Schedulers
 from jobguard.observe.health.concern import ENDED, Concern
 from jobguard.observe.health.job_health import JobHealth, need_beat
@@ -216,7 +217,8 @@ def _jobs(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
             yield replace(concern, job=first.job, run_id=first.run_id, lock_id=first.lock_id)
             continue
         count = f"{len(together)} jobs"
-        text = f"For example {first.job}: {first.why}" if first.state == "slower" else concern.text
+        differ = first.state == "slower" or len({each.route.queue for each in together if each.route}) > 1
+        text = f"For example {first.job}: {first.why}" if differ else concern.text
         yield replace(concern, subject=count, headline=_have_done(first).format(count), text=text)
 
 
@@ -229,7 +231,7 @@ def _have_done(job: JobHealth) -> str:
 def _cause(job: JobHealth) -> tuple[str, ...]:
     """Return what is equal for jobs whose problem has one cause."""
     if job.route:  # the cause stays the same when a run that waited is dropped
-        return "not started", job.route.queue, job.route.task if job.route.problem == "unknown task" else ""
+        return "not started", *_in_the_way(job.route)
     if job.state == "hanging":
         return job.state, job.job
     if job.state in (*LATE, "slower"):
@@ -243,6 +245,15 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
         # Unrelated commands end with the same exit code, so only their output can show a common cause.
         return job.state, error, essence(job.printed) or job.job
     return job.state, essence(error)
+
+
+def _in_the_way(route: Route) -> tuple[str, ...]:
+    """Return what keeps a run from starting. Workers that are busy or gone hold up all their queues."""
+    if route.problem == "unknown task":
+        return "task", route.queue, route.task
+    if route.problem == "no consumer":
+        return "queue", route.queue
+    return route.problem or "busy", *route.consumers
 
 
 def _headline_of(job: JobHealth) -> str:

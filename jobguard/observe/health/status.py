@@ -100,7 +100,7 @@ def _fix(concern: Concern) -> str:
             if concern.state in ENDED
             else f"to give the run up: jobguard runs stop {job}"
         )
-        return f"{_fix_route(concern.route)}; {then}"
+        return f"{_fix_route(concern.route, of_one_job=bool(concern.job))}; {then}"
     if concern.state == "late" and concern.error.startswith(NOT_PUBLISHED):
         return f"{_BY_STATE['not published']}; then: jobguard runs again"
     if concern.state in _BY_STATE:
@@ -121,11 +121,12 @@ def _fix(concern: Concern) -> str:
     return f"{look}; then jobguard runs again {job} starts it again"
 
 
-def _fix_route(route: Route) -> str:
+def _fix_route(route: Route, *, of_one_job: bool) -> str:
     if route.problem == "unknown task":
         return "correct the job's task name, or import the task's module in the workers and restart them"
     if route.problem:
-        option = f" with -Q {shlex.quote(route.queue)}" if route.queue else ""
+        is_one_queue = route.queue and (of_one_job or route.problem == "no consumer")
+        option = f" with -Q {shlex.quote(route.queue)}" if is_one_queue else ""
         return f"start a worker{option}; if one is running, see that it reaches the store and the broker"
     if {*route.consumers} & {*route.knowing}:
         return "jobguard workers shows what keeps them busy; add workers, or see that the broker delivers"
