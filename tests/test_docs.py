@@ -52,6 +52,11 @@ def test_every_page_is_in_the_readme() -> None:
     assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []
 
 
+def test_every_decision_is_in_the_index() -> None:
+    index = (DOCS / "decisions" / "README.md").read_text()
+    assert [page.name for page in DOCS.glob("decisions/0*.md") if f"({page.name})" not in index] == []
+
+
 def test_every_setting_policy_and_verdict_has_a_row() -> None:
     assert {f"jobguard_{each.name}" for each in fields(Settings)} <= rows("settings.md")
     assert {each.name for each in fields(Policy)} == rows("policies.md")

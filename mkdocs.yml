@@ -1,0 +1,57 @@
+# `make docs` copies the pages to build/manual as the repository has them, so the same links work in both.
+site_name: jobguard
+docs_dir: build/manual
+site_dir: build/site
+use_directory_urls: false
+strict: true
+theme:
+  name: readthedocs
+  highlightjs: false  # it would be loaded from another host
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+not_in_nav: /docs/decisions/0*.md
+nav:
+  - jobguard: README.md
+  - Find an answer: docs/index.md
+  - Get started:
+      - docs/first-steps.md
+      - docs/celery.md
+      - docs/your-scheduler.md
+      - docs/production.md
+      - examples/README.md
+  - How to:
+      - docs/schedules.md
+      - docs/checkpoints.md
+      - docs/alarms.md
+      - docs/task-options.md
+      - docs/run.md
+      - docs/other-schedulers.md
+      - docs/applications.md
+      - docs/locks.md
+      - docs/ten-servers.md
+      - docs/testing.md
+      - docs/web-ui.md
+      - docs/operations.md
+      - docs/security.md
+  - Reference:
+      - docs/settings.md
+      - docs/policies.md
+      - docs/commands.md
+      - docs/api.md
+      - docs/rest.md
+      - docs/etcd-api.md
+      - docs/messages.md
+      - docs/glossary.md
+      - CHANGELOG.md
+  - How it works:
+      - docs/why-a-store.md
+      - docs/runs.md
+      - docs/performance.md
+      - benchmarks/RESULTS.md
+      - ARCHITECTURE.md
+      - docs/decisions/README.md
+  - The project:
+      - CONTRIBUTING.md
+      - SECURITY.md

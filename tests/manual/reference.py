@@ -1,0 +1,195 @@
+"""Write docs/api.md, the reference of the Python API, from signatures and docstrings.
+
+python -m tests.manual.reference      # `make docs` runs it, and a test checks that the page is current
+"""
+
+import ast
+import inspect
+import re
+from collections.abc import Iterator
+from enum import Enum
+from functools import cached_property
+from importlib import import_module
+from pathlib import Path
+from textwrap import dedent
+from types import ModuleType
+from typing import Any
+
+PAGE = Path(__file__).parents[2] / "docs" / "api.md"
+
+PUBLIC = (
+    "jobguard",
+    "jobguard.errors",
+    "jobguard.schedules",
+    "jobguard.client",
+    "jobguard.fencing.sqlalchemy",
+    "jobguard.fencing.django",
+    "jobguard.fencing.redis",
+    "jobguard.testing",
+    "jobguard.apscheduler",
+    "jobguard_webui",
+)
+"""The modules that users may import.
+
+The public names of each are its `__all__`, or else those that it defines.
+"""
+
+HEAD = """\
+# Python API
+
+This page lists everything that is public, and later versions keep it working.
+Any other module is internal, even if its name has no underscore.
+
+<!-- Generated from the docstrings by `make docs`. Change those, not this page. -->
+"""
+_WIDTH = 100
+_CODE = re.compile(r"(`[^`]*`)")
+
+
+def page() -> str:
+    modules = [import_module(name) for name in PUBLIC]
+    seen: set[int] = set()
+    contents, sections = [], []
+    for module in modules:
+        found = {name: getattr(module, name) for name in _public_names(module)}
+        new = {name: each for name, each in found.items() if id(each) not in seen}
+        seen.update(map(id, new.values()))
+        links = (f"[{name}](#{_anchor(f'{module.__name__}.{name}')})" for name in new)
+        contents.append(f"| `{module.__name__}` | {', '.join(links)} |")
+        sections.append(f"## {module.__name__}")
+        for name, each in new.items():
+            sections += [f"### {module.__name__}.{name}", *_entry(name, each)]
+    table = "\n".join(["| module | names |", "|---|---|", *contents])
+    return "\n\n".join([HEAD.rstrip(), table, *filter(None, sections)]) + "\n"
+
+
+def _public_names(module: ModuleType) -> list[str]:
+    own = (name for name, each in vars(module).items() if getattr(each, "__module__", "") == module.__name__)
+    return getattr(module, "__all__", None) or [name for name in own if not name.startswith("_")]
+
+
+def _anchor(title: str) -> str:
+    return title.lower().replace(".", "")
+
+
+def _entry(name: str, thing: Any) -> Iterator[str]:
+    if isinstance(thing, ModuleType):  # jobguard.client, which can be called
+        thing = thing.shared
+    if not inspect.isclass(thing):
+        function = inspect.unwrap(thing)
+        yield from (_code(_signature(name, function)), _prose(function))
+        return
+    bases = ", ".join(base.__name__ for base in thing.__bases__ if issubclass(base, BaseException))
+    if bases:
+        yield _code(f"class {name}({bases})")
+    elif issubclass(thing, Enum):
+        yield _code("\n".join(f"{name}.{each.name}" for each in thing))
+    else:
+        yield _code(_fields(name, thing) or _constructor(name, thing))
+    yield _prose(thing)
+    for member, value in _members(thing):
+        if isinstance(value, property | cached_property):
+            function = value.fget if isinstance(value, property) else value.func
+            returns = _definition(function).returns
+            spelled = f"{name}.{member}: {ast.unparse(returns)}"
+        else:
+            function = inspect.unwrap(getattr(value, "__func__", value))
+            spelled = _signature(f"{name}.{member}", function)
+        yield from (f"#### {name}.{member}", _code(spelled), _prose(function))
+
+
+def _ours(kind: type) -> list[type]:
+    return [each for each in kind.__mro__ if each.__module__.startswith("jobguard")]
+
+
+def _members(kind: type) -> list[tuple[str, Any]]:
+    """Return the public methods and properties, without those that only implement another library's class."""
+    foreign = {name for each in kind.__mro__ if each not in _ours(kind) for name in vars(each)}
+    found: dict[str, Any] = {}
+    for each in _ours(kind):
+        for name, value in vars(each).items():
+            is_member = inspect.isfunction(value) or isinstance(
+                value, property | cached_property | classmethod
+            )
+            if is_member and not name.startswith("_") and name not in foreign:
+                found.setdefault(name, value)
+    return sorted(found.items())
+
+
+def _definition(thing: Any) -> Any:
+    return ast.parse(dedent(inspect.getsource(thing))).body[0]
+
+
+def _constructor(name: str, kind: type) -> str:
+    own = next((vars(each)["__init__"] for each in _ours(kind) if "__init__" in vars(each)), None)
+    return _signature(name, own).removesuffix(" -> None") if own else f"class {name}"
+
+
+def _fields(name: str, kind: type) -> str:
+    """Return the fields of a dataclass or struct as its source has them. Other classes have none."""
+    if not hasattr(kind, "__dataclass_fields__") and not hasattr(kind, "__struct_fields__"):
+        return ""
+    lines = [
+        f"    {ast.unparse(each.target)}: {ast.unparse(each.annotation)}{_default(each.value)}"
+        for part in reversed(_ours(kind))
+        for each in _definition(part).body
+        if isinstance(each, ast.AnnAssign) and not ast.unparse(each.target).startswith("_")
+    ]
+    return "\n".join([f"class {name}:", *lines]) if lines else f"class {name}"
+
+
+def _default(value: ast.expr | None) -> str:
+    return "" if value is None else " = ..." if isinstance(value, ast.Call) else f" = {ast.unparse(value)}"
+
+
+def _signature(name: str, function: Any) -> str:
+    definition = _definition(function)
+    given = definition.args
+    positional = [*given.posonlyargs, *given.args]
+    defaults = [None] * (len(positional) - len(given.defaults)) + given.defaults
+    parts = [_argument(each, default) for each, default in zip(positional, defaults, strict=True)]
+    if given.vararg or given.kwonlyargs:
+        parts.append("*" + (_argument(given.vararg, None) if given.vararg else ""))
+    parts += map(_argument, given.kwonlyargs, given.kw_defaults)
+    if given.kwarg:
+        parts.append("**" + _argument(given.kwarg, None))
+    parts = [each for each in parts if each not in ("self", "cls")]
+    start = f"{'await ' * isinstance(definition, ast.AsyncFunctionDef)}{name}("
+    end = f") -> {_annotation(definition.returns)}" if definition.returns else ")"
+    line = f"{start}{', '.join(parts)}{end}"
+    return line if len(line) <= _WIDTH else "\n".join([start, *(f"    {each}," for each in parts), end])
+
+
+def _argument(argument: ast.arg, default: ast.expr | None) -> str:
+    annotated = f": {_annotation(argument.annotation)}" if argument.annotation else ""
+    return f"{argument.arg}{annotated}{_default(default)}"
+
+
+def _annotation(node: ast.expr) -> str:
+    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else ast.unparse(node)
+
+
+def _code(text: str, language: str = "py") -> str:
+    return f"```{language}\n{text}\n```"
+
+
+def _prose(thing: Any) -> str:
+    """Return a docstring as Markdown. Its examples become code blocks, and the rest stays plain text."""
+    paragraphs = []
+    for each in (ast.get_docstring(_definition(thing)) or "").split("\n\n"):
+        if each.startswith(">>>"):
+            paragraphs.append(_code(each, "pycon"))
+        elif each.startswith("    "):
+            paragraphs.append(_code(dedent(each)))
+        else:
+            pieces = _CODE.split(" ".join(each.split()))
+            paragraphs.append("".join(it if it[:1] == "`" else _escaped(it) for it in pieces))
+    return "\n\n".join(paragraphs)
+
+
+def _escaped(text: str) -> str:
+    return re.sub(r"[*\[\]]", r"\\\g<0>", text).replace("<", "&lt;")
+
+
+if __name__ == "__main__":
+    PAGE.write_text(page())
