@@ -28,6 +28,7 @@ from jobguard_store.errors import Removed, StartupError
 from jobguard_store.node.journal import Journal
 from jobguard_store.node.startup import Opened
 from jobguard_store.node.turns import Turns
+from jobguard_store.node.writer import DISK_FULL_RETRY_S
 from jobguard_store.raft import NOBODY, Configuration
 from jobguard_store.raft.core import Raft
 from jobguard_store.storage.file_errors import DiskFull
@@ -99,10 +100,15 @@ class Neighbours:
             return
         agreed = replace(self.identity, cluster_id=await agree_on_id(self._config, self._founders_that_asked))
         self._storing_id = True
-        try:
-            await self._journal.write_identity(agreed)
-        except DiskFull:
-            raise StartupError(f"the disk of {self._config.data_dir} is full: make room first.") from None
+        while True:
+            try:
+                await self._journal.write_identity(agreed)
+                break
+            except DiskFull:
+                log.error(
+                    "the disk of %s is full: this node joins once there is space", self._config.data_dir
+                )
+                await asyncio.sleep(DISK_FULL_RETRY_S)
         self.identity, self._storing_id = agreed, False
         log.info("member %s belongs to the new cluster %x", agreed.name, agreed.cluster_id)
         self.transport.founded(agreed.cluster_id)

@@ -44,6 +44,7 @@ class Host:
         self._loop: Loop | None = None
         self._starting: asyncio.Task[Node]
         self._life: asyncio.Task[None]
+        self._stopping: list[asyncio.Task[None]] = []
         self._lives = 0
         self._asked: dict[asyncio.Future[Any], None] = {}
 
@@ -108,7 +109,8 @@ class Host:
         for answer in tuple(self._asked):
             self._answer(answer, Gone(self.name), None)
         # Close the dead process's files, in a folder that is not used any more.
-        loop.run_dead(loop.create_task(_end(self._starting, self._life)))
+        loop.run_dead(loop.create_task(_end(self._starting, self._life, self._stopping)))
+        self._stopping = []
         shutil.rmtree(before, ignore_errors=True)
         for context in loop.surprises:
             if not isinstance(error := context.get("exception"), OSError):
@@ -137,7 +139,8 @@ class Host:
                 self.kill()
                 self.start()
 
-        loop.call_soon(lambda: loop.create_task(stop()))
+        stopping = self._stopping
+        loop.call_soon(lambda: stopping.append(loop.create_task(stop())))
 
     def pause(self, seconds: float) -> None:
         if self._loop is not None:
@@ -180,8 +183,11 @@ class Host:
             answer.set_exception(error)
 
 
-async def _end(starting: asyncio.Task[Node], life: asyncio.Task[None]) -> None:
+async def _end(
+    starting: asyncio.Task[Node], life: asyncio.Task[None], stopping: list[asyncio.Task[None]]
+) -> None:
     with contextlib.suppress(Exception):
         node = await starting
         life.cancel()
         await node.stop()
+        await asyncio.gather(*stopping)  # if one of these came first, it closes the files
