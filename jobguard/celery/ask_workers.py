@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from celery import Celery
+from celery.exceptions import QueueNotFound
 
 PATIENCE_S = 1.0
 """How long to wait for answers. A worker answers in that time unless its main process is busy."""
@@ -30,6 +31,7 @@ class Route:
 
     task: str
     queue: str | None  # None if only the broker knows
+    refused: str = ""  # why Celery would not send the message
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +62,8 @@ def route_of(app: Celery, task: str, options: Mapping[str, Any]) -> Route:
     said = {name: value for name, value in own.items() if value} | dict(options)
     try:
         sent = app.amqp.router.route(said, task, (), {}, known)
+    except QueueNotFound as error:
+        return Route(task, None, refused=str(error.args[0]))
     except Exception:  # noqa: BLE001 - a router of the user's own may need the arguments
         return Route(task, None)
     queue = sent.get("queue")

@@ -79,7 +79,7 @@ def test_a_late_run_says_why_in_a_sentence(client: Client) -> None:
     schedules.add(client, "digest", NIGHTLY, actor=ANN)
     run = occurrence("digest", 300)
     put(client, Keys(client.namespace).open(run), Open(n=1, r=0, job="digest", nominal=run.nominal, task="t"))
-    assert (one(client).state, one(client).why) == ("not published", "The broker has not taken it.")
+    assert (one(client).state, one(client).why) == ("not published", "The leading beat has not sent it.")
 
 
 def test_a_new_job_hangs_once_its_next_run_is_due(client: Client) -> None:

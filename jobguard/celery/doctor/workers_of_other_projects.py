@@ -22,7 +22,12 @@ def strangers(app: Celery, tasks_by_worker: Mapping[str, Iterable[str]], planned
 def unserved_queues(
     app: Celery, tasks: Mapping[str, Iterable[str]], planned: Collection[Job]
 ) -> Iterator[Finding]:
-    """Report queues of our jobs that no worker consumes, and workers that throw our messages away."""
+    """Report queues that Celery refuses or no worker consumes, and workers that drop our messages."""
+    routes = {job.name: route_of(app, job.task, job.options) for job in planned}
+    for why in sorted({route.refused for route in routes.values() if route.refused}):
+        jobs = named(name for name, route in routes.items() if route.refused == why)
+        fix = "add the queue to task_queues, or correct its name"
+        yield failed("queues", f"no beat can send {jobs}: {why}", fix)
     if not tasks or not planned:
         return
     queues = app.control.inspect(timeout=1.0, destination=sorted(tasks)).active_queues() or {}
@@ -30,7 +35,6 @@ def unserved_queues(
         WorkerNode(name, queue_names(taken), task_names(tasks[name]))
         for name, taken in sorted(queues.items())
     ]
-    routes = {job.name: route_of(app, job.task, job.options) for job in planned}
     consumed = {queue for node in nodes for queue in node.queues}
     for queue in sorted({route.queue for route in routes.values() if route.queue} - consumed):
         jobs = named(name for name, route in routes.items() if route.queue == queue)

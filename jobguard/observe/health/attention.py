@@ -42,7 +42,7 @@ _HAVE_DONE = {
     "late": "{} did not run",
     "expired": "{} did not run",
     "not planned": "{} are due and not planned",
-    "not published": "{} are due, and the broker does not take them",
+    "not published": "{} are due, and the beat cannot send them",
     "not started": "{} are due, and no worker starts them",
     "failed": "{} failed for one reason",
     "lost": "{} were lost for one reason",

@@ -177,11 +177,8 @@ class Lateness:
             return "not started", f"published {times + queue}, and no worker has started it"
         schedule = self.schedules.records.get(record.job)
         if schedule and schedule.is_from_scheduler:
-            return (
-                "not published",
-                f"{schedule.source} has not sent it; its database or the broker may be down",
-            )
-        return "not published", "the broker has not taken it"
+            return "not published", f"the leading beat has not sent it through {schedule.source}"
+        return "not published", "the leading beat has not sent it"
 
 
 def _could_start(record: Open) -> datetime:
