@@ -6,8 +6,10 @@ import click
 
 from jobguard import observe
 from jobguard.cli.command import Invocation, command, one_line, page_options, print_table, utc
+from jobguard.jobs.policy import Unchosen, as_chosen
 from jobguard.observe.duration_text import duration
 from jobguard.observe.health.job_health import JobHealth, job_health
+from jobguard.runs.keys import stamp
 
 _LAST_RUNS = 5
 _SHIFTED = " s later"
@@ -72,9 +74,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
         "times": schedule.text,
         "due next": _due_next(schedule),
         "from": _origin(schedule),
-        "policy": ", ".join(
-            f"{name}={value}" for name, value in schedule.policy.items() if value is not None
-        ),
+        "policy": _policy(schedule),
         "last success": utc(health.succeeded_at),
         "usually takes": duration(health.usual_seconds),
     }
@@ -84,7 +84,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
     click.echo()
     last = job.runs[-_LAST_RUNS:]
     latest = [*(run for run in job.going if run not in last), *last]
-    rows = [(utc(run.nominal_time), run.verdict, duration(run.duration_seconds), run.why) for run in latest]
+    rows = [(stamp(run.nominal_time), run.verdict, duration(run.duration_seconds), run.why) for run in latest]
     print_table(("DUE", "VERDICT", "TOOK", "WHY"), rows[::-1], "No runs yet.")
     if health.run_id:
         click.echo(f"For details: jobguard runs show {quote(schedule.job)}", err=True)
@@ -99,7 +99,15 @@ def _state(job: JobHealth) -> str:
 
 
 def _last_run(job: JobHealth) -> str:
-    return f"{utc(job.last_run)} {job.last_verdict}".strip()
+    return f"{stamp(job.last_run)} {job.last_verdict}" if job.last_run else ""
+
+
+def _policy(schedule: observe.Schedule) -> str:
+    policy = as_chosen(schedule.policy, fail_chosen=schedule.fail_chosen)
+    return ", ".join(
+        f"{name}={value}{' unless resumable' if value is Unchosen.FAIL else ''}"
+        for name, value in policy.items()
+    )
 
 
 def _due_next(schedule: observe.Schedule) -> str:

@@ -5,7 +5,7 @@ from datetime import datetime
 import click
 
 from jobguard import observe
-from jobguard.cli.command import Invocation, command, one_line, utc
+from jobguard.cli.command import Invocation, command, one_line
 from jobguard.cli.schedule_options import read_moment
 from jobguard.operate import ask_for_stack
 from jobguard.runs.keys import Occurrence, stamp
@@ -42,7 +42,6 @@ def print_details(run: observe.Run) -> None:
     because = f": {run.started_because}" if run.started_because else ""
     facts = {
         "Hanging": run.hanging and f"{run.hanging} `jobguard runs stack` shows where.",
-        "Progress": run.progress and f"{run.progress.text}, last checkpoint {utc(run.progress.at)}",
         "Started by": run.started_by and f"{run.started_by}{because}",
         "Arguments": " ".join(each for each in (run.arguments, run.arguments_note) if each),
         "Result": run.result,

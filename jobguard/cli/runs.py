@@ -203,13 +203,13 @@ def again(
 
 def _latest_bad_run(call: Invocation, job: str) -> str:
     defined(call.client, job)  # raises NotFound, which suggests another name
-    found = next(iter(bad_runs(call.client, Wanted(job=job)).runs), None)
-    if found is None:
-        raise observe.NotFound(
-            f"the latest run of {job} did not end badly, or another one goes on; to start any other run "
-            f"again, say when it was due"
-        )
-    return found.run_id
+    found = bad_runs(call.client, Wanted(job=job))
+    if found.runs:
+        return found.runs[0].run_id
+    why = f"the latest run of {job} did not end badly"
+    if found.busy:
+        why = f"another run of {job} is running or about to start"
+    raise observe.NotFound(f"{why}; to start a run again anyway, say when it was due")
 
 
 def _require_known_job(call: Invocation, job: str) -> None:

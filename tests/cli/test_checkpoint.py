@@ -59,5 +59,6 @@ def test_a_failed_run_resumes_unless_it_is_to_start_over(client: Client, run: Ru
             Keys(client.namespace).checkpoint(failed.occurrence),
             Checkpoint(value="7", at=NOW, resumable=True),
         )
+    assert run("runs", "show", "a").stdout.count("Progress: at 7") == 1
     assert run("runs", "again", "a").stdout.endswith(" It resumes where it stopped, at 7.\n")
     assert run("runs", "again", "b", "--start-over").stdout.endswith(".000001Z.\n")

@@ -60,7 +60,8 @@ def test_a_failed_run_is_started_again_on_a_host(client: Client, run: Run, pages
     assert told.startswith("backup failed.\n")
     assert "then call it again on a host, with `again` set" in told
     assert bad_runs(client, Wanted()).runs == []
-    assert "its hosts start it" in run("runs", "again", "backup").stderr
+    refused = run("runs", "again", "backup").stderr
+    assert ("its hosts start it" in refused, "--again" in refused) == (True, True)
     (failed,) = runs(client).items
     for page in ("/", f"/runs/{failed.id}"):
         assert "Run it again" not in pages.get(page).text

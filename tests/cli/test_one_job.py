@@ -60,6 +60,7 @@ def test_a_hanging_job_is_hanging_in_each_command_until_it_is_stopped(client: Cl
     assert json.loads(run("jobs", "digest", "-o", "json").stdout)["health"]["state"] == "hanging"
     assert run("runs", "show", "digest").stdout.startswith(f"digest of {hanging.stamp}: running")
     assert "digest is hanging" in run("doctor").stdout
+    assert "fix: jobguard runs stack digest shows where; " in run("status").stdout
     assert "to stop it: jobguard runs stop digest; " in run("status").stdout
     assert run("runs", "stop", "digest", "--reason", "stuck").exit_code == 2, "it needs --yes"
     assert run("runs", "stop", "digest", "--reason", "stuck", "--yes").exit_code == 0
@@ -110,3 +111,32 @@ def test_the_run_of_a_dead_host_can_be_given_up(client: Client, run: Run) -> Non
     assert [each.verdict for each in observe.runs(client).items] == ["released"]
     assert run("status").exit_code == 0
     assert "celery" not in run("doctor").stdout
+
+
+@pytest.mark.usefixtures("digest")
+def test_the_times_of_a_job_s_runs_can_be_given_to_runs_show(client: Client, run: Run) -> None:
+    ended(client, done("digest", 60, Verdict.FAILED))
+    run("runs", "again", "digest")
+    due = [row.split()[0] for row in run("jobs", "digest").stdout.splitlines()[-2:]]
+    shown = [run("runs", "show", "digest", each).stdout.splitlines()[0] for each in due]
+    assert sorted(line.split()[-1] for line in shown) == ["failed", "waiting"]
+
+
+@pytest.mark.usefixtures("digest")
+def test_nobody_is_advised_to_start_a_job_that_is_running_again(client: Client, run: Run) -> None:
+    ended(client, done("digest", 86400, Verdict.FAILED))
+    keys, lease = Keys(client.namespace), client.grant(600).id
+    again = run_of(client, "digest", lease=lease)
+    claim = replace(decode(client.get(keys.active(again)).value, Active), since=client.store_time())
+    client.put(keys.active(again), encode(claim), lease)
+    put(client, keys.running(again), claim)
+    (fix,) = (each.fix for each in observe.status(client).attention if each.state == "failed")
+    assert fix.endswith("; it is running again now")
+    assert "another run of digest is running or about to start" in run("runs", "again", "digest").stderr
+
+
+def test_the_default_of_on_lost_is_not_shown_as_a_choice(client: Client, run: Run) -> None:
+    for job, policy in (("default", {}), ("chosen", {"on_lost": "fail"})):
+        schedules.add(client, job, schedules.Definition(task="t", cron=NOT_SOON, policy=policy), actor=ANN)
+    assert "on_lost=fail unless resumable, " in run("jobs", "default").stdout
+    assert "on_lost=fail, " in run("jobs", "chosen").stdout

@@ -110,7 +110,8 @@ def no_such_job(client: Client, job: str, *, stale: bool = False) -> NotFound:
     asked = msgspec.structs.replace(under(keys.prefix("schedules")), keys_only=True)
     found, once = read(client, [asked, RangeRequest(key=keys.once(job))], stale=stale).ranges
     if once:
-        return NotFound(f"no beat plans {job!r}: its hosts start it, so change or start it there")
+        there = "so change or start it there, a command with --again"
+        return NotFound(f"no beat plans {job!r}: its hosts start it, {there}")
     planned = [keys.parts(kv.key)[1] for kv in found]
     close = get_close_matches(job, planned, n=1)
     return NotFound(f"no job {job!r} is planned" + (f"; did you mean {close[0]!r}?" if close else ""))

@@ -20,7 +20,8 @@ from jobguard.runs.recovery import NOT_PUBLISHED
 
 _BY_STATE = {
     "not planned": "jobguard doctor",
-    "not published": "see that the broker is running; the leading beat's log has the error",
+    "not published": "the leading beat's log has the error, and celery -A proj jobguard doctor checks the "
+    "broker and the queues",
     "slower": "the job's page in the web UI shows the last 90 days",
     "no leader": "start a beat; if one runs, its log says why it does not lead",
     "different schedulers": "start all beats with the same scheduler and the same JOBGUARD_ENABLED",
@@ -73,14 +74,16 @@ def status_of(page: Overview) -> Status:
     return Status(
         state=state,
         summary=page.headline,
-        attention=[Trouble(**asdict(each) | {"fix": each.fix or _fix(each)}) for each in page.attention],
+        attention=[
+            Trouble(**asdict(each) | {"fix": each.fix or _fix(each, page)}) for each in page.attention
+        ],
         jobs=page.jobs,
         running=page.running_now,
         stale=page.stale,
     )
 
 
-def _fix(concern: Concern) -> str:
+def _fix(concern: Concern, page: Overview) -> str:
     again = _AGAIN_ON_A_HOST.get(concern.started_by, "start it again on a host, a command with --again")
     if concern.text == ABANDONED:
         if concern.job:
@@ -114,8 +117,11 @@ def _fix(concern: Concern) -> str:
     job = shlex.quote(concern.job)
     look = f"jobguard runs show {job} {occurrence_of(concern.run_id).stamp}"
     if concern.state == "hanging":
+        look = look if concern.started_by == "command" else f"jobguard runs stack {job} shows where"
         limit = "a timeout" if concern.by_hosts else "Celery's time_limit on the task"
         return f"{look}; to stop it: jobguard runs stop {job}; to end such runs automatically, set {limit}"
+    if any(each.running for each in page.jobs_of(concern)):
+        return f"{look}; it is running again now"
     if concern.by_hosts:
         return f"{look}; then {again}"
     return f"{look}; then jobguard runs again {job} starts it again"
