@@ -103,7 +103,9 @@ class Writer:
             label = "One of the runs" if len(named) > 1 else "Run" if named[0].run_id else "Job"
             yield from self._link(label, named[0].job, named[0].run_id)
         for runbook in _distinct(each.about.runbook for each in named)[:_OTHERS_NAMED]:
-            yield f"Runbook: {_escaped(runbook)}"
+            using = [each.job for each in named if each.about.runbook == runbook]
+            whose = f" of {_some(using, 1)}" if len(using) < len(named) else ""
+            yield f"Runbook{whose}: {_escaped(runbook)}"
         if owners := _distinct(each.about.owner for each in named):
             yield f"Owner: {_some(owners, _OTHERS_NAMED)}"
         if concern.jobs and not concern.job:

@@ -43,3 +43,12 @@ def test_each_text_of_a_user_is_made_plain(desk: Desk, service: Receiver) -> Non
     work(beat)
     assert len(service.requests) == 2
     assert not re.search(r"@all|<b>|\]\(", json.dumps(chat_texts(service)))
+
+
+def test_a_runbook_that_not_all_jobs_share_is_named_with_its_job(desk: Desk, service: Receiver) -> None:
+    desk.add("orders")
+    desk.add("people", runbook="https://example.org/people")
+    for job in ("orders", "people"):
+        desk.fail(job, error="refused")
+    work(desk.sender(notify=(chat_url(service),)))
+    assert "Runbook of people: https://example.org/people" in json.dumps(chat_texts(service))
