@@ -96,7 +96,7 @@ _BUGS = [
         "jobguard.celery.beat.entries",
         "Job.opened",
         r"""
--        deadline += self.timing.delay(nominal)
+-        deadline += self.timing.delay(released)
 """,
         Temper(faults=("kill",), pause_s=40, policy={"start_deadline": 5}, message={"countdown": 12}),
     ),
