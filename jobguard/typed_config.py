@@ -31,7 +31,7 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, name_of, put_op, segment
 from jobguard.etcd.wire import KeyValue
-from jobguard.host.struct_types import study
+from jobguard.host.struct_types import build_decoders
 from jobguard.mirror import Mirror
 from jobguard.nested_json import encode_json
 from jobguard.runs.audited_change import audited_change
@@ -64,7 +64,7 @@ class TypedConfig(Generic[T]):
     """
 
     def __init__(self, client: EtcdClient, prefix: str, kind: type[T]) -> None:
-        study(kind)
+        build_decoders(kind)
         self.prefix = trimmed_prefix(prefix)
         self.kind = kind
         self._client = client

@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 
 M = TypeVar("M")
 
@@ -794,4 +794,4 @@ _PROTO_NAME = {
 }
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

@@ -16,7 +16,7 @@ _alone = Lock()
 os.register_at_fork(before=_alone.acquire, after_in_parent=_alone.release, after_in_child=_alone.release)
 
 
-def study(*kinds: type) -> None:
+def build_decoders(*kinds: type) -> None:
     """Have msgspec study these types, before any thread decodes them."""
     with _alone:
         for kind in kinds:

@@ -18,6 +18,7 @@ from jobguard.observe.facts.config import (
     config_since,
     config_value,
 )
+from jobguard.observe.facts.deploys import Deploy, Installed, deploy, find_deploy, installed_versions
 from jobguard.observe.facts.due_runs import job_names
 from jobguard.observe.facts.locks import Holder, Leader, LeaseHolder, Lock, leaders, lock, locks
 from jobguard.observe.facts.other_beats import OtherBeat, other_beats
@@ -34,7 +35,6 @@ from jobguard.observe.facts.runs import (
     runs_beside,
 )
 from jobguard.observe.facts.schedule_changes import Change, schedule_changes
-from jobguard.observe.facts.schedule_version import Deploy, Installed, deploy, find_deploy, installed_versions
 from jobguard.observe.facts.schedules import Schedule, job_id, job_of, schedule, schedules, upcoming_fires
 from jobguard.observe.facts.workers import WorkerAtWork, workers
 from jobguard.observe.health.concern import Concern

@@ -27,7 +27,7 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import Compare, TxnResponse
-from jobguard.host.struct_types import study
+from jobguard.host.struct_types import build_decoders
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, decode_known, encode
 from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
@@ -77,7 +77,7 @@ class Completed(Record, frozen=True, kw_only=True):
     result: str | None = None  # as in Done
 
 
-study(Turn, Completed)
+build_decoders(Turn, Completed)
 
 
 @dataclass(frozen=True, slots=True)

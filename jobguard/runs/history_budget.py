@@ -11,7 +11,7 @@ import msgspec
 
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue, TxnResponse
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.job_summary import Summarised
 from jobguard.runs.keys import Keys
 from jobguard.runs.once import OnceJob
@@ -90,4 +90,4 @@ def needed(keys: Keys, job: str) -> Transaction[Needed]:
     return Transaction((), tuple(map(get_op, asked)), (), read)
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

@@ -13,7 +13,7 @@ import msgspec
 
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest, int64
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record
 from jobguard.runs.records.run import NOT_STARTED, Done, Verdict
@@ -207,4 +207,4 @@ def usual(took: Sequence[float]) -> float | None:
     return sorted(took)[len(took) // 2] if took else None
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

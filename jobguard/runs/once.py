@@ -30,7 +30,7 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.jobs.times import FromMidnight, times_of, upcoming
 from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import Record, encode
@@ -552,4 +552,4 @@ def _waiting(keys: Keys, me: Candidate) -> bytes:
     return keys.key("once-hosts", me.job.job, "waiting", stamp(me.nominal), me.nonce)
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

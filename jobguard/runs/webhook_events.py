@@ -5,7 +5,7 @@ from datetime import datetime
 
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.jobs.about import NOTHING, About
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, encode
@@ -53,4 +53,4 @@ def tell(keys: Keys, events: Sequence[JobEvent]) -> tuple[RequestOp, ...]:
     )
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

@@ -11,7 +11,7 @@ import redis
 from celery import _state
 
 from jobguard.celery.beat.campaign import Campaign
-from jobguard.celery.task.worker_directory import WorkerDirectory
+from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.shared import Shared

@@ -13,7 +13,7 @@ from jobguard.celery.beat.entries import Job
 from jobguard.celery.beat.install_definitions import Definitions
 from jobguard.celery.beat.plan_and_publish import Leader, Sent
 from jobguard.celery.beat.recover_runs import Upkeep
-from jobguard.celery.task.worker_directory import WorkerLease
+from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.worker.shared import Shared
 from jobguard.client import Client
 from jobguard.jobs.policy import policy_of

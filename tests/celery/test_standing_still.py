@@ -11,7 +11,7 @@ from celery.app.task import Context
 
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.task.call_limit_queue import Call
-from jobguard.celery.task.worker_directory import LeaseFile, WorkerDirectory, WorkerLease
+from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory, WorkerLease
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import advertisement

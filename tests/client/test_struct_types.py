@@ -13,7 +13,7 @@ from tests.test_architecture import MODULES, within
 
 AT_ONCE = """
 import sys, threading, types, msgspec
-from jobguard.host.struct_types import study, structs_in
+from jobguard.host.struct_types import build_decoders, structs_in
 
 sys.setswitchinterval(1e-6)
 code = '''
@@ -40,7 +40,7 @@ for n in range(300):
 
 
 def test_types_that_are_studied_first_can_be_decoded_by_many_threads() -> None:
-    program = AT_ONCE.replace("STUDY", "study(kind)")
+    program = AT_ONCE.replace("STUDY", "build_decoders(kind)")
     subprocess.run([sys.executable, "-X", "faulthandler", "-c", program], check=True, timeout=120)
 
 
@@ -57,16 +57,16 @@ def decoded(module: str) -> Iterator[type]:
 
 
 def holds_others(kind: type[msgspec.Struct]) -> bool:
-    """Whether msgspec has to study other types for this one. Only then do other threads run meanwhile."""
+    """Whether msgspec has to analyse other types for this one. Only then do other threads run meanwhile."""
     return any("Type(cls=" in repr(field.type) for field in msgspec.inspect.type_info(kind).fields)  # type: ignore[attr-defined]
 
 
 def test_all_that_is_decoded_is_studied_on_import() -> None:
     unstudied = {
-        f"{module} decodes {kind.__name__}, which {kind.__module__} does not study"
+        f"{module} decodes {kind.__name__}, which {kind.__module__} does not pass to build_decoders"
         for module in MODULES
         if within(module, "jobguard") or within(module, "jobguard_webui")
         for kind in decoded(module)
-        if holds_others(kind) and "study(" not in MODULES[kind.__module__].read_text()
+        if holds_others(kind) and "build_decoders(" not in MODULES[kind.__module__].read_text()
     }
     assert not unstudied, "\n".join(unstudied)

@@ -14,7 +14,7 @@ from threading import Event, Thread
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.send_as_leader import LeadershipEnded
+from jobguard.celery.beat.leader_transactions import LeadershipEnded
 from jobguard.client import Client
 from jobguard.errors import START_OR_ASK, JobguardError, NotHolder, Unavailable, WrongCluster
 from jobguard.host.beat_pulse import STALLED_S

@@ -17,7 +17,7 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.beat.check_namespace import NAMELESS, Project, replaces_all
 from jobguard.celery.beat.entries import Job, planned_times, stored_job
-from jobguard.celery.beat.send_as_leader import LONG_AGO, NamespaceTaken, Stale, send, send_all
+from jobguard.celery.beat.leader_transactions import LONG_AGO, NamespaceTaken, Stale, send, send_all
 from jobguard.client import Client
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue

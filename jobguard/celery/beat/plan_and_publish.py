@@ -28,7 +28,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.backlog import joins_backlog, keeps_backlog
 from jobguard.celery.beat.entries import Job, occurrence_text
 from jobguard.celery.beat.install_definitions import Definitions, Installation
-from jobguard.celery.beat.send_as_leader import AFTER_FAILURE, LONG_AGO, Stale, isolated, send, send_all
+from jobguard.celery.beat.leader_transactions import AFTER_FAILURE, LONG_AGO, Stale, isolated, send, send_all
 from jobguard.client import Client
 from jobguard.errors import ServerError
 from jobguard.jobs.polled import Polled

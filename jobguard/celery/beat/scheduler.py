@@ -42,10 +42,10 @@ from jobguard.celery.beat.heartbeat import Heartbeat
 from jobguard.celery.beat.ignored_settings import check, without_effect
 from jobguard.celery.beat.install_definitions import Definitions
 from jobguard.celery.beat.keep_budget import BudgetKeeper
+from jobguard.celery.beat.leader_transactions import LeadershipEnded, NamespaceTaken, Stale, isolated
 from jobguard.celery.beat.overdue_log import Standby
 from jobguard.celery.beat.plan_and_publish import Leader, OwnMessage, Sent
 from jobguard.celery.beat.recover_runs import Upkeep
-from jobguard.celery.beat.send_as_leader import LeadershipEnded, NamespaceTaken, Stale, isolated
 from jobguard.celery.beat.send_without_store import OfflineSender
 from jobguard.celery.beat.sent_queues import SentQueues
 from jobguard.celery.beat.summarise_jobs import Summaries

@@ -10,7 +10,7 @@ from jobguard.client import Client
 from jobguard.doctor import Finding, named, passed, warned
 from jobguard.jobs.policy import DEFAULTS, Policy
 from jobguard.jobs.times import At
-from jobguard.observe.facts.schedule_version import Deploy, find_deploy
+from jobguard.observe.facts.deploys import Deploy, find_deploy
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, decode_known
 from jobguard.runs.records.run import Done, Verdict

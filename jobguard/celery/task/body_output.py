@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from jobguard.celery.current import within
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.worker_directory import WorkerDirectory
+from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.host.mapped_file import MappedRecord
 from jobguard.runs.masking import error_text, kept_text, value_text
 from jobguard.runs.records.run import Attempt, Verdict

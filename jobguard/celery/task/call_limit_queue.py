@@ -21,7 +21,7 @@ from jobguard.celery.task import saved_results
 from jobguard.celery.task.call_limit_option import TurnOption
 from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.pool_process import HOST, PoolProcess
-from jobguard.celery.task.worker_directory import Activity, WorkerLease
+from jobguard.celery.task.shared_files import Activity, WorkerLease
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Skipped, Unavailable
 from jobguard.lock_queue import RECORD_TURN_S, SHORT_WAIT_S, wait_in_queue
 from jobguard.runs import call_limits

@@ -19,8 +19,8 @@ from jobguard.celery.task.message_fate import Callers, Event
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import reject, reject_other_namespace
 from jobguard.celery.task.run_without_store import UnguardedRun
+from jobguard.celery.task.shared_files import Activity, WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
-from jobguard.celery.task.worker_directory import Activity, WorkerLease
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue

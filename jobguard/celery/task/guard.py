@@ -35,8 +35,8 @@ from jobguard.celery.task.notes import noted, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import replay
 from jobguard.celery.task.run_without_store import UnguardedRun
+from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory
 from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted
-from jobguard.celery.task.worker_directory import ActivityReport, WorkerDirectory
 from jobguard.errors import JobguardError, LockLost, NotGuarded
 from jobguard.etcd.txn import get_prefix_op
 from jobguard.host.boot_clock import boottime

@@ -6,8 +6,8 @@ from datetime import datetime
 
 from celery.app.task import Context
 
+from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
-from jobguard.celery.task.worker_directory import WorkerLease
 
 
 @dataclass(slots=True)

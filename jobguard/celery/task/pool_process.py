@@ -22,8 +22,8 @@ from celery import signals
 from celery.utils.log import get_logger
 
 from jobguard.celery.task import stopping
+from jobguard.celery.task.shared_files import Activity, ActivityReport, WorkerDirectory, WorkerLease
 from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted, StoppableBody, Watchdog
-from jobguard.celery.task.worker_directory import Activity, ActivityReport, WorkerDirectory, WorkerLease
 from jobguard.client import Client
 from jobguard.errors import JobguardError, LeaseNotFound, LockLost, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd import wire

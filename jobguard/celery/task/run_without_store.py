@@ -19,7 +19,7 @@ from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Event
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.worker_directory import Activity
+from jobguard.celery.task.shared_files import Activity
 from jobguard.errors import Unavailable
 from jobguard.progress import last_success
 from jobguard.runs.checkpoints import Position

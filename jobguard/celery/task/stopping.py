@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
-from jobguard.celery.task.worker_directory import LeaseFile, WorkerLease
+from jobguard.celery.task.shared_files import LeaseFile, WorkerLease
 from jobguard.host.boot_clock import boottime
 
 RESEND_S = 0.25

@@ -1,7 +1,7 @@
 """Find the stack of a body that runs in this worker, in whichever pool, for an operator who asks."""
 
 from jobguard.celery.task.body_stack import stack_here
-from jobguard.celery.task.worker_directory import WorkerDirectory
+from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.host.stacks import Call, read_stack
 
 

@@ -13,7 +13,7 @@ from celery.app.trace import build_tracer
 from jobguard.celery import compat
 from jobguard.celery.startup_errors import in_one_sentence
 from jobguard.celery.task.guard import Guard
-from jobguard.celery.task.worker_directory import WorkerDirectory
+from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.revoked_messages import on_revoked

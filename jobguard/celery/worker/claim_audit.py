@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from celery.utils.log import get_logger
 
 from jobguard.celery.task.guard import abandoning
-from jobguard.celery.task.worker_directory import ActivityReport
+from jobguard.celery.task.shared_files import ActivityReport
 from jobguard.celery.worker.shared import Shared
 from jobguard.etcd.txn import compare_present, delete_op
 from jobguard.runs.call_limits import KEY_OF_RUN

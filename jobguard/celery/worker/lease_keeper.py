@@ -9,8 +9,8 @@ from collections.abc import Iterable
 
 from celery.utils.log import get_logger
 
+from jobguard.celery.task.shared_files import Activity, ActivityReport, WorkerLease
 from jobguard.celery.task.stopping import kill_group
-from jobguard.celery.task.worker_directory import Activity, ActivityReport, WorkerLease
 from jobguard.celery.worker.reaper import is_running
 from jobguard.celery.worker.repeat_store_calls import AGAIN_S, LOOK_S
 from jobguard.celery.worker.shared import Shared

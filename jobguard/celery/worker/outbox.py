@@ -9,7 +9,7 @@ import itertools
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.task.worker_directory import REJECTED_MAX
+from jobguard.celery.task.shared_files import REJECTED_MAX
 from jobguard.celery.worker.repeat_store_calls import LOOK_S
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError, ServerError

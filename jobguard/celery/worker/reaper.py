@@ -25,8 +25,8 @@ from jobguard.celery.task.guard import abandoning, verdict_of
 from jobguard.celery.task.message_fate import Death
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.task.run_without_store import UNGUARDED
+from jobguard.celery.task.shared_files import Activity, ActivityReport
 from jobguard.celery.task.stopping import kill_group
-from jobguard.celery.task.worker_directory import Activity, ActivityReport
 from jobguard.celery.worker import claim_audit
 from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
 from jobguard.celery.worker.outbox import Outbox

@@ -20,7 +20,7 @@ from celery.worker.control import Panel, inspect_command
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import GUARDED
 from jobguard.celery.protocols import Request
-from jobguard.host.struct_types import study
+from jobguard.host.struct_types import build_decoders
 from jobguard.runs.records.schedule import Identity
 
 RECEIVED = "jobguard_received"
@@ -85,7 +85,7 @@ class Serves(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     cluster: str = ""  # the store's, as records name it
 
 
-study(Serves)
+build_decoders(Serves)
 
 
 class _ServesAttribute:

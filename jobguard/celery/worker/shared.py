@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import TypeVar
 
-from jobguard.celery.task.worker_directory import ActivityReport, WorkerDirectory, WorkerLease
+from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory, WorkerLease
 from jobguard.celery.worker.repeat_store_calls import BackgroundWork
 from jobguard.client import Client
 from jobguard.runs.keys import Keys

@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.records.encoding import Record
 
 NOTIFY, WEBHOOK = "jobguard-notify", "jobguard-webhook"
@@ -74,4 +74,4 @@ class Acknowledgement(Record, frozen=True, kw_only=True):
     jobs: list[str] = []
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

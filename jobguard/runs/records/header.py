@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Occurrence, moment, task_id
 from jobguard.runs.records.encoding import Record
 
@@ -64,4 +64,4 @@ def read_header(value: object) -> Header | None:
     return read
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

@@ -3,7 +3,7 @@
 from datetime import datetime
 from typing import Literal
 
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.records.encoding import Record
 
 Role = Literal["viewer", "operator", "admin"]
@@ -52,4 +52,4 @@ class RefusedConfig(Record, frozen=True, kw_only=True):
     since: datetime
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any
 
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record
 
@@ -220,4 +220,4 @@ class Done(Record, frozen=True, kw_only=True):
         return None
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

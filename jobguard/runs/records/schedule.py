@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.jobs.about import NOTHING, READERS, About
 from jobguard.runs.records.encoding import Record
 
@@ -161,4 +161,4 @@ class Cursor(Record, frozen=True, kw_only=True):
     not_due_at: datetime | None = None  # a polled schedule was not due from `nominal` until then
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

@@ -5,7 +5,7 @@ Both are attached to a short lease of the operator's, so neither stays in the st
 
 import msgspec
 
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.records.encoding import Record
 
 
@@ -30,4 +30,4 @@ class StackAnswer(Record, frozen=True, kw_only=True):
     frames: tuple[StackFrame, ...] = ()  # the most recent call last; none if the stack could not be read
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

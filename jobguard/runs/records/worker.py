@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from jobguard.host.struct_types import structs_in, study
+from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import Record
 
@@ -105,4 +105,4 @@ def call_digest(args: Any, kwargs: Any) -> str:
     return hashlib.sha256(said).hexdigest()[:16]
 
 
-study(*structs_in(globals()))
+build_decoders(*structs_in(globals()))

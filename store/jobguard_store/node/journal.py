@@ -24,8 +24,8 @@ from jobguard_store.machine.results import ChangeEvent, Rows
 from jobguard_store.node.writer import DISK_FULL_RETRY_S, QueuedBatch, Writer
 from jobguard_store.raft.messages import HardState, Message, Ready, Snapshot
 from jobguard_store.storage.database import Database, Identity
+from jobguard_store.storage.disk_identity import Life
 from jobguard_store.storage.file_errors import DiskFull
-from jobguard_store.storage.member_disks import Life
 from jobguard_store.storage.snapshot import Staged
 from jobguard_store.storage.write_batch import Batch
 

@@ -27,20 +27,20 @@ from jobguard_store.raft.configuration import Configuration
 from jobguard_store.raft.messages import Entry, EntryId, EntryKind, HardState, Snapshot
 from jobguard_store.storage import (
     auth,
+    disk_identity,
     hashkv,
     history,
     index_by_key,
     machine_state,
-    member_disks,
     meta,
     open_sqlite,
     raft_log,
     snapshot,
 )
+from jobguard_store.storage.disk_identity import Life
 from jobguard_store.storage.file_errors import LOCKED, Damage, DiskFull, Locked, Newer, explained, sqlite_code
 from jobguard_store.storage.hashkv import Hash
 from jobguard_store.storage.history import Changes
-from jobguard_store.storage.member_disks import Life
 from jobguard_store.storage.meta import Meta, from_hex, to_hex
 from jobguard_store.storage.read_wal_file import WalLength
 from jobguard_store.storage.snapshot import Cut, Staged
@@ -218,7 +218,7 @@ class Database:
         So this node notices if that member later comes back without its data.
         """
         with self._committing():
-            member_disks.remember(self._writer, member, life)
+            disk_identity.remember(self._writer, member, life)
 
     def expel(self, reason: str) -> None:
         """Store why this node was expelled, so that it never starts again. Raises DiskFull."""
@@ -336,7 +336,7 @@ class Database:
         assert row.applied_index >= self._meta.applied_index, "the snapshot is behind our own state"
         assert row.term >= row.base_term, "the snapshot is of a term that we have not entered"
         with self._committing():
-            met = member_disks.load(self._writer)
+            met = disk_identity.load(self._writer)
         snapshot.add_node_rows(staged, row, met)
         path = open_sqlite.generation(self._base_path, open_sqlite.newest_generation(self._base_path) + 1)
         # If the node crashes before this, it starts with its old file, otherwise with the new one. The start
@@ -535,7 +535,7 @@ def _load(tx: Connection, row: Meta) -> Loaded:
         disk=row.disk or 0,
         boot=row.boot,
         expelled=row.expelled,
-        lives=member_disks.load(tx),
+        lives=disk_identity.load(tx),
         hard_state=HardState(term=row.term, voted_for=from_hex(row.voted_for)),
         base=base,
         configuration=_configuration(row),

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from jobguard.celery.beat.campaign import IDLE_LIMIT_S, Campaign
-from jobguard.celery.beat.send_as_leader import LeadershipEnded
+from jobguard.celery.beat.leader_transactions import LeadershipEnded
 from jobguard.client import Client
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings

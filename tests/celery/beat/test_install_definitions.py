@@ -10,8 +10,8 @@ from celery.schedules import crontab
 
 from jobguard import schedules
 from jobguard.celery.beat.entries import PlainMessage
+from jobguard.celery.beat.leader_transactions import Stale
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.beat.send_as_leader import Stale
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.host.boot_clock import boottime

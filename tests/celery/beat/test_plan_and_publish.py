@@ -11,9 +11,9 @@ import pytest
 from jobguard import observe, schedules
 from jobguard.celery.beat import install_definitions
 from jobguard.celery.beat.entries import Job, PlainMessage
+from jobguard.celery.beat.leader_transactions import LeadershipEnded, Stale
 from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.recover_runs import Upkeep
-from jobguard.celery.beat.send_as_leader import LeadershipEnded, Stale
 from jobguard.celery.beat.summarise_jobs import Summaries
 from jobguard.celery.beat.trim_history import HistoryLimits, HistoryTrimmer
 from jobguard.celery.worker.reaper import lose_unstarted

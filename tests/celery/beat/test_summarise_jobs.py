@@ -7,7 +7,7 @@ import pytest
 
 from jobguard import schedules
 from jobguard.celery.beat import summarise_jobs
-from jobguard.celery.beat.send_as_leader import Stale
+from jobguard.celery.beat.leader_transactions import Stale
 from jobguard.celery.beat.summarise_jobs import Summaries
 from jobguard.errors import ServerError
 from jobguard.etcd.txn import put_op

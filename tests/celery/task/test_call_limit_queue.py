@@ -20,7 +20,7 @@ from jobguard.celery.task import call_limit_queue
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.call_limit_queue import Call, HeldKey
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.worker_directory import WorkerDirectory, WorkerLease
+from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
 from jobguard.client import Client
 from jobguard.errors import Skipped, Unavailable
 from jobguard.etcd import wire

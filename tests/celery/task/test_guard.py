@@ -19,7 +19,7 @@ from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import _running_instead
-from jobguard.celery.task.worker_directory import Activity, WorkerLease
+from jobguard.celery.task.shared_files import Activity, WorkerLease
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import LockLost, Unavailable

@@ -33,8 +33,8 @@ from jobguard.celery.task.guard import ClaimedRun, Guard, after_delivery
 from jobguard.celery.task.message_fate import Action, Death, Event
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.run_without_store import UnguardedRun
+from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
-from jobguard.celery.task.worker_directory import WorkerLease
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.errors import OutcomeUnknown, Unavailable

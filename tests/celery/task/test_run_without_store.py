@@ -24,7 +24,7 @@ from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.notes import Notes, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.run_without_store import UnguardedRun
-from jobguard.celery.task.worker_directory import WorkerDirectory, WorkerLease
+from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
 from jobguard.errors import Unavailable
 from jobguard.host.boot_clock import boottime
 from jobguard.jobs.policy import policy_of

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from jobguard.celery.task import stopping
+from jobguard.celery.task.shared_files import LeaseFile, WorkerLease
 from jobguard.celery.task.stopping import RunAborted, StoppableBody, Stopper, without_soft_limit
-from jobguard.celery.task.worker_directory import LeaseFile, WorkerLease
 from jobguard.host.boot_clock import boottime
 from tests.harness.stopwatch import Stopwatch
 

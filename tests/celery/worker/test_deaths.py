@@ -15,7 +15,7 @@ import pytest
 from celery import Celery
 from sqlalchemy import create_engine, text
 
-from jobguard.celery.task.worker_directory import LeaseFile, WorkerDirectory
+from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory
 from jobguard.client import Client
 from jobguard.fencing.sqlalchemy import advance, create_guards
 from jobguard.host.boot_clock import boottime

@@ -26,7 +26,7 @@ from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.message_fate import Death
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.worker_directory import (
+from jobguard.celery.task.shared_files import (
     Activity,
     ActivityReport,
     ReportFile,

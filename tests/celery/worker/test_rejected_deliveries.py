@@ -13,7 +13,7 @@ from jobguard import Client, observe
 from jobguard.celery.task import rejected, resend
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.worker_directory import REJECTED_MAX, WorkerDirectory
+from jobguard.celery.task.shared_files import REJECTED_MAX, WorkerDirectory
 from jobguard.celery.worker.outbox import Outbox
 from jobguard.observe import Refusal
 from jobguard.runs.claims import Rejected, RejectionReason

@@ -22,7 +22,7 @@ from celery.worker.request import Request
 from jobguard.celery.install import install
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.notes import notes_of
-from jobguard.celery.task.worker_directory import WorkerDirectory
+from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.celery.worker.boot import GuardTasks
 from jobguard.celery.worker.request import GuardedRequest
 from jobguard.runs.records.header import HEADER

@@ -9,7 +9,7 @@ from billiard import einfo
 from celery.utils.collections import ConfigurationView
 from kombu.utils.objects import cached_property
 
-from jobguard.celery.task import body_stack, worker_directory
+from jobguard.celery.task import body_stack, shared_files
 from jobguard.etcd import wire
 from jobguard.host import group_kill
 from jobguard.observe.facts import schedules
@@ -31,7 +31,7 @@ def install() -> None:
         setattr(Keys, name, cache(getattr(Keys, name)))
     # Workers look at the same few files several times a second. No process id comes twice here.
     Path.__truediv__ = cache(Path.__truediv__)
-    worker_directory.ReportFile = cache(worker_directory.ReportFile)
+    shared_files.ReportFile = cache(shared_files.ReportFile)
     # Operators list the jobs to choose one, and look neither at its next time nor at its words.
     schedules._due_next, schedules._words = (lambda *_: None), (lambda *_: "")
     # It would act on a real process group, and simulated bodies start no programs.

@@ -16,7 +16,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from jobguard.celery.task.worker_directory import LeaseFile, ReportFile
+from jobguard.celery.task.shared_files import LeaseFile, ReportFile
 from jobguard.etcd import wire
 from tests.simulation.fleet import broker, pool, standard_library, store
 from tests.simulation.fleet.records import kind_of

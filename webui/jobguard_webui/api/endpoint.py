@@ -21,7 +21,7 @@ from flask import Response, request
 from werkzeug.exceptions import BadRequest, PreconditionRequired
 
 from jobguard.errors import JobguardError
-from jobguard.host.struct_types import study
+from jobguard.host.struct_types import build_decoders
 from jobguard.nested_json import TOO_DEEP
 from jobguard_webui.api.responses import json_response
 from jobguard_webui.api.wrong_values import explained
@@ -160,7 +160,7 @@ def operation(
             raises=raises,
         )
         if found.body_parameter:
-            study(found.types[found.body_parameter])
+            build_decoders(found.types[found.body_parameter])
 
         @functools.wraps(view)
         def run(**path: Any) -> Response:

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from jobguard.celery.task import worker_directory
-from jobguard.celery.task.worker_directory import (
+from jobguard.celery.task import shared_files
+from jobguard.celery.task.shared_files import (
     ENVIRONMENT,
     Activity,
     LeaseFile,
@@ -33,7 +33,7 @@ def test_another_process_reads_what_was_written(directory: WorkerDirectory) -> N
     """It finds the directory by the environment, as a spawned process does."""
     directory.lease_file().write(WorkerLease(7, 12.5, 3.0))
     program = (
-        "from jobguard.celery.task.worker_directory import WorkerDirectory as W; d = W.announced();"
+        "from jobguard.celery.task.shared_files import WorkerDirectory as W; d = W.announced();"
         "print(d.lease_file().read(), d.main_pid); d.new_report_file().write(1, 'nonce', 7)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
@@ -92,7 +92,7 @@ def test_a_process_whose_report_cannot_be_read_is_not_taken_for_gone(
     def too_many(_: Path) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(worker_directory, "ReportFile", too_many)
+    monkeypatch.setattr(shared_files, "ReportFile", too_many)
     with pytest.raises(OSError, match="Too many open files"):
         directory.reports()
 
@@ -108,8 +108,8 @@ def test_a_transaction_left_to_the_main_process_is_whole_or_not_there(directory:
 def test_directories_of_killed_workers_are_removed(
     tmp_path: Path, directory: WorkerDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker_directory, "_ABANDONED_AFTER_S", 0.0)
-    program = "from jobguard.celery.task import worker_directory as w; print(w.WorkerDirectory.make().path)"
+    monkeypatch.setattr(shared_files, "_ABANDONED_AFTER_S", 0.0)
+    program = "from jobguard.celery.task import shared_files as w; print(w.WorkerDirectory.make().path)"
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     killed = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True)
     abandoned = Path(killed.stdout.strip())
