@@ -28,7 +28,7 @@ class Wait:
         self._stop: Callable[[], object] = lambda: None
 
     def stop_with(self, stop: Callable[[], object]) -> None:
-        """Have `cancel` call `stop` from now on, which must make the waiting thread go on."""
+        """Have `cancel` call `stop` from now on, which must make the waiting thread continue."""
         # `cancel` sets its flag and then reads `_stop`, while this does the opposite. So at least one of them
         # sees the other.
         self._stop = stop

@@ -184,7 +184,7 @@ class Client(EtcdClient):
         As a `with` block it raises Skipped where there is nothing to do.
 
         The times are `cron` or `every` (5m, 1h, 1d or a timedelta), in `zone`, or else in the host's time
-        zone. They name the planned run that a call belongs to. If the run before still goes on, this one is
+        zone. They name the planned run that a call belongs to. If the previous run has not ended, this one is
         skipped; with `wait` it waits for its turn. With `stand_by` False, the other hosts do not wait. A run
         that fails is tried `tries` times in all.
         """

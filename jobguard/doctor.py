@@ -145,7 +145,7 @@ def check_store(client: Client) -> Iterator[Finding]:
 def _connection_error(node: Client) -> str:
     """Return why a node does not answer; empty if it does."""
     try:
-        # If a node refuses connections, this fails at once. `ping` would go on trying until its timeout.
+        # If a node refuses connections, this fails at once. `ping` would keep trying until its timeout.
         node.endpoints.nodes[0].dial(time.monotonic() + _PATIENCE_S).close()
     except NotConnected as error:
         return str(error)

@@ -62,7 +62,7 @@ KINDS: tuple[tuple[type[JobguardError], ProblemKind], ...] = tuple(
         DeployChanged: ProblemKind("schedule-changed", 412, "The schedule has changed", 4, _LOOK_FIRST),
         ValueChanged: ProblemKind("value-changed", 412, "The value has changed", 4, _LOOK_FIRST),
         ScheduleExists: ProblemKind("schedule-exists", 409, "The name is taken", 4),
-        OlderSchedule: ProblemKind("older-schedule", 409, "A newer schedule is in force", 4),
+        OlderSchedule: ProblemKind("older-schedule", 409, "A newer schedule is active", 4),
         NotConfirmed: ProblemKind("not-confirmed", 409, "Another number than was confirmed", 4),
         KeyReused: ProblemKind("key-reused", 422, "The key was used for another request", 4),
         BadCursor: ProblemKind("bad-cursor", 400, "Bad cursor", 2),

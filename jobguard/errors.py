@@ -59,7 +59,7 @@ class LeaseExists(ServerError):
 class Compacted(ServerError):
     """The store has compacted its history, and no longer has the revision that was asked for.
 
-    To go on, read the keys again, and watch from the answer's revision + 1.
+    To continue, read the keys again, and watch from the answer's revision + 1.
     """
 
     def __init__(self, compact_revision: int = 0) -> None:

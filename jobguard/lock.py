@@ -69,7 +69,7 @@ def refuse_endless_wait(
         if where == here and same_queue and (place is held or place.is_in_queue):
             raise RuntimeError(
                 f"{kind} {name!r} is held by a `with` block around this one, so this thread would wait for "
-                f"itself for ever: enter it once, or set a timeout"
+                f"itself forever: enter it once, or set a timeout"
             )
 
 
@@ -123,8 +123,8 @@ def take_place(
 class Lock(Block):
     """A lock like threading.Lock that works across hosts, and also between threads that share it.
 
-    `with lock:` raises NotAcquired if the lock was not free within `timeout` seconds; by default it waits for
-    ever. At the end of the block it raises LockLost if the lock was lost meanwhile.
+    `with lock:` raises NotAcquired if the lock was not free within `timeout` seconds; by default it waits
+    forever. At the end of the block it raises LockLost if the lock was lost meanwhile.
 
     >>> lock = client.lock("reports")
     >>> if lock.acquire(timeout=0):  # only if it is free
@@ -212,7 +212,7 @@ class Lock(Block):
         leave_block(place)
         try:
             left = place.leave()
-        except BaseException:  # also one that a signal handler raises, or the lease would be renewed for ever
+        except BaseException:  # also one that a signal handler raises, or the lease would be renewed forever
             place.discard()
             raise
         finally:

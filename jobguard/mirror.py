@@ -1,6 +1,6 @@
 """A live copy of a prefix of the store, as a read-only mapping.
 
-The first read loads the prefix and starts a thread that follows it. A forked child does the same anew. While
+The first read loads the prefix and starts a thread that follows it. A forked child does the same. While
 the store cannot be reached, the mapping keeps its last state. If the store has compacted changes that were
 missed, the prefix is read again, and the callbacks are called for each key that differs.
 

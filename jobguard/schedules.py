@@ -5,9 +5,9 @@
 
 The functions write to the store, where the leading beat finds the change.
 
-A pause has a record of its own beside the job's schedule, so a deploy, which changes the schedule, does not
-end it. The leading beat plans runs in a transaction that fails if this record has changed since the beat read
-it. So no run is planned past a new pause.
+A pause has a record of its own apart from the job's schedule, so a deploy, which changes the schedule, does
+not end it. The leading beat plans runs in a transaction that fails if this record has changed since the beat
+read it. So no run is planned past a new pause.
 
 Invariant: a run that an operator triggers is one more run. It does not change which planned run comes next.
 """
@@ -83,7 +83,7 @@ def pause(
     until: datetime | None = None,
     revision: int | None = None,
 ) -> Control:
-    """Pause a job, for ever or `until` a time. Runs that would be due meanwhile are recorded as skipped.
+    """Pause a job, forever or `until` a time. Runs that would be due meanwhile are recorded as skipped.
 
     Runs that are already planned still start. Another pause is replaced. But if `revision` is given, which is
     the `etag` of the schedule that the caller saw, a pause that is newer raises PauseChanged.

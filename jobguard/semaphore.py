@@ -27,8 +27,8 @@ class Semaphore(Block):
     """A semaphore like threading.Semaphore that works across hosts, for at most `limit` holders at a time.
 
     It fences nothing, so it is for a limit that may be exceeded for a moment, such as that of requests to an
-    API. A holder that was paused for longer than its lease goes on beside the next ones, and no token can
-    tell them apart, because the older holder may be a rightful one. Use a lock to protect data.
+    API. A holder that was paused for longer than its lease keeps running alongside the next ones, and no
+    token can tell them apart, because the older holder may be a rightful one. Use a lock to protect data.
 
     Several threads may hold one object at the same time. Each of them counts. A lock of the same name would
     wait in the same queue, so choose another name.
@@ -104,7 +104,7 @@ class Semaphore(Block):
             raise NotHolder(f"semaphore {self.name!r} is not held by this object") from None
         try:
             left = place.leave()
-        except BaseException:  # also one that a signal handler raises, or the lease would be renewed for ever
+        except BaseException:  # also one that a signal handler raises, or the lease would be renewed forever
             place.discard()
             raise
         if not left:

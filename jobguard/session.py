@@ -94,7 +94,7 @@ class Session:
         return 0.0 if self._closed or self._pid != os.getpid() else self._deadline
 
     def recover_after_elections(self) -> None:
-        """Go on renewing the lease for one more TTL after its deadline. So a state of LOST may change back.
+        """Keep renewing the lease for one more TTL after its deadline. So a state of LOST may change back.
 
         While the store has no leader, no lease expires, and the next leader gives each its full TTL. So the
         lease may outlive an election that takes longer than a TTL. This is only for an owner whose every

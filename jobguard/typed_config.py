@@ -239,7 +239,7 @@ _configs: WeakKeyDictionary[EtcdClient, dict[tuple[str, type[Any]], TypedConfig[
 
 
 def config_of(client: EtcdClient, prefix: str, kind: type[T]) -> TypedConfig[T]:
-    """Return the client's only TypedConfig for these values, so that asking for it anew costs nothing."""
+    """Return the client's only TypedConfig for these values, so that asking for it again costs nothing."""
     struct = get_origin(kind) or kind
     if not isinstance(struct, type) or not issubclass(struct, msgspec.Struct):
         raise ConfigurationError(

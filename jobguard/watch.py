@@ -4,7 +4,7 @@ A watch survives reconnects and failovers. It raises Compacted if the store has 
 not sent yet, or if another cluster answers than before, because that cluster has other revisions.
 
 A dead connection looks like a prefix that does not change. So after `IDLE` seconds without a message the node
-must answer a linearizable read. If it hangs or has lost its quorum, the watch goes on at the next node.
+must answer a linearizable read. If it hangs or has lost its quorum, the watch continues at the next node.
 """
 
 import logging

@@ -6,7 +6,7 @@ metadata:
 spec:
   schedule: "0 4 * * *"           # not 02:00, which Kubernetes skips on the night when the clocks go forward
   timeZone: Europe/Berlin
-  concurrencyPolicy: Allow        # jobguard decides what happens if the run before still goes on
+  concurrencyPolicy: Allow        # jobguard decides what happens if the previous run has not ended
   jobTemplate:
     spec:
       backoffLimit: 2             # if a node dies or is drained, a new pod takes the run over

@@ -1,6 +1,6 @@
-"""Decide which events to tell about the jobs: trouble that is new, and that a job has recovered.
+"""Decide which events to report about the jobs: new problems, and recoveries.
 
-Whether a job is in trouble is decided in `health.job_health`, as for the first page.
+Whether a job is unhealthy is decided in `health.job_health`, as for the first page.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -26,12 +26,12 @@ EVENTS = {
     Verdict.EXPIRED: "missed",
     Verdict.UNCLAIMED: "missed",
 }
-"""The event for each state of a job in trouble. A job that is only slower than last month has none."""
+"""The event for each state of an unhealthy job. A job that is only slower than last month has none."""
 
 AGAIN = timedelta(hours=1)
-"""If a later run has the same trouble, the event comes again, but not sooner than this after the last one.
+"""If a later run has the same problem, the event comes again, but not sooner than this after the last one.
 
-So a job that fails every night is told each night, and one that fails every second is told each hour.
+So a job that fails every night is reported each night, and one that fails every second is reported each hour.
 """
 
 
@@ -50,7 +50,7 @@ def news(
     late_jobs: bool = True,
     acknowledged: Collection[str] = (),
 ) -> Iterator[JobEvent]:
-    """Yield the events that are new since `told`, which has the last event of each job in trouble.
+    """Yield the events that are new since `told`, which has the last event of each unhealthy job.
 
     Without `late_jobs`, nothing is said about jobs that are late at the moment. The event of a job that
     is `acknowledged` is not repeated.

@@ -1,7 +1,7 @@
 """Read APScheduler's triggers in a way on which all processes agree.
 
 Two things differ from process to process. An interval counts from the moment at which it was added, and
-jitter is drawn anew. So an interval gets a common anchor, and a run is known by its time without jitter.
+jitter is drawn again. So an interval gets a common anchor, and a run is known by its time without jitter.
 """
 
 import re

@@ -40,7 +40,7 @@ class WorkerNode:
 
     name: str
     queues: frozenset[str]
-    tasks: frozenset[str] | None = None  # None if it has not told them
+    tasks: frozenset[str] | None = None  # None if it has not reported them
     guards: bool = False
 
     def takes(self, route: Route) -> bool:
@@ -87,8 +87,8 @@ def find_workers(app: Celery, listed: Collection[str], routes: Collection[Route]
     answers = ask(app, "active_queues")
     taken = {node: queue_names(told) for node, told in answers.items()}
     guarding = {*listed, *(node for node, told in answers.items() if any(GUARDED in each for each in told))}
-    # These may guard their tasks, too, because entries expire while the store is away. So ask each of them
-    # that may take one of our messages.
+    # These may guard their tasks, too, because entries expire while the store is unreachable. So ask each of
+    # them that may take one of our messages.
     unlisted = [node for node in sorted(taken.keys() - set(listed)) if None in queues or taken[node] & queues]
     told = ask(app, "registered", unlisted, taskinfoitems=["Request"], builtins=True)
     return [

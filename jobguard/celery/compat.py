@@ -85,15 +85,15 @@ class AsksBeforeRetry:
 
 class ConnectsOnce:
     def _ensure_connected(self: Any) -> Any:
-        """Try only once to reach the broker, so planning goes on. Celery's own beat would wait for it."""
+        """Try only once to reach the broker, so planning continues. Celery's own beat would wait for it."""
         return self.connection.ensure_connection(max_retries=1, interval_start=0, interval_step=0.2)
 
 
 def keep_receivers_in_one_list(signal: Any) -> None:
     """Make a signal keep one list of receivers, so that Celery sees a receiver that is connected later."""
     # Celery's tracer, which runs the tasks, keeps a reference to the list. Before 5.7, the signal makes a new
-    # list when a receiver has been garbage-collected. The tracer would go on with the old list, and miss an
-    # `after_delivery` that is connected later.
+    # list when a receiver has been garbage-collected. The tracer would continue with the old list, and miss
+    # an `after_delivery` that is connected later.
     if "_clear_dead_receivers" in vars(signal):
         return
     clear = signal._clear_dead_receivers

@@ -122,7 +122,7 @@ def current() -> Run:
     thread than the body's.
     """
     run = RUN.get(None)
-    # It does not return None, because code that needs a fencing token must not go on without one.
+    # It does not return None, because code that needs a fencing token must not continue without one.
     if run is None:
         raise NotGuarded(
             "this code is not the body of a scheduled run, so there is no run to return: "

@@ -1,4 +1,4 @@
-"""`jobguard cluster`: show whether the store is well, and choose its leader."""
+"""`jobguard cluster`: show whether the store is healthy, and choose its leader."""
 
 import sys
 
@@ -50,7 +50,7 @@ def _print_cluster(seen: observe.Cluster) -> None:
         )
         for each in seen.members
     ]
-    heads = ("MEMBER", "STATE", "ADDRESS", "VERSION", "TERM", "APPLIED", "LAG", "FILE", "TROUBLE")
+    heads = ("MEMBER", "STATE", "ADDRESS", "VERSION", "TERM", "APPLIED", "LAG", "FILE", "PROBLEM")
     print_table(heads, rows, "No members.")
     if seen.health != "well":
         for step in seen.advice:

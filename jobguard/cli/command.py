@@ -101,7 +101,7 @@ REASON = click.option("--reason", default="", help="Why. The audit log keeps it.
 
 def page_options(limit: int) -> Callable[[Any], Any]:
     def add(function: Any) -> Any:
-        function = click.option("--cursor", help="Go on where the last list ended.")(function)
+        function = click.option("--cursor", help="Continue where the last list ended.")(function)
         return click.option("--limit", type=click.IntRange(1, 500), default=limit, show_default=True)(
             function
         )

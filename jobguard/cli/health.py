@@ -1,4 +1,4 @@
-"""`jobguard health`: tell a probe whether this host's beat is well, even if the store does not answer."""
+"""`jobguard health`: check this host's beat for a liveness probe, even if the store does not answer."""
 
 import sys
 from typing import Literal
@@ -43,8 +43,10 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
 def health(call: Invocation) -> None:
     """Show whether this host's beat leads or follows, and how long ago its last tick was.
 
-    The exit code is 0 if the beat is well, and 6 if the store has no quorum. It is 1 if the beat hangs, does
-    not run, or stands back because another project has its namespace. Restart the beat only for exit code 1.
+    The exit code is 0 if the beat is healthy, and 6 if the store has no quorum. It is 1 if the beat hangs,
+    does not run, or refuses to lead because another project has its namespace. Restart the beat only for exit
+    code
+    1.
     """
     found = _health_of_local_beats(call.client)
     call.answer(found, lambda: click.echo(found.summary))

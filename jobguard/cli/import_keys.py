@@ -25,7 +25,7 @@ def import_keys(call: Invocation, urls: str, prefix: str, overwrite: bool, yes: 
     """Copy the keys of a prefix from another store, such as a real etcd.
 
     The way back is the same command with the addresses exchanged. Both stores get the same certificate and
-    user, unless the URLs name one. Leases do not travel, and neither do the keys that belong to them,
+    user, unless the URLs name one. Leases are not copied, and neither are the keys that belong to them,
     such as locks.
     """
     try:
@@ -50,7 +50,7 @@ def import_keys(call: Invocation, urls: str, prefix: str, overwrite: bool, yes: 
     if not yes and (found.missing or found.differ):
         replacing = ", and --overwrite also those that differ" if found.differ and not overwrite else ""
         click.echo(
-            "Leases and revisions do not travel. So fencing tokens begin anew, and databases that you guard "
+            "Leases and revisions are not copied. So fencing tokens start over, and fenced databases "
             f"reject them until you call `move`.\nNothing was written: --yes copies the keys{replacing}.",
             err=True,
         )

@@ -87,7 +87,7 @@ def _read_timeout(ctx: click.Context, parameter: click.Parameter, text: str | No
     "--ttl",
     type=click.FloatRange(2),
     metavar="SECONDS",
-    help="After how many seconds another host may go on if this one dies. [env: JOBGUARD_SESSION_TTL]",
+    help="Seconds until another host may take over if this one dies. [env: JOBGUARD_SESSION_TTL]",
 )
 @click.option(
     "--if-unavailable",

@@ -139,7 +139,7 @@ def _failure(command: Sequence[str], ended: CommandEnded) -> str:
 
 @contextmanager
 def _patience() -> Iterator[None]:
-    """Say what this process waits for, if the store is away when the command has ended."""
+    """Say what this process waits for, if the store is unreachable when the command has ended."""
     notice = Timer(_SILENT_S, say, ["the command has ended; waiting for the store to write that down"])
     notice.daemon = True
     notice.start()

@@ -271,7 +271,7 @@ def _print_bad_runs(found: BadRuns) -> None:
     print_table(("JOB", "DUE", "VERDICT", "WHY"), rows, "No runs to start again.")
     if found.busy:
         click.echo(
-            f"Left out, because another run goes on or is about to start: {one_line(', '.join(found.busy))}",
+            f"Left out, because another run is active or about to start: {one_line(', '.join(found.busy))}",
             err=True,
         )
     if found.more:

@@ -180,18 +180,18 @@ def _print_moves(moves: Sequence[Move], written: bool) -> None:
 @click.option("--force", is_flag=True, help="Replace a newer version too, to roll back.")
 @REASON
 def install(call: Invocation, version: int | None, force: bool, reason: str) -> None:
-    """Put the schedule of this version of the code in force.
+    """Activate the schedule of this version of the code.
 
     The beats do this by themselves, but they never replace the schedule of a newer version.
     """
     wanted = Settings.current().schedule_version if version is None else version
     deploy = operations.install(call.client, wanted, actor=by_cli(reason), force=force)
-    over = f" Other versions up to {deploy.over} stay out of force." if deploy else ""
+    over = f" Other versions up to {deploy.over} stay inactive." if deploy else ""
     if force and not deploy:  # no beat of the version that was just deployed has led, so nobody knows it
         over = " Nothing had to be replaced. If a newer version's beat still leads, repeat this command."
     call.answer(
         lambda: {"version": wanted, "deploy": observe.find_deploy(call.client)},
-        lambda: click.echo(f"The next beat of version {wanted} that leads puts its schedule in force.{over}"),
+        lambda: click.echo(f"The next beat of version {wanted} that leads activates its schedule.{over}"),
     )
 
 
@@ -211,7 +211,7 @@ def take_over(call: Invocation, app: str, reason: str) -> None:
     identity = operations.take_over(call.client, app, actor=by_cli(reason))
     call.answer(
         {"namespace": call.client.namespace, "app": identity.app},
-        lambda: click.echo(f"The next beat of {app} that leads puts its schedule in force."),
+        lambda: click.echo(f"The next beat of {app} that leads activates its schedule."),
     )
 
 

@@ -13,9 +13,9 @@ _NAMED_MAX = 10
 
 @command(epilog="Example: jobguard status || jobguard status | mail -s 'jobs' ops@example.org")
 def status(call: Invocation) -> None:
-    """Say whether all is well. If not, say what is wrong, why, and what to do.
+    """Show whether everything is healthy. If not, show what is wrong, why, and what to do.
 
-    The exit code is 0 if all is well, 1 if a job or the beats need attention, and 6 if the store does not
+    The exit code is 0 if all is healthy, 1 if a job or the beats need attention, and 6 if the store does not
     answer or accepts no writes.
     """
     found = observe.status(call.client, stale=call.stale)

@@ -25,7 +25,7 @@ STOP_SECONDS = 15.0
 
 
 class DemoError(Exception):
-    """The demonstration cannot go on. The text names the process at fault, and quotes the end of its log."""
+    """The demo cannot continue. The text names the process at fault, and quotes the end of its log."""
 
 
 @dataclass(slots=True)

@@ -192,7 +192,7 @@ class Scenario:
             return next((done for done in verdicts if done.nominal > moment), None)
 
         done = self.until(ran, "a digest to go out")
-        self.say(f"        the digest goes on: {title(done.occurrence)} {done.verdict}")
+        self.say(f"        the digest continues: {title(done.occurrence)} {done.verdict}")
         return done
 
     def half_sent(self) -> tuple[Occurrence, Active] | None:

@@ -2,7 +2,7 @@
 
 urllib3 opens the connection, with its addresses, TLS and socket options. This module writes the requests and
 reads the answers itself. A lock takes two round trips of about a millisecond, and http.client would add more
-than 0.1 ms of CPU to each. Also, a watch must be able to go on reading after a timeout, which http.client's
+than 0.1 ms of CPU to each. Also, a watch must be able to keep reading after a timeout, which http.client's
 buffered reader does not allow.
 
 All deadlines are on the monotonic clock. The process's default socket timeout is never used.
@@ -194,7 +194,7 @@ class Connection:
     def interrupt(self) -> None:
         """Make a read in another thread end at once."""
         try:
-            # SSLSocket's own `shutdown` would end TLS, and the other thread would go on in plain text.
+            # SSLSocket's own `shutdown` would end TLS, and the other thread would continue in plain text.
             sockets.socket.shutdown(self._socket, sockets.SHUT_RDWR)
         except OSError:
             return  # it was already closed
@@ -207,7 +207,7 @@ class Connection:
             # Python would warn of the open socket of a client that was dropped without `close()`.
             self.close()
 
-    # --- reading. Invariant: a TimeoutError leaves the buffer as it was, so the read can go on ---
+    # --- reading. Invariant: a TimeoutError leaves the buffer as it was, so the read can continue ---
 
     def _ask(self, request: bytes, deadline: float) -> _Head:
         left = deadline - time.monotonic()

@@ -9,7 +9,7 @@ from jobguard.etcd.wire import Compare, RequestOp, int64
 
 
 def compare_created(key: str | bytes, revision: int) -> Compare:
-    """Require that the key was created at `revision`, and not deleted or created anew since."""
+    """Require that the key was created at `revision`, and not deleted or recreated since."""
     return Compare(target="CREATE", key=to_bytes(key), create_revision=int64(revision))
 
 

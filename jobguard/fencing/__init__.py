@@ -1,6 +1,6 @@
 """Refuse writes of a lock's former holder in your own database, through SQLAlchemy or Django, or in Redis.
 
-A lock cannot stop a holder that was paused until its lease expired, and then goes on. But the resource can
+A lock cannot stop a holder that was paused until its lease expired, and then continues. But the resource can
 refuse it. A guard in the resource remembers the largest fencing token it has seen, and refuses a smaller one
 in the same transaction as the write.
 
@@ -72,6 +72,6 @@ def stored_cluster(cluster_id: int | str) -> str:
 
 
 def refuse_unguarded(resource: str, token: int) -> None:
-    """Raise Fenced if the token is 0. That is the token of a run that began while the store was away."""
+    """Raise Fenced if the token is 0. A run has that token if it began while the store was unreachable."""
     if not token:
-        raise Fenced(f"{resource!r} is guarded, and this run is not: the store was away when it began")
+        raise Fenced(f"{resource!r} is fenced, and this run has no token: the store was unreachable")

@@ -14,7 +14,7 @@ async def in_own_thread(work: Callable[[], object], cancel: Callable[[], None] =
     """Call `work` in a new thread, and wait until it has returned or raised.
 
     If the caller is cancelled, `cancel` is called, which should make `work` return soon. CancelledError is
-    raised only after that, so `work` never goes on behind the caller's back.
+    raised only after that, so `work` never continues behind the caller's back.
     """
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[BaseException | None] = loop.create_future()

@@ -1,7 +1,7 @@
 """A small file for each beat on this host, with its role and the time at which its loop last ran.
 
-`jobguard health` reads these files, so it can answer while the store is away. The files are memory-mapped, so
-a beat never waits for the disk.
+`jobguard health` reads these files, so it can answer while the store is unreachable. The files are
+memory-mapped, so a beat never waits for the disk.
 
 A beat holds a lock on its file as long as it lives. A process id could not show that a beat lives, because
 containers that share a folder may use the same ids, and the system gives the id of an ended process to

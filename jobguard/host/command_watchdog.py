@@ -28,7 +28,7 @@ PATIENCE_S = 10.0
 """How long a command may take to end after SIGTERM. It gets less if its lease ends before."""
 
 LEFT_BEHIND_S = 2.0
-"""How long what the command has started may go on after it, such as a `tee` that reads its output."""
+"""How long what the command has started may continue after it, such as a `tee` that reads its output."""
 
 LEASE, TIMEOUT = "lease", "timeout"
 """Why a command was stopped."""

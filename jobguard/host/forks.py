@@ -65,7 +65,7 @@ def _in_parent() -> None:
 def _in_child() -> None:
     global _blocks, _changed
     _blocks, _changed = 0, threading.Condition()
-    _log_locks.clear()  # Python has made them anew
+    _log_locks.clear()  # Python has made them again
 
 
 os.register_at_fork(before=_before_fork, after_in_parent=_in_parent, after_in_child=_in_child)

@@ -158,9 +158,9 @@ class LeasedCommand:
     # --- the terminal ---
 
     def _give_terminal(self) -> None:
-        """Let the command go on that was suspended because it uses the terminal, once this process has that.
+        """Resume the command that was suspended because it uses the terminal, once this process has that.
 
-        Ctrl-Z has no effect, because the lease of a suspended command would be renewed for ever.
+        Ctrl-Z has no effect, because the lease of a suspended command would be renewed forever.
         """
         if self._terminal is None:
             self._terminal = os.open("/dev/tty", os.O_RDWR)

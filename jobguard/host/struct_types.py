@@ -1,8 +1,8 @@
-"""Let msgspec study the types that threads will decode.
+"""Build msgspec's decoders for the types that threads will decode.
 
-msgspec studies a type when a decoder first needs it. Meanwhile it runs Python code, and so other threads.
+msgspec analyses a type when a decoder first needs it. Meanwhile it runs Python code, and so other threads.
 One that decodes the same type then crashes the interpreter (seen with msgspec 0.20 to 0.22). So a module
-whose Structs are decoded studies them while it is imported, when nobody decodes them yet.
+whose Structs are decoded builds their decoders while it is imported, when nobody decodes them yet.
 """
 
 import os
@@ -17,7 +17,7 @@ os.register_at_fork(before=_alone.acquire, after_in_parent=_alone.release, after
 
 
 def build_decoders(*kinds: type) -> None:
-    """Have msgspec study these types, before any thread decodes them."""
+    """Build the decoders of these types, before any thread decodes them."""
     with _alone:
         for kind in kinds:
             msgspec.json.Decoder(kind)

@@ -1,4 +1,4 @@
-"""Start threads that also run beside gevent's greenlets, and log from them.
+"""Start threads that also run alongside gevent's greenlets, and log from them.
 
 Under gevent a task body that computes lets no other greenlet run. A lease must be renewed meanwhile, so its
 renewals need a real thread.

@@ -21,7 +21,7 @@ from jobguard.jobs.time_zones import zone_called
 from jobguard.jobs.window import in_utc
 
 DEFAULTS = "*"
-_CATCH_UP_MAX = 50  # one transaction of the store carries so many, with the missed ones beside them
+_CATCH_UP_MAX = 50  # one transaction of the store carries so many, with the missed ones
 _SPREAD_MAX_S = 86400
 _SECONDS_MAX = 36525 * 86400.0  # any date of today plus this is still a date that Python knows
 
@@ -100,7 +100,7 @@ class Policy:
     """How many lost attempts are followed by a rerun. None: 3 if the task may repeat or resume, else 0."""
 
     overlap: str = _policy("skip", _one_of("skip", "queue-one", "allow"))
-    """What happens to a run that is due while the run before it is still going on."""
+    """What happens to a run that is due while the previous run is still in progress."""
 
     catch_up: int = _policy(1, _catch_up)
     """How many of the runs that were due while no beat led are started: none, the last one, or the last n."""

@@ -25,7 +25,7 @@ from jobguard.jobs.window import ALWAYS, Window
 _SECOND, _MICROSECOND = timedelta(seconds=1), timedelta(microseconds=1)
 _LOOKS = 5000  # questions about the past in a row without a nominal time; after these, ask about the present
 _LOOKS_IN_ALL = 100_000  # questions that a beat may need if none led for weeks; they take some seconds
-_REMEMBERED = 10_000  # nominal times, for a beat that goes on while the store is away
+_REMEMBERED = 10_000  # nominal times, for a beat that continues while the store is unreachable
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
 

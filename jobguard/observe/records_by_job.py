@@ -1,7 +1,7 @@
 """Read one record of each job again and again, at the cost of what has changed since the last time.
 
 Each reading asks only for the records that are newer than the last one, and how many records there are. If
-there are fewer than are known, some were deleted, and all are read anew, page by page.
+there are fewer than are known, some were deleted, and all are read again, page by page.
 """
 
 from collections.abc import Sequence

@@ -19,7 +19,7 @@ _made: ContextVar[int] = ContextVar("changes made", default=0)
 
 
 def begin_request() -> None:
-    """Count the changes of this thread anew. Servers and commands call this for each request."""
+    """Reset the count of this thread's changes. Servers and commands call this for each request."""
     _made.set(0)
 
 

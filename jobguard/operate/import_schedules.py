@@ -119,7 +119,7 @@ def _new_record(client: Client, old: OldSchedule, stored: _Stored, actor: Actor)
     if not stored.is_as_imported or (stored.has_seen(old) and stored.cursor):
         return None
     record = preview_change(client, old.job, old.definition, actor=actor).after
-    if not stored.cursor and old.last_run_at:  # the old beat may have gone on after the last import
+    if not stored.cursor and old.last_run_at:  # the old beat may have kept running after the last import
         record = msgspec.structs.replace(record, since=old.last_run_at)
     same = stored.has_seen(old) and decode(stored.schedule.value, StoredSchedule).says_the_same(record)
     return None if same else record

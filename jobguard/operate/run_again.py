@@ -37,7 +37,7 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """Which of the jobs in trouble are meant. What is not given does not matter."""
+    """Which of the unhealthy jobs are meant. What is not given does not matter."""
 
     job: str = ""
     containing: str = ""  # in the name of the job
@@ -73,7 +73,7 @@ class BadRuns(msgspec.Struct, frozen=True, kw_only=True):
     """The `count` runs that would start again, by the names of their jobs.
 
     `more` of them have to wait for the next request. `busy` names jobs that are left out, because another run
-    of them goes on or is about to start.
+    of them is running or is about to start.
     """
 
     count: int

@@ -1,4 +1,4 @@
-"""Add, change and remove schedules at run time, and choose which version's schedule is in force.
+"""Add, change and remove schedules at run time, and choose which version's schedule is active.
 
 A schedule made at run time and a beat entry cannot have the same name, because they would have the same key.
 The first one keeps the name, and the second one is rejected with an error.
@@ -61,7 +61,7 @@ class DeployChanged(JobguardError):
     """Another version's schedule came into force after the caller had looked, so nothing was written."""
 
     def __init__(self, now: observe.Deploy) -> None:
-        super().__init__(f"version {now.version} is in force now, by {now.by}")
+        super().__init__(f"version {now.version} is active now, installed by {now.by}")
         self.now = now
 
 
@@ -73,7 +73,7 @@ class Draft(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OlderSchedule(JobguardError):
-    """A newer version's schedule is in force, and the caller did not force its replacement."""
+    """A newer version's schedule is active, and the caller did not force its replacement."""
 
 
 def add(client: Client, job: str, definition: Definition, *, actor: Actor) -> observe.Schedule:
@@ -93,7 +93,7 @@ def change(
     actor: Actor,
     revision: int | None = None,
 ) -> observe.Schedule:
-    """Replace the definition of a schedule that was made at run time. Runs that are planned already go on.
+    """Replace the definition of a schedule that was created at run time. Planned runs still start.
 
     `changing` is the new definition, or a function that makes it from the present one. New times hold from
     now on, so no runs are planned for the past.
@@ -150,7 +150,7 @@ def definition_at(client: Client, job: str, revision: int) -> Definition:
 def remove(client: Client, job: str, *, actor: Actor, revision: int | None = None) -> Definition:
     """Remove a schedule that was made at run time, with its pause, and return its definition.
 
-    Runs that are planned already go on. Raises NotFound, and ScheduleChanged if the schedule is not at
+    Runs that are already planned still start. Raises NotFound, and ScheduleChanged if the schedule is not at
     `revision` any more. A job that hosts start themselves is forgotten until one of them starts it again.
     """
     keys = Keys(client.namespace)
@@ -219,9 +219,9 @@ def install(
 
     A beat of that version installs its schedule once it leads. Beats of the newer versions install nothing
     any more, until a version comes that is newer than all of them. Without `force`, a rollback raises
-    OlderSchedule. If another deploy is in force than the one of `revision`, it raises DeployChanged.
+    OlderSchedule. If the active deploy is not the one at `revision`, it raises DeployChanged.
 
-    If `version` is in force already, or newer than all others, this changes nothing and returns None, because
+    If `version` is active already, or newer than all others, this changes nothing and returns None, because
     the beats of a newer version install their schedule by themselves.
     """
     key = Keys(client.namespace).deploy()
@@ -234,7 +234,7 @@ def install(
             return None
         if not force:
             raise OlderSchedule(
-                f"version {seen.record.version} is in force; only --force puts version {version} in its place"
+                f"version {seen.record.version} is active; use --force to replace it with version {version}"
             )
         new = Deploy(version=version, registered=_BEFORE_ALL, by=actor.by, over=newest)
         audit = actor.audit(
@@ -247,7 +247,7 @@ def install(
 def take_over(client: Client, app: str, *, actor: Actor) -> Identity:
     """Hand the namespace over to the Celery app with the name `app`.
 
-    The app's schedule comes into force when one of its beats leads. Stop the former project's beats first.
+    The app's schedule becomes active when one of its beats leads. Stop the former project's beats first.
     Raises NotFound if no beat has led in the namespace yet.
     """
     key = Keys(client.namespace).identity()

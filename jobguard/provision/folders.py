@@ -72,7 +72,7 @@ def create_for_added(out: Path, host: Host, members: Sequence[str]) -> None:
         flags = _read(out / host.name, config_dir.NODE_FILE)
         if flags.get("advertise_client_urls") != host.client_url:
             raise ConfigurationError(
-                f"{out / host.name} is for another address: move it away, or choose a name with NAME=HOST"
+                f"{out / host.name} is for another address: move it, or choose a name with NAME=HOST"
             )
         return
     with explained():

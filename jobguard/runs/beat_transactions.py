@@ -61,8 +61,8 @@ def plan(
 
 
 def _unless_ended(keys: Keys, record: Open | Done) -> RequestOp:
-    # While the store is away, a beat may publish a run whose record it or another beat can write only later.
-    # By then, the run may have ended.
+    # While the store is unreachable, a beat may publish a run whose record it or another beat can write only
+    # later. By then, the run may have ended.
     done = keys.done(record.occurrence)
     key = keys.open(record.occurrence) if isinstance(record, Open) else done
     return nested((compare_absent(done),), (put_op(key, encode(record)),))

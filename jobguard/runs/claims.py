@@ -44,7 +44,7 @@ class RejectionReason(StrEnum):
     SUPERSEDED = "superseded"  # a later attempt is open: drop it
     DONE = "done"  # the run has its verdict: drop the delivery, or pass on the recorded result
     UNKNOWN = "unknown"  # the run was never planned, or its history is trimmed: drop it
-    OVERLAP = "overlap"  # another run of the job is going on: end this one as skipped, or leave it open
+    OVERLAP = "overlap"  # another run of the job is in progress: end this one as skipped, or leave it open
     CHILD = "child"  # the main process has given up this pool process: start nothing
     NAMESPACE = "namespace"  # the message is of another namespace than the worker's: drop it
     ELSEWHERE = "elsewhere"  # a beat with another store planned it: send it on to a worker with that store
@@ -231,7 +231,7 @@ def retry_to_settle(opened: Seen[Open] | None, n: int, r: int) -> int:
 
 
 def wait(keys: Keys, seen: Seen[Open]) -> Transaction[Seen[Open] | None]:
-    """Record that a run has no message any more, because its last one came while another run was going on.
+    """Record that a run has no message any more, because its last one came while another run was in progress.
 
     The leading beat then publishes the run as if for the first time, as soon as the job is free. If the run
     has changed since it was read, nothing is written, and the result is the run as it is now.
@@ -255,7 +255,7 @@ def wait(keys: Keys, seen: Seen[Open]) -> Transaction[Seen[Open] | None]:
 def record_unguarded(
     keys: Keys, occurrence: Occurrence, n: int, r: int, done: Done, *, identity: str = ""
 ) -> Transaction[bool]:
-    """Write the verdict of a run whose task ran without a claim, for example while the store was away.
+    """Write the verdict of a run whose task ran without a claim, for example while the store was unreachable.
 
     Returns False if the run has a verdict or a claim by now.
     """

@@ -11,7 +11,7 @@ from jobguard.runs.transaction_parts import Fence, Led, Transaction, only_if, pu
 def register(
     keys: Keys, fence: Fence, deploy: Deploy, deploy_mod: int, identity: Identity, identity_mod: int
 ) -> Transaction[Led]:
-    """Record that the schedule of this version of the app is in force from now on.
+    """Record that the schedule of this version of the app is active from now on.
 
     `deploy` names the version, and `identity` the app. After this, `install` writes the schedule of each job.
     `deploy_mod` and `identity_mod` are the mod_revisions that the beat read. If either record has changed
@@ -38,7 +38,7 @@ def install(
     audit: Audit,
     nonce: str,
 ) -> Transaction[Led]:
-    """Put the schedule of one job in force.
+    """Activate the schedule of one job.
 
     `cursor` records the time up to which the job's runs are planned. If the job's times have changed, this is
     the time of the change, so that no runs are planned for the past.

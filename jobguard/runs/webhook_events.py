@@ -14,9 +14,9 @@ RECOVERED = "recovered"
 
 
 class JobEvent(Record, frozen=True, kw_only=True):
-    """Something that the webhook's receiver is told about a job.
+    """Something that the webhook's receiver is notified of, about a job.
 
-    It is stored under events/<id> until the receiver has taken it. While the job is in trouble, its last
+    It is stored under events/<id> until the receiver has taken it. While the job is unhealthy, its last
     event is also stored under told/<job>.
     """
 

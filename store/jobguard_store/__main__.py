@@ -93,7 +93,7 @@ def _variable(name: str) -> str:
 @flag("snapshot-count", "Applied log entries held before the older half is trimmed.", defaults.SNAPSHOT_COUNT)
 @flag(
     "auto-compaction-retention",
-    "How long history stays, such as 90s, 10m or 1h30m. 0: for ever.",
+    "How long history stays, such as 90s, 10m or 1h30m. 0: forever.",
     defaults.AUTO_COMPACTION_RETENTION,
 )
 @flag(
@@ -229,7 +229,7 @@ async def until_introduced(node: Node, waits: Iterable[asyncio.Future[Any]]) -> 
     await asyncio.wait({known, *waits}, timeout=INTRODUCTION_S, return_when=asyncio.FIRST_COMPLETED)
     if not known.done():
         known.cancel()
-        log.warning("serving clients at addresses that the cluster could not be told yet")
+        log.warning("serving clients at addresses that could not be announced to the cluster yet")
 
 
 def unexpected(node: Node, context: dict[str, Any]) -> None:

@@ -307,7 +307,7 @@ def _check_names_a_host(urls: tuple[str, ...], listens: str, advertises: str) ->
     everywhere = next((url for url in urls if address(url).host in ("0.0.0.0", "::")), None)
     if everywhere is not None:
         raise StartupError(
-            f"{advertises} is needed beside {listens} {everywhere}, which is nobody's address."
+            f"{advertises} is required with {listens} {everywhere}, which others cannot connect to."
         )
 
 

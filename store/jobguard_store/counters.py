@@ -24,7 +24,7 @@ from jobguard_store.machine.results import (
 GRPC_CODES = 17
 
 clock = perf_counter
-"""The clock for durations, in seconds. The event loop's own stands still while the loop works."""
+"""The clock for durations, in seconds. The event loop's own is frozen while the loop works."""
 
 
 class Histogram:

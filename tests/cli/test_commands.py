@@ -135,7 +135,7 @@ def test_runs_that_ended_badly_start_again_after_a_preview(client: Client, run: 
         assert run("runs", "again", "c", *due).stdout == f"c runs again, as the run of {repeat.stamp}.\n"
     preview = run("runs", "again", "--error", "DIED")
     assert [row.split()[0] for row in preview.stdout.splitlines()] == ["JOB", "a", "b"]
-    assert "another run goes on or is about to start: c\n" in preview.stderr
+    assert "another run is active or about to start: c\n" in preview.stderr
     assert "Nothing has started yet: add --confirm 2\n" in preview.stderr
     assert run("runs", "again", "--confirm", "3").exit_code == 4
     assert len(client.prefix(Keys(client.namespace).prefix("open")).kvs) == 1

@@ -331,10 +331,10 @@ def test_a_version_is_rolled_back_only_by_force(client: Client, run: Run) -> Non
     put(client, Keys(client.namespace).deploy(), Deploy(version=6, registered=NOW))
     refused = run("schedules", "install", "--version", "5")
     assert refused.exit_code == 4
-    assert "version 6 is in force; only --force puts version 5 in its place" in refused.stderr
+    assert "version 6 is active; use --force to replace it with version 5" in refused.stderr
     forced = run("schedules", "install", "--version", "5", "--force", "--reason", "the deploy was bad")
     assert "the next beat of version 5 that leads" in forced.stdout.lower()
-    assert "up to 6 stay out of force" in forced.stdout
+    assert "up to 6 stay inactive" in forced.stdout
     assert "from version 6 to version 5" in run("schedules", "changes").stdout
     assert "repeat this command" in run("schedules", "install", "--version", "5", "--force").stdout
 

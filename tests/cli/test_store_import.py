@@ -31,7 +31,7 @@ def test_keys_come_over_after_a_preview(source: Client, client: Client, run: Run
             "150   would be added",
             "1     belong to leases, and stay behind",
         ]
-        assert "fencing tokens begin anew" in preview.stderr
+        assert "fencing tokens start over" in preview.stderr
         assert not client.prefix(f"/from {kind}/").kvs, "a preview writes nothing"
         assert run(*command, "--yes").exit_code == 0
     assert {kv.key: kv.value for kv in client.prefix(f"/from {kind}/").kvs} == wanted

@@ -66,9 +66,9 @@ def test_a_late_holders_write_is_refused(engine: Engine) -> None:
 def test_a_run_without_a_token_is_refused_and_takes_no_guard(engine: Engine, redis: "redis_py.Redis") -> None:
     """It began while the store was away. A guard of its cluster 0 would have locked out all other holders."""
     unguarded = Token(0, cluster_id=0)
-    with pytest.raises(Fenced, match="the store was away"):
+    with pytest.raises(Fenced, match="the store was unreachable"):
         send(engine, unguarded, "ann")
-    with pytest.raises(Fenced, match="the store was away"):
+    with pytest.raises(Fenced, match="the store was unreachable"):
         fenced_redis.fence(redis, "outbox", unguarded)
     send(engine, Token(3), "ann")
     fenced_redis.fence(redis, "outbox", Token(3))

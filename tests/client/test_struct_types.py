@@ -61,12 +61,12 @@ def holds_others(kind: type[msgspec.Struct]) -> bool:
     return any("Type(cls=" in repr(field.type) for field in msgspec.inspect.type_info(kind).fields)  # type: ignore[attr-defined]
 
 
-def test_all_that_is_decoded_is_studied_on_import() -> None:
-    unstudied = {
+def test_all_decoders_are_built_on_import() -> None:
+    missing = {
         f"{module} decodes {kind.__name__}, which {kind.__module__} does not pass to build_decoders"
         for module in MODULES
         if within(module, "jobguard") or within(module, "jobguard_webui")
         for kind in decoded(module)
         if holds_others(kind) and "build_decoders(" not in MODULES[kind.__module__].read_text()
     }
-    assert not unstudied, "\n".join(unstudied)
+    assert not missing, "\n".join(unstudied)

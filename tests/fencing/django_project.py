@@ -49,7 +49,7 @@ def a_late_holder_is_refused() -> None:
         write("outbox", token)
     with pytest.raises(Fenced, match=r"'outbox' has seen token 9; 5 came too late$"):
         write("outbox", 5)
-    with pytest.raises(Fenced, match="the store was away"):
+    with pytest.raises(Fenced, match="the store was unreachable"):
         write("other", 0)
     write("Outbox", 5)
     write("outbox", 5, using="second")

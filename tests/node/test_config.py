@@ -92,11 +92,11 @@ def test_a_member_named_twice_has_two_urls() -> None:
         ({"initial_cluster": "s1=http://h\0:1"}, "--initial-cluster 'http://h\\x00:1' is not a URL"),
         (
             {"listen_client_urls": "http://0.0.0.0:1"},
-            "--advertise-client-urls is needed beside --listen-client-urls http://0.0.0.0:1",
+            "--advertise-client-urls is required with --listen-client-urls http://0.0.0.0:1",
         ),
         (
             {"listen_peer_urls": "http://[::]:1"},
-            "--initial-advertise-peer-urls is needed beside --listen-peer-urls http://[::]:1",
+            "--initial-advertise-peer-urls is required with --listen-peer-urls http://[::]:1",
         ),
         ({"initial_cluster": THREE}, "--name 'default' is not in --initial-cluster, which names s1, s2, s3"),
         (

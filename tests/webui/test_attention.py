@@ -81,7 +81,7 @@ def test_without_a_leading_beat_late_jobs_are_no_concerns_of_their_own(client: C
 
 def test_the_store_comes_first_then_what_goes_on(client: Client) -> None:
     lost = Member(id="3", name="s3", state="unreachable", client_urls=[])
-    told = "2 of 3 nodes answer: reads and writes go on, no other may fail."
+    told = "2 of 3 nodes answer: reads and writes work, no other may fail."
     store = Cluster(health="degraded", summary=told, leader="s1", term=1, members=[lost], revision=9)
     jobs = [
         JobHealth(job="a", state="failed", urgent=True, since=NOW - timedelta(days=1)),

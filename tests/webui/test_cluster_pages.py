@@ -82,18 +82,18 @@ ODD = member("s3", "follower", trouble="memberID:7 alarm:CORRUPT ")
         (
             [LEADER, FOLLOWER, GONE],
             "degraded",
-            "2 of 3 nodes answer: reads and writes go on, no other may fail.",
+            "2 of 3 nodes answer: reads and writes work, no other may fail.",
         ),
         (
             [LEADER, FOLLOWER, member("s3", "no leader")],
             "degraded",
-            "3 of 3 nodes answer, 2 of them follow the leader: reads and writes go on, no other may fail.",
+            "3 of 3 nodes answer, 2 of them follow the leader: reads and writes work, no other may fail.",
         ),
         ([FOLLOWER, GONE, GONE], "down", "No leader: 1 of 3 nodes answers, 2 must agree."),
         (
             [LEADER, FOLLOWER, FULL],
             "down",
-            "3 of 3 nodes answer, but the store is full: reads go on, writes are refused.",
+            "3 of 3 nodes answer, but the store is full: reads work, writes are refused.",
         ),
         (
             [LEADER, FOLLOWER, ODD],

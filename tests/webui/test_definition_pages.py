@@ -245,7 +245,7 @@ def test_a_deploy_is_rolled_back_only_if_it_is_the_one_that_was_shown(
     put(client, key, Deploy(version=43, registered=NOW, by="h2"))
     late = send(pages, "/deploy/", ours, reason="sends twice")
     assert late.status_code == 412
-    assert "version 43 is in force now, by h2" in late.text
+    assert "version 43 is active now, installed by h2" in late.text
     ours = MultiDict(re.findall(r'type="hidden" name="(\w+)" value="(\w+)"', late.text))
     assert send(pages, "/deploy/", ours, reason="sends twice").status_code == 303
     now = observe.deploy(client)

@@ -221,7 +221,7 @@ def test_the_next_morning_is_todays_until_eight(now: str, morning: str) -> None:
 
 @pytest.mark.parametrize(
     ("overlap", "told"),
-    [("skip", "is skipped"), ("queue-one", "waits until it has ended"), ("allow", "runs beside it")],
+    [("skip", "is skipped"), ("queue-one", "waits until it has ended"), ("allow", "runs alongside it")],
 )
 def test_starting_a_job_warns_of_a_run_that_goes_on(
     client: Client, pages: FlaskClient, api: FlaskClient, overlap: str, told: str

@@ -229,7 +229,7 @@ def test_a_pause_until_the_last_possible_day_does_not_break_the_list(
     client: Client, api: FlaskClient
 ) -> None:
     path = api.post("/api/v1/schedules", json={"job": "n", **NIGHTLY}).headers["Location"]
-    paused = api.post(f"{path}/pause", json={"reason": "for ever", "until": "9999-12-31T23:59:59Z"})
+    paused = api.post(f"{path}/pause", json={"reason": "forever", "until": "9999-12-31T23:59:59Z"})
     assert (paused.status_code, paused.json["due_next"]) == (200, None)
     assert [each["paused"] for each in api.get("/api/v1/schedules").json["items"]] == [True]
 

@@ -2,7 +2,7 @@
 
 A worker tells them, too, if it gets the message after the run has ended. But the message may be gone, for
 example with its worker. So the transaction that gives up an attempt also writes a key for its callers. The
-key stays until a leading beat has told them, even if that is another beat.
+key stays until a leading beat has notified them, even if that is another beat.
 
 Invariant: the scheduler never waits for the result backend. A thread does.
 """
@@ -61,12 +61,12 @@ class Callers:
                 trouble = str(error)
                 self._next = time.monotonic() + _AFTER_FAILURE_S
         if trouble and not self._trouble:
-            logger.warning("jobguard: callers of runs without a result cannot be told yet: %s", trouble)
+            logger.warning("jobguard: callers of runs without a result cannot be notified yet: %s", trouble)
         self._trouble = trouble
 
     def _tell(self, task_id: str, given_up: Unanswered) -> None:
         if self._leader.clock() - given_up.at > DAY:
-            return  # the result backend was away for so long that nobody waits any more
+            return  # the result backend was down for so long that nobody waits any more
         # A beat can also send tasks that only the workers know.
         task = self._app.tasks.get(given_up.task) or self._app.Task()
         store_revoked(task, Context(id=task_id, task=given_up.task), given_up.reason)

@@ -149,7 +149,7 @@ class Campaign:
                 remedy = f"; {START_OR_ASK}" if isinstance(error, Unavailable) else ""
                 self._report(f"jobguard: this beat cannot stand for election: {error}{remedy}")
             except Exception:
-                # Without this thread, a beat would follow for ever and never say why.
+                # Without this thread, a beat would follow forever and never say why.
                 logger.exception("jobguard: the campaign failed and begins again")
             self._closed.wait(_AGAIN_S)
         self.resign()  # the election may have been won while we closed
@@ -190,7 +190,7 @@ class Campaign:
         objection = self._objection(self._client)
         self.stands_back = bool(objection)
         if objection:
-            self._report(f"jobguard: this beat stands back: {objection}")
+            self._report(f"jobguard: this beat refuses to lead: {objection}")
             # The campaign asks again soon after this.
             self._closed.wait(_STAND_BACK_S)
         return not objection

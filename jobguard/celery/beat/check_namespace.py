@@ -66,7 +66,7 @@ class Project:
         """Return whether jobs with these names would replace the schedule of another project, the `owner`."""
         if "" in (self.app, owner.app) or self.app == owner.app:
             return False
-        # An app that was only renamed still has a job in common with the schedule in force.
+        # An app that was only renamed still has a job in common with the active schedule.
         return replaces_all(job_names, in_force)
 
 

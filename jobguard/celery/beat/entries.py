@@ -187,7 +187,7 @@ class Job:
         return start_deadline(self.times, nominal, now, None)
 
     def opened_offline(self, nominal: datetime, now: datetime, planner: str) -> Open:
-        """Return the record of a run whose message was sent while the store was away."""
+        """Return the record of a run whose message was sent while the store was unreachable."""
         record = self.opened(nominal, now, several=False, planner=planner)
         return msgspec.structs.replace(record, published=1, published_at=now)
 

@@ -89,7 +89,7 @@ class Definitions:
         return self.jobs.get(name) or self._removed.get(name)
 
     def begin(self) -> list[str]:
-        """Put this beat's schedule in force if it is newer than the stored one. Return all jobs' names."""
+        """Activate this beat's schedule if it is newer than the stored one. Return all jobs' names."""
         parts = [self._read(part) for part in ("schedules", "cursors", "controls", "removed")]
         self.jobs, self.cursors, self.controls, self.revisions, self._removed = {}, {}, {}, {}, {}
         schedules, *_, removed = parts
@@ -118,9 +118,9 @@ class Definitions:
         return {self.keys.parts(kv.key)[1]: kv for kv in answer.kvs}
 
     def _register(self, in_force: Mapping[str, KeyValue]) -> bool:
-        """Put this beat's schedule in force if it is newer than the stored one.
+        """Activate this beat's schedule if it is newer than the stored one.
 
-        Returns whether it is in force. Raises NamespaceTaken if the stored schedule belongs to another
+        Returns whether it is active. Raises NamespaceTaken if the stored schedule belongs to another
         project.
         """
         answer = self.client.txn(success=[get_op(self.keys.deploy()), get_op(self.keys.identity())])
@@ -180,7 +180,7 @@ class Definitions:
         enough = max(deploy.version, deploy.over) + 1
         logger.log(
             logging.WARNING if older else logging.INFO,
-            "jobguard: the schedule in force is version %d, registered by %s at %s; this beat's, version %d, "
+            "jobguard: the active schedule is version %d, registered by %s at %s; this beat's, version %d, "
             "is not installed%s",
             *(deploy.version, deploy.by or "an operator", deploy.registered.isoformat(), self.version),
             f". If it is newer, set jobguard_schedule_version to {enough} or more" if older else "",

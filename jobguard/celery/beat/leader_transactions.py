@@ -1,4 +1,4 @@
-"""Carry out a leader's transactions. If one fails, the error says whether the beat may go on leading."""
+"""Carry out a leader's transactions. If one fails, the error says whether the beat may keep leading."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -33,7 +33,7 @@ class Stale(Exception):
 
 @contextmanager
 def isolated(what: str) -> Iterator[None]:
-    """If the `with` block raises an error that concerns only `what`, such as one job, log it and go on.
+    """If the `with` block raises an error that concerns only `what`, such as one job, log it and continue.
 
     Errors that concern all jobs, such as a silent store, are raised.
     """

@@ -61,10 +61,10 @@ class Standby:
                 elif not self._stand_back(self._client):
                     self.look_for_late_jobs()
             except JobguardError as error:
-                logger.debug("jobguard: the store does not tell what is behind: %s", error)
+                logger.debug("jobguard: overdue runs cannot be read from the store: %s", error)
             except Exception:
                 # Without this thread, no log would say that the leader hangs.
-                logger.exception("jobguard: looking for what is behind failed, and goes on")
+                logger.exception("jobguard: the check for overdue runs failed; trying again")
 
     def look_for_other_beats(self) -> None:
         """Log each new beat that runs without jobguard, and log when the last of them has stopped."""

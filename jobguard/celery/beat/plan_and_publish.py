@@ -125,7 +125,8 @@ class Leader:
     definitions: Definitions
     publish: Callable[[Open, Job], Sent | OwnMessage]
     clock: Callable[[], datetime]
-    # Planned times, by job, of runs that were sent while the store was away, and are not published again.
+    # Planned times, by job, of runs that were sent while the store was unreachable, and are not published
+    # again.
     sent_offline: Mapping[str, Collection[datetime]] = field(default_factory=dict)
     queues: Mapping[str, str] = field(default_factory=dict)  # by job, where its last message went
     nonce: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -290,8 +291,8 @@ class Leader:
         return Plan(name, following, opens, dones, step)
 
     def _plan_until(self, name: str, cursor: datetime, now: datetime) -> datetime:
-        # Each run that was sent while the store was away gets a record of its own, and a transaction writes
-        # only a limited number of records.
+        # Each run that was sent while the store was unreachable gets a record of its own, and a transaction
+        # writes only a limited number of records.
         sent = heapq.nsmallest(TOGETHER, (each for each in self.sent_offline.get(name, ()) if each > cursor))
         return sent[-1] + self.jobs[name].delay if sent else now
 

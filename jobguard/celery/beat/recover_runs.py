@@ -98,10 +98,10 @@ class Upkeep:
     _store_was_away: bool = False
 
     def round(self, *, store_was_away: bool = False) -> None:
-        """Do what each open run needs, such as a rerun. If time runs out, the next round goes on from there.
+        """Do what each open run needs, such as a rerun. If time runs out, the next round continues.
 
-        `store_was_away` says that the store was away until a moment ago. Then leases have expired even though
-        their workers are alive and about to report how their runs ended. So no run counts as lost yet.
+        `store_was_away` says that the store was unreachable until a moment ago. Then leases have expired even
+        though their workers are alive and about to report how their runs ended. So no run counts as lost yet.
         """
         self._reran, self._store_was_away, self._unclear = False, store_was_away, []
         until = time.monotonic() + _ROUND_S

@@ -80,7 +80,7 @@ _WORKERS_REPORT_S = 5.0
 """After an outage of the store, workers write down within this time how their runs ended."""
 _CONFIRM_S = 3.0
 """How long to wait for RabbitMQ's confirmation. A broker without memory never sends one, and the leader would
-wait for ever."""
+wait forever."""
 _EXIT_S = 3.0
 """A beat that was closed has ended within this time, unless its SystemExit was swallowed."""
 _REMEMBERED_MAX = 10_000
@@ -133,7 +133,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._settings = Settings.from_app(app)
         self._keys = Keys(self._settings.namespace)
         self._jobs: dict[str, Job] = {}
-        self._entries: dict[str, Any] = {}  # the entries in force, without a rejected change
+        self._entries: dict[str, Any] = {}  # the active entries, without a rejected change
         self._campaign: Campaign | None = None
         self._standby: Standby | None = None
         self._heartbeat: Heartbeat | None = None
@@ -329,7 +329,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             self._offline = None  # another beat may lead by now
 
     def _send_offline(self) -> None:
-        """Send the due jobs with `no_quorum: run-unguarded`, if this beat led when the store went away."""
+        """Send the due jobs with `no_quorum: run-unguarded`, if this beat led when the store went down."""
         if self._offline is None and self._term is not None and self._term.begun:
             self._offline = OfflineSender(self._term.leader, self._sent_offline)
         if self._offline is not None:
@@ -352,7 +352,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         try:
             self._load_entries()
         except ConfigurationError as error:
-            logger.error("jobguard: the schedule was changed, and the one before stays in force: %s", error)
+            logger.error("jobguard: the schedule was changed, but the previous one stays active: %s", error)
         else:
             self._end_term()
 
@@ -509,7 +509,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
     def apply_async(self, entry: Any, producer: Any = None, advance: bool = True, **kwargs: Any) -> Any:
         """Publish an entry, with jobguard's header and task id."""
         dispatch = self._dispatch
-        # A beat reads no results. Otherwise Celery would subscribe to each, and wait while Redis is away.
+        # A beat reads no results. Otherwise Celery would subscribe to each, and wait while Redis is down.
         with denied_join_result():
             if dispatch is None:
                 return super().apply_async(entry, producer=producer, advance=advance, **kwargs)
@@ -593,7 +593,7 @@ def _copied(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _is_unanswered(error: BaseException | None, connection_errors: tuple[type[Exception], ...]) -> bool:
-    """Return whether an error means that the broker is away or silent, not that it rejected one message."""
+    """Return whether an error means that the broker is down or silent, not that it rejected one message."""
     while error is not None:
         if isinstance(error, TimeoutError):
             return True

@@ -1,6 +1,6 @@
 """Send the jobs with `no_quorum: run-unguarded` while the store has no quorum.
 
-Only the beat that led last does this. It goes on after the last run that it planned, and does not send the
+Only the beat that led last does this. It continues after the last run that it planned, and does not send the
 jobs that were paused then.
 
 If only this beat is cut off, another one leads and sends the same runs under the same task ids. A worker that
@@ -51,7 +51,7 @@ class OfflineSender:
                 continue
             try:
                 self._send_due_of(name, job, now)
-            except Exception:  # a user's own schedule may need what is away, such as our store
+            except Exception:  # a user's own schedule may need what is down, such as our store
                 logger.exception("jobguard: %s is set aside for %d s", name, AFTER_FAILURE.total_seconds())
                 self._set_aside_until[name] = now + AFTER_FAILURE
 

@@ -6,7 +6,7 @@ job a second time, unguarded. Its app has called `jobguard.install`, so this cod
 The beat runs on while no jobguard beat leads, or while it alone sends some entry. Otherwise a job would stop
 without notice.
 
-Invariant: a thread asks the store, so a store that is away never delays this beat's messages.
+Invariant: a thread asks the store, so a store that is down never delays this beat's messages.
 """
 
 import threading
@@ -128,7 +128,7 @@ class StockBeat:
         try:
             entries = entries_of(self._scheduler)
         except Exception:
-            # The scheduler's database may be away. This beat must go on as if jobguard were not installed.
+            # The scheduler's database may be down. This beat must continue as if jobguard were not installed.
             logger.exception("jobguard: the entries of this beat cannot be read")
             return
         known = entries is not None

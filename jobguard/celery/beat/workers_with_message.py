@@ -187,7 +187,7 @@ class Fleet:
     def _note_unguarded(self, nodes: Collection[WorkerNode], routes: Collection[Route], asked: float) -> None:
         """Note which workers take our messages and do not guard their tasks, or have yet to say so.
 
-        A worker may stop or stand still after it has named its queues, and before it names its tasks. It is
+        A worker may stop or freeze after it has named its queues, and before it names its tasks. It is
         unclear until it answers. It may be an old worker that has one of our messages, which must not run
         twice. So it counts as unguarded if it stays silent, or if another process answers under its name.
         """
@@ -210,7 +210,7 @@ class Fleet:
             elif name in stats or name in self._unguarded or now - since >= _GONE_S:
                 del self._unclear[name]
                 self._unguarded.setdefault(name, (now, node))
-        # A worker cannot answer while the broker is away, and connects again some time later.
+        # A worker cannot answer while the broker is down, and connects again some time later.
         self._in_touch_since = min(self._in_touch_since, asked)
         self._unguarded = {
             name: (met, node)
@@ -244,7 +244,7 @@ class Fleet:
             except msgspec.DecodeError:
                 worker = None  # written by newer code: all we know is that the worker guards
             listed[self._keys.parts(kv.key)[1]] = worker
-        self._listed |= listed  # leases expire while the store is away
+        self._listed |= listed  # leases expire while the store is unreachable
         return listed
 
     def _find_messages(
@@ -308,7 +308,7 @@ class Fleet:
     def _warn_of_thrown_away(self, node: WorkerNode, route: Route) -> None:
         self._warn_once(
             f"worker {node.name} takes messages from queue {route.queue} and does not know task "
-            f"{route.task}. It throws them away, and they are sent again. Deploy the task there, or give "
+            f"{route.task}. It discards them, and they are sent again. Deploy the task there, or give "
             "each project queues of its own"
         )
 

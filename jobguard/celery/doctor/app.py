@@ -159,7 +159,7 @@ def _safely(check: str, look: Callable[[], Iterable[Finding]]) -> Iterator[Findi
     """Yield the findings of a check. If it raises, as for a missing package, yield that as a finding."""
     try:
         yield from look()
-    except Exception as error:  # noqa: BLE001 - the doctor must go on, whatever a library raises
+    except Exception as error:  # noqa: BLE001 - the doctor must continue, whatever a library raises
         yield _cannot_look(check, error)
 
 
@@ -266,7 +266,7 @@ def _protocol(app: Celery) -> Iterator[Finding]:
 def _namespace(app: Celery, client: Client, planned: Mapping[str, Job]) -> Iterator[Finding]:
     objection = NamespaceOwner(app, Settings.from_app(app), lambda: planned).objection(client)
     if objection:
-        yield failed("namespace", f"a beat of this app stands back: {objection}", "change that setting")
+        yield failed("namespace", f"a beat of this app refuses to lead: {objection}", "change that setting")
     else:
         yield passed("namespace", f"namespace {client.namespace!r} is this app's")
 

@@ -1,6 +1,6 @@
 """Examine an app's broker: whether it answers, and when it delivers a message twice or loses one.
 
-Invariant: the doctor sends no messages, and does not wait long for a broker that is away.
+Invariant: the doctor sends no messages, and does not wait long for a broker that is down.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -130,7 +130,7 @@ def _unscheduled(app: Celery, transport: str, scheduled: set[str]) -> Iterator[F
     if for_ever:
         yield warned(
             "unguarded",
-            f"{named(for_ever)}: reject_on_worker_lost, so a task that kills its process comes back for ever",
+            f"{named(for_ever)}: reject_on_worker_lost redelivers a task that kills its process forever",
             "schedule it (on_lost counts), or do without reject_on_worker_lost",
         )
 

@@ -1,4 +1,4 @@
-"""Check that the schedule in force is the one of this code, and find jobs that often skip a run."""
+"""Check that the active schedule is the one of this code, and find jobs that often skip a run."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -54,8 +54,8 @@ def compared(
     said = [
         f"{named(names)} {what}"
         for names, what in (
-            (missing, "not in force"),
-            (extra, "in force, and not in this code"),
+            (missing, "not active"),
+            (extra, "active, but not in this code"),
             (other, "changed"),
         )
         if names
@@ -63,14 +63,14 @@ def compared(
     if not said and not stored.keys() - {CLEAN_UP}:
         return _NO_JOBS
     if not said:
-        return passed("schedule", f"every job of this code is in force: {len(planned)}")
+        return passed("schedule", f"every job of this code is active: {len(planned)}")
     registered = f"version {deploy.version}, registered by {deploy.by or 'an operator'}"
     if deploy.version > version:
         fix = f"deploy the newer code here, or set jobguard_schedule_version above {deploy.version}"
     else:
         fix = "restart the beats with this code; if another project plans there, set jobguard_namespace"
     return warned(
-        "schedule", f"the schedule in force ({registered}) is not this code's: {'; '.join(said)}", fix
+        "schedule", f"the active schedule ({registered}) is not this code's: {'; '.join(said)}", fix
     )
 
 

@@ -46,7 +46,7 @@ def unserved_queues(
             yield failed(
                 "queues",
                 f"task {route.task} is unknown to {named(throwing)}, which takes messages from queue "
-                f"{route.queue} and throws them away",
+                f"{route.queue} and discards them",
                 "deploy the task there, or give each project queues of its own",
             )
 

@@ -1,4 +1,4 @@
-"""Run a project's own scheduler in beat's main thread, while jobguard's planner runs in a thread beside it.
+"""Run a project's own scheduler in beat's main thread, while jobguard's planner runs in another thread.
 
     main thread      the scheduler's tick, its tables, its own way to send     may wait for a database
     planner          the election, what is due, reruns                         never waits for long

@@ -150,11 +150,11 @@ class _HeldRun:
         )
         try:
             known = self._record(completed, call.process.completion_leases.lease(call.option.window))
-        except LeaseNotFound:  # it was revoked, or the store was away until it expired
+        except LeaseNotFound:  # it was revoked, or the store was unreachable until it expired
             call.process.completion_leases.forget(call.option.window)
             known = self._record(completed, 0)
         if known is None and call.unscheduled:
-            raise LockLost(f"{call} finished, but that is not recorded in time; the worker goes on trying")
+            raise LockLost(f"{call} finished, but that is not recorded in time; the worker keeps trying")
         return known is not False  # a scheduled run has returned, and its own outcome is recorded next
 
     def _record(self, completed: Completed, lease: int) -> bool | None:

@@ -256,7 +256,7 @@ class Call:
             left = int(answer.TTL)
             if left < 0:
                 return False
-            if (answer.cluster_id, answer.term) != term:  # a new leader of the store begins every TTL anew
+            if (answer.cluster_id, answer.term) != term:  # a new leader of the store restarts every TTL
                 expires, term = math.inf, (answer.cluster_id, answer.term)
             # The TTL was read at some moment between `asked` and now. The lease was renewed if the earliest
             # expiry that this allows is later than the latest one that was told before. Any less, and a pause

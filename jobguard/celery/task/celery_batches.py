@@ -57,7 +57,7 @@ def run_batch(guard: Guard, task: Task, requests: Any, body: Callable[[Any], Any
                 runs[at] = None if name in seen else _claim_run(process, task, request, stoppable, at)
                 seen.add(name)
         claimed = {at: run for at, run in runs.items() if isinstance(run, ClaimedRun)}
-        # This process may have stood still since its claims.
+        # This process may have been frozen since its claims.
         held = held_tokens(process, [run.claim for run in claimed.values()], process.keys.prefix("active"))
         gone = {at: (run, why) for at, run in claimed.items() if (why := run.why_gone(held))}
         runs |= dict.fromkeys(gone)

@@ -166,7 +166,7 @@ def _take_back(process: PoolProcess, delivery: Delivery, attempt: Attempt, lease
 
 def _without_store(process: PoolProcess, delivery: Delivery, error: Exception) -> UnguardedRun:
     """Raise Ignore, unless the job's `no_quorum` policy lets the body run without a claim."""
-    # If the store answers now, perhaps only this process had been suspended, and the store was never away.
+    # If the store answers now, perhaps only this process had been suspended, and the store was never down.
     if not _may_run_unguarded(process, delivery) or isinstance(error, ServerError) or _store_answers(process):
         _leave_unclaimed(delivery, error)
     return UnguardedRun(process, delivery.as_own_call() if delivery.header.own_call else delivery, str(error))

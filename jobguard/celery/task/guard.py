@@ -3,8 +3,8 @@
     claim ──▶ body ──▶ its end: see body_end.py
       └──▶ no claim: see message_fate.py
 
-Invariant: no body runs without a claim, unless the store is away and the job's `no_quorum` policy allows it.
-No run is called "ran" if the store rejected that outcome.
+Invariant: no body runs without a claim, unless the store is unreachable and the job's `no_quorum` policy
+allows it. No run is called "ran" if the store rejected that outcome.
 """
 
 import logging
@@ -54,7 +54,7 @@ T = TypeVar("T")
 
 logger = get_logger(__name__)
 
-_SOON_S = 1.0  # from the claim to the body, if the process does not stand still
+_SOON_S = 1.0  # from the claim to the body, if the process does not freeze
 _ASK_S = 1.0
 _LEAVING = "its worker is shutting down"
 
@@ -111,7 +111,7 @@ class Guard:
 
 
 def held_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) -> dict[bytes, int] | None:
-    """Read the tokens of the claims below `prefix`, by key, if this process has stood still since `claims`.
+    """Read the tokens of the claims below `prefix`, by key, if this process was frozen since `claims`.
 
     An operator may have released a run, which may have run elsewhere since. Returns None if there was no need
     to ask, or no answer. Then the lease decides.
@@ -128,8 +128,8 @@ def held_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) ->
 def after_delivery(task: Task, state: str, **_: Any) -> None:
     """Let a task's next retry begin, after Celery has stored the state of the current one."""
     # All retries store their state under one result key. If the next retry began earlier, it might end before
-    # Celery stores "RETRY" for this one. That would overwrite the final result, and callers would wait for
-    # ever. The result backend looks for a final result before it writes, but not in one atomic step.
+    # Celery stores "RETRY" for this one. That would overwrite the final result, and callers would wait
+    # forever. The result backend looks for a final result before it writes, but not in one atomic step.
     for request in (task.request, compat.default_request(task)):  # the latter in celery-aio-pool
         if (notes := noted(request)) and notes.hand_over:
             hand_over, notes.hand_over = notes.hand_over, None
@@ -324,7 +324,7 @@ class ClaimedRun:
         if isinstance(answer, Written):
             return done
         if answer is None:
-            text = "its outcome could not be recorded in time; the worker goes on trying"
+            text = "its outcome could not be recorded in time; the worker keeps trying"
         else:
             by = f", and {answer.holder.holder} holds it now" if answer.holder else ""
             ended = f"; the verdict was {answer.done.verdict} already" if answer.done else ""
@@ -345,7 +345,7 @@ class ClaimedRun:
             with self.process.recording():
                 self._open_next_retry(eta)
         except LockLost as lost:
-            if state == RETRY:  # the retry will be rejected, and its callers would wait for ever
+            if state == RETRY:  # the retry will be rejected, and its callers would wait forever
                 saved_results.store_failure(self.delivery.task, self.delivery.request, lost)
         finally:
             self.process.report_end(self.delivery.nonce)
@@ -369,7 +369,7 @@ class ClaimedRun:
             case Written():
                 self._log_end(datetime.now(UTC), "retry", f"attempt {attempt.n}.{attempt.r + 1} follows")
             case None:
-                logger.error("%s asked for a retry; the worker goes on trying to record that", self.delivery)
+                logger.error("%s asked for a retry; the worker keeps trying to record that", self.delivery)
             case claim_endings.Gone():
                 logger.error("%s: its claim was gone when it asked for a retry", self.delivery)
                 raise LockLost(f"{self.delivery} cannot be retried: its claim was lost")

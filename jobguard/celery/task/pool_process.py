@@ -249,8 +249,8 @@ class PoolProcess:
     def send_or_leave(self, nonce: str, step: Transaction[T], lease: WorkerLease) -> T | None:
         """Send a transaction. If that takes over a second, have the worker's main process send it, too.
 
-        Returns None if there is no answer until `lease` has certainly expired. The main process then goes on
-        alone.
+        Returns None if there is no answer until `lease` has certainly expired. The main process then
+        continues alone.
         """
 
         def give_up_at() -> float:
@@ -266,7 +266,7 @@ class PoolProcess:
                 raise
             except (Unavailable, OutcomeUnknown, ServerError) as error:
                 if not left_behind:
-                    logger.warning("jobguard: an outcome is not recorded yet: %s; going on trying", error)
+                    logger.warning("jobguard: an outcome is not recorded yet: %s; still trying", error)
                     # Both processes may send it, because each recognises the other's write as its own.
                     self.leave_unsent(nonce, step)
                     left_behind = True

@@ -204,7 +204,7 @@ def _log_first_skip(job: str) -> None:
 
 
 def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] | None) -> None:
-    """Leave a run to the leading beat, which publishes it again when no other run of its job is going on."""
+    """Leave a run to the leading beat, which publishes it again when no other run of its job is active."""
     until = time.monotonic() + process.settings.timeout
     while opened is not None and (opened.record.n, opened.record.r) == (delivery.header.n, delivery.r):
         # If the beat has sent another copy since, that one may still be in the queue. Without this check,

@@ -1,4 +1,4 @@
-"""Run a body without a claim, because the store is away and the job's `no_quorum` policy is `run-unguarded`.
+"""Run a body without a claim, if the store is unreachable and the job's `no_quorum` policy allows that.
 
 Such a run has no fencing token, so a system that checks tokens rejects its writes. If the message is
 delivered twice, the body may run twice. Once the store answers again, the main process records the outcome.
@@ -27,7 +27,7 @@ from jobguard.runs.records.run import Verdict
 
 logger = get_logger(__name__)
 
-UNGUARDED = "unguarded, as the store was away"
+UNGUARDED = "unguarded, because the store was unreachable"
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,7 +60,7 @@ def store_failure(task: Task, request: Context, error: Exception) -> None:
 
 
 def store_revoked(task: Task, request: Context, reason: str) -> None:
-    """Mark a task as revoked, so that callers do not wait for ever, unless Celery has stored its result."""
+    """Mark a task as revoked, so that callers do not wait forever, unless Celery has stored its result."""
     if not is_settled(task, request):
         store = not ignores_result(task, request)
         task.backend.mark_as_revoked(request.id, reason, request=request, store_result=store)

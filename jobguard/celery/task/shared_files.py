@@ -86,7 +86,7 @@ class Activity(IntEnum):
 
     NOTHING = 0  # or recording an outcome: no code of the user's runs
     STOPPABLE = 1  # a body under a claim, which must be dead before the lease expires
-    UNSTOPPABLE = 2  # a body that may go on, by on_suspect "continue": fencing protects what it writes
+    UNSTOPPABLE = 2  # a body that may continue, by on_suspect "continue": fencing protects what it writes
     CLAIMING = 3  # or it has the claim already, and its body has not begun
 
 
@@ -319,7 +319,7 @@ class WorkerDirectory:
 
     def remove(self) -> None:
         os.environ.pop(ENVIRONMENT, None)
-        # Pool processes that still live go on with the files that they have mapped.
+        # Pool processes that still live continue with the files that they have mapped.
         shutil.rmtree(self.path, ignore_errors=True)
         if self._lock is not None:
             os.close(self._lock)

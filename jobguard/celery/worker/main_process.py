@@ -1,7 +1,8 @@
 """Start and stop what jobguard does in a worker's main process, from the start of its pool until its end.
 
-It has three threads beside Celery's event loop. The keeper's thread never waits for the store. The background
-thread talks to the store, which may take long. The third sleeps until an operator asks for a body's stack.
+It has three threads besides Celery's event loop. The keeper's thread never waits for the store. The
+background thread talks to the store, which may take long. The third sleeps until an operator asks for a
+body's stack.
 
 Invariant: nothing talks to the store in the event loop.
 """

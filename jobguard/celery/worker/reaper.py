@@ -136,7 +136,7 @@ class Reaper:
         while self._reaping and boottime() < until:
             time.sleep(_STOP_PAUSE_S)
         self._shared.background.stop(patience_s)
-        while self._untold:  # the store is away, and callers need not wait for it
+        while self._untold:  # the store is unreachable, and callers need not wait for it
             self._untold.pop()(None)
         self._call_reaped()  # the event loop, which would call them, may have ended
 
@@ -176,7 +176,7 @@ class Reaper:
         # Celery's event loop tells us how a delivery ended, even if its process has died since. We need the
         # process's files then, and perhaps twice: a task may end just as its time limit strikes, and the
         # process takes another one before it is killed. So forget a process only if the previous call found
-        # it dead as well, and the loop has gone round since. It stands still while it waits for a broker.
+        # it dead as well, and the loop has gone round since. It is blocked while it waits for a broker.
         went_round, self._loop_went_round = self._loop_went_round, False
         if went_round:
             self.in_loop(self._note_round)

@@ -100,7 +100,7 @@ class GuardedRequest(AsksBeforeRetry, Request):
         if delivery is None:
             if getattr(self.task, OPTION, None) is None:
                 return proceed()
-            # Free the key before Celery goes on. It may return the message to the broker, and the next
+            # Free the key before Celery continues. It may return the message to the broker, and the next
             # delivery would be dropped as a second one.
             return reap(Verdict.LOST, reason, lambda _: proceed())
         # After a time limit or a revoke, Celery need not wait, because the run has failed in any case.
@@ -139,14 +139,14 @@ class GuardedRequest(AsksBeforeRetry, Request):
     def may_retry_lost(self) -> bool:
         """Turn off Celery's `retry_on_worker_lost` for scheduled runs. The leading beat repeats them."""
         # A retry by Celery would first wait until the attempt before it has ended. A lost attempt never does,
-        # so the callers would wait for ever.
+        # so the callers would wait forever.
         return Delivery.of(self.task, context_of(self)) is None
 
     def _fail_cancelled(self, exc: BaseException, request: Context) -> None:
         """Store a failure for a task that Celery cancelled because its worker must stop at once.
 
         Celery tells callers that a retry follows. But if the message was acknowledged before the task began,
-        none does, and callers would wait for ever.
+        none does, and callers would wait forever.
         """
         if was_cancelled(self) and not self.task.acks_late and not is_settled(self.task, request):
             lost = WorkerLostError(f"its worker was stopped: {exc}")

@@ -38,7 +38,7 @@ def on_revoked(
 
 def _settle(shared: Shared, delivery: Delivery, done: Done) -> float | None:
     keys, run, n, r = shared.keys, delivery.occurrence, done.n, done.r
-    # If the store was away, the attempt that asked for this retry may have yet to hand over the run.
+    # If the store was unreachable, the attempt that asked for this retry may have yet to hand over the run.
     opened = see(shared.client.get(keys.open(run)), Open)
     waits = RunState(opened).standing(n, r) is Standing.EARLY
     # Celery marks an expired retry as revoked. The attempt that asked for it may store "RETRY" later.

@@ -49,8 +49,8 @@ class CannotGuard(JobguardError):
 def wrap_tasks(app: celery.Celery, guard: Guard, main: MainProcess | None = None) -> None:
     """Guard every task that the app knows. A second call guards only the tasks that were added since.
 
-    `main` is told when a process dies during a delivery. It is None in a spawned pool process, which cannot
-    see that.
+    `main` is notified when a process dies during a delivery. It is None in a spawned pool process, which
+    cannot see that.
     """
     app.finalize()
     for name, task in app.tasks.items():
@@ -154,7 +154,7 @@ def _traceback_of_body(error: Exception) -> TracebackType | None:
     """Return an error's traceback without the guard's own frames, which tell the task's author nothing.
 
     Celery copies, prints and pickles each frame. When a pool process had to reject many duplicate messages,
-    that took half of its processor time.
+    that took half of its CPU time.
     """
     whole = trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith(_NOT_THE_BODY):
@@ -189,7 +189,7 @@ def retry(self: Task, previous: Method, /, *args: Any, **kwargs: Any) -> Any:
     except Retry as published:
         _note_retry(request, published)
         raise
-    _note_retry(request, returned)  # with throw=False, the body goes on
+    _note_retry(request, returned)  # with throw=False, the body continues
     return returned
 
 

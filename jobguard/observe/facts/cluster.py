@@ -1,4 +1,4 @@
-"""Say whether the store is well: its members, which of them leads, and how many may still fail.
+"""Say whether the store is healthy: its members, which of them leads, and how many may still fail.
 
 This works without a leader, too. No function here waits longer than PATIENCE_S for a dead member.
 """
@@ -63,7 +63,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Cluster(msgspec.Struct, frozen=True, kw_only=True):
-    """All members of the store, and how well it is as a whole. `summary` says that in a sentence.
+    """All members of the store, and its overall health. `summary` says that in a sentence.
 
     If `health` is `degraded`, the store still serves reads and writes. If it is `down`, it serves no writes.
     `advice` says what to do, the most urgent first. `strays` names the nodes that answer for another cluster.
@@ -325,12 +325,12 @@ def assess(
     if has_alarm(members, "CORRUPT"):
         return "down", f"{counted}, but the data of one differs: every write is refused."
     if has_alarm(members, "NOSPACE"):
-        return "down", f"{counted}, but the store is full: reads go on, writes are refused."
+        return "down", f"{counted}, but the store is full: reads work, writes are refused."
     full = sum(each.disk_full and each.state in ("leader", "follower") for each in voters)
     if full and following - full < needed:
         return "down", f"{counted}, but too few have disk space: writes are refused."
     if serves and following < needed:
-        return "degraded", f"{counted} from here: reads and writes go on."
+        return "degraded", f"{counted} from here: reads and writes work."
     if following < alive:
         counted += f", {following} of them follow{'s' * (following == 1)} the leader"
     left = following - full - needed
@@ -338,7 +338,7 @@ def assess(
     unwell = any(each.trouble or each.state == "no leader" for each in voters)
     awaits_third = size == 2 and not all(each.name for each in members)
     if alive < size or unwell or awaits_third:
-        return "degraded", f"{counted}: reads and writes go on, {spare}."
+        return "degraded", f"{counted}: reads and writes work, {spare}."
     if size == 1:
         return "well", "The store's only node is up. If it fails, no job can start."
     return "well", f"{counted}, {spare.replace('other', 'node').replace(' more', '')}."

@@ -1,4 +1,4 @@
-"""Read which version of the code has its schedule in force, and whether an operator rolled back to it."""
+"""Read which version of the code has the active schedule, and whether an operator rolled back to it."""
 
 from datetime import datetime
 from itertools import islice
@@ -19,7 +19,7 @@ _ENTRIES = 2000  # of the audit log, where each changed job has one
 
 
 class Deploy(msgspec.Struct, frozen=True, kw_only=True):
-    """The version of the code whose schedule is in force.
+    """The version of the code whose schedule is active.
 
     `registered_at` is null until a beat of that version has led. `rolled_back_from` is the version that an
     operator has rolled back from. Beats of that version and of the versions in between install no schedule.
@@ -33,7 +33,7 @@ class Deploy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def deploy(client: Client, *, stale: bool = False) -> Deploy:
-    """Return the version whose schedule is in force. Raises NotFound if no beat has led yet."""
+    """Return the version whose schedule is active. Raises NotFound if no beat has led yet."""
     found = find_deploy(client, stale=stale)
     if found is None:
         raise NotFound("no schedule was installed yet: no beat has led")

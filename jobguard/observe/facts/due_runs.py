@@ -28,7 +28,7 @@ EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)
 PARTS = 4
 READ_MAX = 5000
-"""How many verdicts a part has. If a page is not full after the last part, its cursor goes on from there."""
+"""How many verdicts a part has. If a page is not full after the last part, its cursor resumes there."""
 _TOGETHER = 100  # ranges in one transaction; etcd allows 128
 _SECOND = timedelta(seconds=1)
 _INSTANT = timedelta(microseconds=1)

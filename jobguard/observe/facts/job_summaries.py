@@ -46,7 +46,7 @@ class JobSummaries:
         found = dict(self.written.records)
         for done in readable(later, Done):
             found[done.job] = add(found.get(done.job, JobSummary()), done)
-        # If another node or a restored store has answered, begin anew the next time.
+        # If another node or a restored store has answered, start over the next time.
         went_on = self._known is not None and self._known[0] == cluster and self._known[1] <= revision
         self._known = (cluster, revision) if went_on else None
         return found

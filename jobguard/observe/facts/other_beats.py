@@ -1,4 +1,4 @@
-"""Find beats without jobguard that send jobs of the schedule in force, so that these jobs run twice.
+"""Find beats without jobguard that send jobs of the active schedule, so that these jobs run twice.
 
 Workers record the messages of such beats in the store. A beat counts as stopped if it sent no message when a
 job was due again.
@@ -44,7 +44,7 @@ class OtherBeat(msgspec.Struct, frozen=True, kw_only=True):
 def other_beats(
     client: Client, *, stale: bool = False, schedules: Sequence[StoredSchedule] | None = None
 ) -> list[OtherBeat]:
-    """Return the beats that send jobs of the schedule in force, or of `schedules`."""
+    """Return the beats that send jobs of the active schedule, or of `schedules`."""
     keys = Keys(client.namespace)
     (noted,) = read(client, [under(keys.prefix("other-beats"))], stale=stale).ranges
     if not noted:

@@ -43,7 +43,7 @@ VERDICTS = (*UNENDED, *(str(verdict) for verdict in Verdict))
 WENT_WRONG = tuple(str(verdict) for verdict in Verdict if verdict not in FINE)
 REJECTED = NOT_STARTED - {Verdict.UNCLAIMED}
 DAY = timedelta(days=1)
-SCANNED_MAX = 2000  # verdicts read to fill one filtered page, whose cursor goes on from there
+SCANNED_MAX = 2000  # verdicts read to fill one filtered page, whose cursor continues from there
 
 
 class RunAttempt(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,7 +104,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     `attempts` does not count retries. `why` explains the verdict in a sentence. `host`, `pid` and `worker`
     name the process that ran it, or that rejected it if it was skipped, missed, late or expired. `sent_at` is
     when the message of the present attempt was sent last, and is known until the run ends. `blocked_by`
-    is the id of the run that was going on instead of a skipped one, or null if that is not known. `queue`
+    is the id of the run that was in progress instead of a skipped one, or null if that is not known. `queue`
     is where its message went. It is known for a run that has not ended or was late.
 
     Only a single run has the fields from `history` on. `arguments` are those that it was sent with, like

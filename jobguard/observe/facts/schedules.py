@@ -1,4 +1,4 @@
-"""Show the schedules in force, their pauses, and when their jobs are due next."""
+"""Show the active schedules, their pauses, and when their jobs are due next."""
 
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta

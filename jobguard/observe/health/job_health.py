@@ -1,4 +1,4 @@
-"""Decide whether each job is well, for the pages, the REST API, `jobguard status` and the metrics alike."""
+"""Decide whether each job is healthy, for the pages, the REST API, `jobguard status` and the metrics."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -44,9 +44,9 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     """How a job stands.
 
     `state` is "well", "new" if no run has ended yet, or "paused". Otherwise it says what is wrong: "hanging"
-    if a run goes on far longer than usual, the state of a late run, the latest verdict, or "slower" if runs
+    if a run takes far longer than usual, the state of a late run, the latest verdict, or "slower" if runs
     take far longer than last month. `why` explains it in a sentence, and `since` is when it began. `run_id`
-    names the run that is the cause, which was due at `nominal_time`. `lock_id` releases it if it goes on.
+    names the run that is the cause, which was due at `nominal_time`. `lock_id` releases it if it is running.
     `host` has it, or had it. `error` is what its task or its verdict says. If `by_hosts`, hosts start the job
     themselves, so no beat can start or repeat it. `started_by` is then "command", "function" or
     "apscheduler", if it is known. `route` explains why no worker starts a run, or has started it.
@@ -74,7 +74,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     last_verdict: str = ""
     last_succeeded: bool = False
     running: int = 0
-    running_since: datetime | None = None  # of the run that has gone on for the longest time
+    running_since: datetime | None = None  # of the run that has been running longest
     behind: int = 0  # late runs
     late_seconds: int = 0  # of the latest one
     skipped: int = 0  # how many runs were skipped since the last one that was not
@@ -113,7 +113,7 @@ class HealthCheck:
         return self._lateness.definition(job)
 
     def look(self, *, stale: bool = False) -> Page[JobHealth]:
-        """Return how all planned jobs stand: the urgent ones first, then other troubled ones, by name."""
+        """Return how all planned jobs stand: the urgent ones first, then other unhealthy ones, by name."""
         lateness, summaries = self._lateness, self._summaries
         records: list[RecordsByJob[Any]] = [*lateness.known, summaries.written]
         asked = [*open_ranges(self._keys), under(self._keys.prefix("elections"))]
@@ -226,7 +226,7 @@ class HealthCheck:
 
 
 def job_health(client: Client, *, stale: bool = False) -> Page[JobHealth]:
-    """Return how all planned jobs stand: the urgent ones first, then other troubled ones, each by name."""
+    """Return how all planned jobs stand: the urgent ones first, then other unhealthy ones, each by name."""
     return HealthCheck(client).look(stale=stale)
 
 

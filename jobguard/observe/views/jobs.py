@@ -1,4 +1,4 @@
-"""Show jobs with their schedule, the runs that go on, the last ones, and the next times."""
+"""Show jobs with their schedule, the runs in progress, the last ones, and the next times."""
 
 from collections.abc import Collection, Iterable, Sequence
 from statistics import median
@@ -23,7 +23,7 @@ JOBS_MAX = 50  # each is a range in one transaction, which may have 128 operatio
 OVERLAP = {
     "skip": "so by the job's policy a new one is skipped",
     "queue-one": "so by the job's policy a new one waits until it has ended",
-    "allow": "and by the job's policy a new one runs beside it",
+    "allow": "and by the job's policy a new one runs alongside it",
 }
 
 
@@ -45,7 +45,7 @@ class JobOverview(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def overlap(self) -> str:
-        """What one more run would meet now. It is empty if no run goes on."""
+        """What one more run would meet now. It is empty if no run is in progress."""
         return _overlap(self.going, self.schedule)
 
 
@@ -92,7 +92,7 @@ def job(client: Client, name: str, *, stale: bool = False) -> JobOverview:
 
 
 def overlap(client: Client, name: str, *, besides: str = "") -> str:
-    """Say what one more run of a job would meet now. Return an empty text if no run of the job goes on.
+    """Say what one more run of a job would meet now. Return an empty text if no run of the job is running.
 
     `besides` is the id of that one more run, if it was planned already.
     """
@@ -114,7 +114,7 @@ def _started(unended: Iterable[Run]) -> list[Run]:
 
 
 def _runs(client: Client, names: list[str], stale: bool) -> list[tuple[list[Run], list[Run]]]:
-    """Return for each job the runs that go on, and the last ones."""
+    """Return for each job the runs in progress, and the last ones."""
     keys = Keys(client.namespace)
     latest = [
         msgspec.structs.replace(

@@ -1,4 +1,4 @@
-"""Show how the last hours went for the jobs in trouble, and what people and deploys changed meanwhile."""
+"""Show how the last hours went for the unhealthy jobs, and what people and deploys changed meanwhile."""
 
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
@@ -25,7 +25,7 @@ _DAY = timedelta(days=1)
 
 
 class Lane(msgspec.Struct, frozen=True, kw_only=True):
-    """The runs of a job, or of the first jobs that have the same trouble. `due` has their next times."""
+    """The runs of a job, or of the first jobs that have the same problem. `due` has their next times."""
 
     concern: Concern
     runs: list[Run]

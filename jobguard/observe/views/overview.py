@@ -185,7 +185,7 @@ def _is_frequent(fingerprint: str) -> bool:
 
 
 def _longest(runs: Sequence[Run]) -> list[Run]:
-    """Return the runs that have gone on for the longest time, and then those that wait."""
+    """Return the runs that have been running longest, and then those that wait."""
     return nsmallest(
         SHOWN, runs, key=lambda run: (run.verdict != "running", run.started_at or run.nominal_time)
     )

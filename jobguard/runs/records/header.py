@@ -19,7 +19,9 @@ class Header(Record, frozen=True, kw_only=True):
     nominal: str
     n: int
     ns: str = "default"
-    overlap: str = "skip"  # if another run of the job is going on: skip this one, let it wait, or allow both
+    overlap: str = (
+        "skip"  # if another run of the job is in progress: skip this one, let it wait, or allow both
+    )
     replaces: int = -1  # the retry whose message was used up by a process that died
     deaths: int = 0  # of processes, one after the other, before they began that retry
     own_call: bool = False  # as in Open: no beat can send this call again, so its worker does
@@ -28,7 +30,7 @@ class Header(Record, frozen=True, kw_only=True):
     handed_on: int = 0  # how often workers that could not claim it have sent it on; older code drops both
     handed_on_r: int = 0  # the retry for which that counts, because the next retry inherits the header
     published: int = 0  # as in Open, before this message was sent
-    without_store: bool = False  # sent while the store was away, so perhaps no beat will send it again
+    without_store: bool = False  # sent while the store was unreachable, so perhaps no beat will send it again
     task_id: str = ""  # of the run's message; older code does not set it, and drops it when it resends
 
     @property

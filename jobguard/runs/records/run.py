@@ -130,7 +130,7 @@ class Checkpoint(Record, frozen=True, kw_only=True):
 class Unanswered(Record, frozen=True, kw_only=True):
     """An attempt that a beat or an operator has given up, so that perhaps no worker stores its result.
 
-    It is stored under unanswered/<task id>, until the leading beat has told the callers of that task.
+    It is stored under unanswered/<task id>, until the leading beat has notified the callers of that task.
     """
 
     task: str
@@ -143,7 +143,7 @@ class Verdict(StrEnum):
 
     RAN = "ran"
     FAILED = "failed"
-    SKIPPED = "skipped"  # another run of the job was going on, or the job was paused
+    SKIPPED = "skipped"  # another run of the job was in progress, or the job was paused
     MISSED = "missed"  # no beat led when it was due, and catch_up did not include it; or it is from a backup
     LATE = "late"  # no worker started it before its latest start
     EXPIRED = "expired"  # its message expired, or was revoked, before a worker started it

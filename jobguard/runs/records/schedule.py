@@ -28,7 +28,7 @@ MESSAGE_FIELDS = ("args", "kwargs", "options")
 
 
 class StoredSchedule(Record, frozen=True, kw_only=True):
-    """The schedule of a job that is in force, stored under schedules/<job>."""
+    """The active schedule of a job, stored under schedules/<job>."""
 
     job: str
     task: str
@@ -102,7 +102,7 @@ class Unsent(Record, frozen=True, kw_only=True):
 
 
 class Deploy(Record, frozen=True, kw_only=True):
-    """The version of the project's code whose schedule is in force, stored under the key deploy."""
+    """The version of the project's code whose schedule is active, stored under the key deploy."""
 
     version: int = 0
     registered: datetime  # when its beat started, by the store's clock; decides if there are no versions
@@ -114,14 +114,14 @@ class Deploy(Record, frozen=True, kw_only=True):
         return version == self.version and (version > 0 or registered == self.registered)
 
     def gives_way_to(self, version: int, registered: datetime) -> bool:
-        """Whether a beat of this version, which started at `registered`, may put its schedule in force."""
+        """Whether a beat of this version, which started at `registered`, may activate its schedule."""
         if version == self.version:
             return registered > self.registered
         return version > max(self.version, self.over)
 
 
 class Identity(Record, frozen=True, kw_only=True):
-    """The id of a namespace, and the app whose schedule is in force there, stored under the key identity."""
+    """The id of a namespace, and the app whose schedule is active there, stored under the key identity."""
 
     # Stays the first field, because a claim compares only the first bytes of this record.
     id: str  # drawn once; it tells apart two stores that both have a namespace "default"
@@ -129,8 +129,8 @@ class Identity(Record, frozen=True, kw_only=True):
     app: str = ""  # the name of the Celery app, if it has one
     broker: str = ""  # this app's address for its broker; other apps may have another for the same one
     cluster: str = ""  # where a beat led last; in another cluster this record comes from a backup
-    handed_over: bool = False  # by an operator: the app's schedule comes into force whatever its version
-    former: str = ""  # the cluster that the store's backup came from, where all went on until `since`
+    handed_over: bool = False  # by an operator: the app's schedule becomes active whatever its version
+    former: str = ""  # the cluster that the store's backup came from, which was in use until `since`
 
 
 class Control(Record, frozen=True, kw_only=True):

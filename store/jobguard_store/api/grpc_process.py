@@ -89,8 +89,8 @@ class GrpcProcess:
     ) -> None:
         """Take over a client's connection, whose first bytes are `received`.
 
-        `replaced` is told when the connection ends. The connection to the process takes an open file, too, so
-        it is added to the node's `connections`.
+        `replaced` is notified when the connection ends. The connection to the process takes an open file,
+        too, so it is added to the node's `connections`.
         """
         if self._process is None and find_spec("grpc") is None:
             _refuse(client, replaced, received, NOT_INSTALLED)

@@ -1,6 +1,6 @@
 """Tell gRPC clients, such as etcdctl, why this store does not speak gRPC with them.
 
-They speak HTTP/2, and some, such as `etcdctl watch`, wait for ever if they get no answer in HTTP/2. So this
+They speak HTTP/2, and some, such as `etcdctl watch`, wait forever if they get no answer in HTTP/2. So this
 module ends each call with the status UNIMPLEMENTED and a sentence. Other HTTP/2 clients are told to use
 HTTP/1.1, which curl then does.
 """

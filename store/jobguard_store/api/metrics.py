@@ -166,7 +166,7 @@ def _calls(node: Node) -> Iterator[str]:
 def _process(node: Node) -> Iterator[str]:
     used = resource.getrusage(resource.RUSAGE_SELF)
     cpu = used.ru_utime + used.ru_stime
-    yield _counter("process_cpu_seconds_total", cpu, "Seconds of processor time, of user and system.")
+    yield _counter("process_cpu_seconds_total", cpu, "User and system CPU time, in seconds.")
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     yield _gauge("process_max_fds", files_max, "Files that may be open.")
     yield _gauge("os_fd_limit", files_max, "Files that may be open.")

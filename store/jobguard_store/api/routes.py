@@ -94,5 +94,5 @@ STREAMING = {prefix + path: handler for prefix in API_PREFIXES for path, (handle
 RPCS = {
     prefix + path: rpc for prefix in API_PREFIXES for path, (_, rpc) in (*_UNARY.items(), *_STREAMING.items())
 }
-# Their clients go on sending while they are answered, so such a request is never too slow.
+# Their clients keep sending while they are answered, so such a request is never too slow.
 OPEN_ENDED = [prefix + path for prefix in API_PREFIXES for path in ("/watch", "/lease/keepalive")]

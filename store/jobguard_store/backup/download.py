@@ -54,7 +54,7 @@ def download(
     part = target.with_name(f"{target.name}.{os.getpid()}.part")
     with _writing(target):
         if target.exists():
-            raise StartupError(f"{target} exists already: choose another name, or move it away.")
+            raise StartupError(f"{target} exists already: choose another name, or move it elsewhere.")
         file = open(part, "wb", opener=_private)  # noqa: SIM115 - closed below, where `part` is removed too
     try:
         with _writing(target), file:

@@ -64,7 +64,7 @@ def restore(backup: Path, config: NodeConfig, skipped: int = REVISIONS_SKIPPED) 
     try:
         if _is_in_use(base):
             raise StartupError(
-                f"{config.data_dir} is not empty: move it away, and keep it until the store is well."
+                f"{config.data_dir} is not empty: move it elsewhere, and keep it until the store is healthy."
             )
         with open_sqlite.lock(base):
             return _restore(backup, config, skipped)

@@ -297,7 +297,7 @@ class Outbound(Frames):
 
 
 class Peer:
-    """Sends messages to one peer, and reconnects for ever. Without a connection, messages are dropped."""
+    """Sends messages to one peer, and reconnects forever. Without a connection, messages are dropped."""
 
     def __init__(self, transport: Transport, member_id: int, addresses: tuple[Address, ...]) -> None:
         self.id = member_id
@@ -545,7 +545,7 @@ class Transport:
             peer.flush()
 
     def task_ended(self, task: asyncio.Task[None]) -> None:
-        # If the node went on, it might never reach the peer of that connection again.
+        # If the node continued, it might never reach the peer of that connection again.
         if not task.cancelled() and (error := task.exception()) is not None:
             self.on_failed(error)
 

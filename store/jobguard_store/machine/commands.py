@@ -186,7 +186,7 @@ class AlarmKind(IntEnum):
 
 
 class RaiseAlarm(_Logged, frozen=True, tag=9):
-    """Report that `member` is in trouble. An alarm raised by hand stays until it is lowered by hand."""
+    """Report that `member` has a problem. An alarm raised by hand stays until it is lowered by hand."""
 
     member: int
     kind: AlarmKind

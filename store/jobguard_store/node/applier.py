@@ -124,7 +124,7 @@ class Applier:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def skip_to(self, name: Snapshot, machine: Machine) -> None:
-        """Go on from the snapshot `name`, whose state is `machine`, and skip the log entries before it."""
+        """Continue from the snapshot `name`, whose state is `machine`, and skip the log entries before it."""
         before, since = self._machine.keys, self._machine.revision
         self._machine.replace_with(machine)
         self._state.tokens.skipped()

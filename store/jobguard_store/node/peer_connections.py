@@ -203,7 +203,7 @@ class Neighbours:
         reason = f"{was_removed(self.identity.member_id)}."
         with contextlib.suppress(DiskFull):
             await self._journal.expel(reason)
-        # Until the process stops it, the node goes on working. The request to remove it may have come to this
+        # Until the process stops it, the node keeps working. The request to remove it may have come to this
         # very node, and the caller still waits for the answer.
         self._turns.end_process(Removed(reason))
 

@@ -318,7 +318,7 @@ class Replica:
 
     def _tick(self) -> None:
         # After a pause of the process, only one interval counts, however long the pause was. Otherwise this
-        # node might begin an election although the leader is well.
+        # node might begin an election although the leader is healthy.
         self._loop.call_later(self.config.heartbeat_s, self.turns.handle, self._tick)
         now = self._loop.time()
         late = now - self._ticked_at > LATE_HEARTBEATS * self.config.heartbeat_s

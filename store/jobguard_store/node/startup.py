@@ -39,7 +39,7 @@ async def open_file(config: NodeConfig) -> Opened:
             _set_aside(config, loaded)
             database = await writer.call(lambda: Database.open(config.database_path))
             loaded = await writer.call(database.load)
-        identity, begins = loaded.identity, "going on where it stopped"
+        identity, begins = loaded.identity, "resuming where it stopped"
         if identity is None:
             identity = found = place or await _first_identity(config)
             if found.cluster_id != NO_CLUSTER:  # on disk before any peer hears of it

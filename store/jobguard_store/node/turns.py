@@ -50,7 +50,7 @@ class Turns:
         self.end_process(error)
 
     def end_process(self, reason: BaseException) -> None:
-        """Have the process stop this member. Until then, the member goes on working."""
+        """Have the process stop this member. Until then, the member keeps working."""
         if not self.failure.done():
             self.failure.set_result(reason)
 

@@ -68,8 +68,8 @@ class Writer:
     ) -> None:
         """Begin to accept batches, which the thread passes to `write`.
 
-        `on_durable` gets the batches that are on the disk. `on_full` is told when the disk is full, and when
-        it no longer is. `on_failed` gets any unexpected error, and has to end the process.
+        `on_durable` gets the batches that are on the disk. `on_full` is notified when the disk is full, and
+        when it no longer is. `on_failed` gets any unexpected error, and has to end the process.
         """
         self._write_batch = write
         self._on_durable = on_durable
@@ -158,7 +158,7 @@ class Writer:
         """Run `work`. If another program has locked the file, try again until it is unlocked."""
         locked = False
         # This is no busy loop, because SQLite waits for the lock. Meanwhile the node behaves as if its disk
-        # hung: heartbeats and lease renewals go on, and a leader hands over to a healthy follower.
+        # hung: heartbeats and lease renewals continue, and a leader hands over to a healthy follower.
         while True:
             try:
                 result = work()

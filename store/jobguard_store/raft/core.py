@@ -109,7 +109,7 @@ class Raft:
     def tick(self) -> None:
         """Count one unit of time, for elections, heartbeats, and a leader's check that it has a quorum."""
         if self._leadership is None:
-            # The timer stands still while a candidate's own vote is being written. Otherwise a node whose
+            # The timer is paused while a candidate's own vote is being written. Otherwise a node whose
             # disk is slower than an election timeout would leave each term before its own vote counts, and
             # never win.
             if not self._own_vote_is_being_written and self._election_timer.tick():
@@ -210,7 +210,7 @@ class Raft:
         return self._leadership.without_disk if self._leadership else set()
 
     def change_membership(self, change: Change) -> EntryId:
-        """Append the changed list of members, which is in force at once. Raises NotLeader, ChangeRefused."""
+        """Append the changed list of members, which takes effect at once. Raises NotLeader, ChangeRefused."""
         appended = self._require_leadership().change(change, self.commit_index)
         self._follow_configuration()
         return appended
@@ -421,7 +421,7 @@ class Raft:
 
     def _on_pre_vote(self, vote: PreVote) -> None:
         if not vote.granted and vote.term > self.term:
-            self._become_follower(vote.term)  # otherwise we would ask about a past term for ever
+            self._become_follower(vote.term)  # otherwise we would ask about a past term forever
         if self.role is not Role.PRE_CANDIDATE or (vote.granted and vote.term != self.term + 1):
             return
         self._votes.setdefault(vote.sender, vote.granted)
@@ -533,7 +533,7 @@ class Raft:
                 self.log.restore(offer.snapshot)
                 self._follow_configuration()
                 self.commit_index = self.applied_index = self._handed_commit = last.index
-        # Tell the leader in any case, so that it goes on from there.
+        # Tell the leader in any case, so that it continues from there.
         self._acknowledge(offer.sender, self.commit_index)
 
     def _acknowledge(self, leader: int, match: int) -> None:

@@ -100,7 +100,7 @@ class Leadership:
         """Hand leadership over to the voter `to` (thesis 3.10). Raises TransferRefused.
 
         Nothing is appended meanwhile, so that `to` can catch up. Once it holds the whole log, it is told to
-        stand for election. If it has not won within an election timeout, this node goes on leading.
+        stand for election. If it has not won within an election timeout, this node keeps leading.
         """
         if to == self._node_id or to not in self._voters:
             raise TransferRefused(f"{to} is not another voter")

@@ -35,7 +35,7 @@ class RaftLog:
     def __init__(
         self, base: EntryId, entries: Sequence[Entry], configuration: Configuration = NOBODY
     ) -> None:
-        """Start with the entries on disk, which follow `base`. `configuration` was in force at `base`."""
+        """Start with the entries on disk, which follow `base`. `configuration` was in effect at `base`."""
         self.base = base
         self._entries = list(entries)
         for index, entry in enumerate(self._entries, base.index + 1):

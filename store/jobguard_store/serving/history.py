@@ -1,6 +1,6 @@
 """Read older revisions: the newest events from memory, everything else from the file.
 
-The file is read on other threads, beside the writer, so a long read holds up neither the event loop nor
+The file is read on other threads, alongside the writer, so a long read holds up neither the event loop nor
 writes. If compaction deletes what a read still needs, the read raises Compacted, and returns no part of the
 answer.
 """

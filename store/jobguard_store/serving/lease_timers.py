@@ -5,7 +5,7 @@ full TTL again. A former leader that was paused may wake up and find leases expi
 renewed. That does no harm: its command to expire them carries its old term, and has no effect in a newer one.
 
 The leader answers a renewal only when it has applied its log. So while one command takes long to apply, lease
-time stands still. Otherwise a lease could expire although its owner has asked in time.
+time is paused. Otherwise a lease could expire although its owner has asked in time.
 
 Invariant: only an applied command removes a lease. This module only says when to propose such a command.
 """
@@ -60,7 +60,7 @@ class Lessor:
         self._ttls, self._expiries, self._queue, self._ending = {}, {}, [], set()
 
     def pause(self, now: float) -> None:
-        """Let lease time stand still while a long command is being applied."""
+        """Pause lease time while a long command is being applied."""
         self._paused_at = now
 
     def resume(self, now: float) -> None:

@@ -116,7 +116,7 @@ class Reads:
         for round_ in self._rounds:
             round_.age += 1
         if not leading and self._rounds and self._rounds[0].age >= ROUND_TICKS_MAX:
-            self.leader_changed()  # perhaps it has not, but asking anew does no harm
+            self.leader_changed()  # perhaps it has not, but asking again does no harm
         while self._by_age:
             since, future = self._by_age[0]
             if not future.done():

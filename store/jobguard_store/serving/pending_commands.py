@@ -7,7 +7,7 @@
       └─▶ no leader for too long, or none that accepts it        NoLeader: it was not applied
 
 Why LeaderChanged is definite: the leader of term t appends the command as an entry of term t, or not at all.
-Terms never fall along the log, and applied entries are committed for ever. So once an entry of a later term
+Terms never fall along the log, and applied entries are committed forever. So once an entry of a later term
 is applied here, every entry of term t that will ever be committed has been applied here already.
 
 Invariant: a command is sent a second time only if its leader has rejected it, so it is never applied twice.
@@ -144,7 +144,7 @@ class Proposals:
     def tick(self, now: float, *, has_leader: bool) -> None:
         self.requeue_rejected()
         self._forget_cancelled()
-        # Queued commands look old after this process has stood still, but with a leader they are sent soon.
+        # Queued commands look old after this process was frozen, but with a leader they are sent soon.
         self._give_up_queued(now, self._limits.timeout_s if has_leader else self._limits.leader_wait_s)
         while self._by_age and self._is_over(self._by_age[0], now):
             proposal = self._by_age.popleft()

@@ -157,7 +157,7 @@ class Subscription:
 
     async def _search_on_thread(self, revision: int, changes: Sequence[ChangeEvent]) -> WatchBatch | None:
         selected = await asyncio.to_thread(self._select, revision, changes)
-        # Newer revisions may have been applied meanwhile, so this subscription goes on reading history.
+        # Newer revisions may have been applied meanwhile, so this subscription keeps reading history.
         self.next = revision + 1
         return WatchBatch(self._watchers.history.revision, selected) if selected else None
 

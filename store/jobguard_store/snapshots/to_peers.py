@@ -1,6 +1,6 @@
 """Send snapshots to peers that lack entries which this node's log has forgotten.
 
-The state is first copied to a file, while the node goes on writing. The copy is sent over a connection of its
+The state is first copied to a file, while the node keeps writing. The copy is sent over a connection of its
 own. If anything fails, the next attempt begins with a new copy.
 """
 

@@ -1,7 +1,7 @@
 """Errors about a node's file, and the messages that tell its operator what is wrong and what to do.
 
-A damaged file is never repaired. The node may have lost votes or acknowledged entries, so it must not go on
-as if it still had them.
+A damaged file is never repaired. The node may have lost votes or acknowledged entries, so it must not
+continue as if it still had them.
 """
 
 import sqlite3
@@ -66,7 +66,7 @@ def explained(path: Path) -> Iterator[None]:
 
 def damaged(path: Path, reason: str) -> DatabaseDamaged:
     return DatabaseDamaged(
-        f"{path} is damaged ({_one_line(reason)}): move it away, run `jobguard cluster member replace`, "
+        f"{path} is damaged ({_one_line(reason)}): move it elsewhere, run `jobguard cluster member replace`, "
         "and start this node again; its peers have the data"
     )
 

@@ -215,7 +215,7 @@ def sweep(tx: Connection, compact_revision: int, after: Position) -> Position | 
 
     One call looks at the next 500 rows after the position `after`, up to `compact_revision`. It deletes all
     older versions of their keys, and the rows that mark deleted keys. Returns the position from which the
-    next call goes on, or None at the end.
+    next call continues, or None at the end.
 
     Before this call, the table `versions` must have all changes up to `compact_revision`.
     """

@@ -236,8 +236,8 @@ def recognise(dbapi: sqlite3.Connection) -> bool:
 class Inspection:
     """A check of the whole file while the node runs. A start checks only the pages that it reads.
 
-    The event loop and the writer go on meanwhile. But the write-ahead log grows, because it cannot start over
-    until the check ends.
+    The event loop and the writer continue meanwhile. But the write-ahead log grows, because it cannot start
+    over until the check ends.
     """
 
     def __init__(self, path: Path) -> None:

@@ -5,7 +5,7 @@ members. So a newer build can migrate an older build's snapshot, just as it migr
 build notices what it cannot read. The tables that are sorted by key are in the snapshot, too, so the receiver
 need not build them again.
 
-Like a node's own file, the format must stay readable for ever.
+Like a node's own file, the format must stay readable forever.
 """
 
 import sqlite3
@@ -42,7 +42,7 @@ class Unfit(Exception):
 
 
 class Cut:
-    """Copies the store's state at one moment to a file, while the node goes on working."""
+    """Copies the store's state at one moment to a file, while the node keeps working."""
 
     def __init__(self, source: Path, target: Path) -> None:
         """Begin a read transaction on `source`, which decides the moment of the copy. Raises DiskFull."""

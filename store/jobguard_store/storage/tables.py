@@ -1,6 +1,6 @@
 """The tables of a node's file, and functions that write and delete many rows at once.
 
-Invariant: nodes keep these files for ever, so columns are only ever added. Each new column needs a migration
+Invariant: nodes keep these files forever, so columns are only ever added. Each new column needs a migration
 in `jobguard_migrations`, with a default for old rows. A test compares the tables with the migrations.
 
 Rows have checksums, because SQLite notices a torn tree but not a flipped bit in a value.

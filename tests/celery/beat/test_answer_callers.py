@@ -116,7 +116,7 @@ def test_callers_are_told_when_the_result_backend_answers_again(
     with monkeypatch.context() as patch:
         patch.setattr(type(app.backend), "store_result", lambda *_, **__: 1 / 0)
         answer(app, leader)
-    assert "cannot be told yet: division by zero" in caplog.text
+    assert "cannot be notified yet: division by zero" in caplog.text
     answer(app, leader)
     assert call(app, stage).state == "REVOKED"
 

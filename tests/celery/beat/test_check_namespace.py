@@ -95,7 +95,7 @@ def test_of_two_beats_that_start_together_on_two_new_stores_only_one_ever_leads(
     for url in urls:
         bench.worker(app="tests.celery.beat_app", TEST_GUARD="1", TEST_STORE=url)
     both = [stage_of_beats.start(TEST_SCHEDULE=SHOP, TEST_STORE=url) for url in urls]
-    until(lambda: any("this beat stands back" in each.log for each in both), "one says what to do")
+    until(lambda: any("this beat refuses to lead" in each.log for each in both), "one says what to do")
     until(lambda: bench.journal_path.exists() and len(journal(bench)) >= 3, "the job runs")
     assert sorted(each.leads for each in both) == [False, True]
     assert set(Counter(each["id"] for each in journal(bench)).values()) == {1}

@@ -305,7 +305,7 @@ def test_a_deploy_is_rolled_back_and_stays_so(stage: Stage) -> None:
     stage.term(job("work", every_s=10), version=5)
     newer = stage.term(job("work", every_s=30), version=6)
     with operators(stage) as operator:
-        with pytest.raises(schedules.OlderSchedule, match="version 6 is in force"):
+        with pytest.raises(schedules.OlderSchedule, match="version 6 is active"):
             schedules.install(operator, 5, actor=ANN)
         assert schedules.install(operator, 7, actor=ANN) is None
         schedules.install(operator, 5, actor=ANN, force=True)

@@ -417,7 +417,7 @@ def test_a_worker_of_another_project_needs_no_guard_but_queues_of_its_own(
     assert said(found, "workers") == ("warn", "no worker answers")
     assert said(found, "queues") == (
         "fail",
-        "task digest is unknown to w1@test, which takes messages from queue celery and throws them away",
+        "task digest is unknown to w1@test, which takes messages from queue celery and discards them",
     )
 
 

@@ -138,8 +138,8 @@ def test_a_schedule_in_force_that_is_not_this_codes(app: Celery) -> None:
     found = compared(planned(app), stored, deploy, 2)
     assert found.status == "warn"
     for part in (
-        "new not in force",
-        "report in force, and not",
+        "new not active",
+        "report active, but not",
         "digest (times from every 60 s to every 30 s)",
     ):
         assert part in found.text

@@ -77,7 +77,7 @@ def test_runs_go_on_without_the_store_and_have_their_verdicts_after(bench: Bench
         beat.stop()
 
         def unguarded() -> list[Done]:
-            return [each for each in told() if "unguarded, as the store was away" in each.reason]
+            return [each for each in told() if "unguarded, because the store was unreachable" in each.reason]
 
         until(lambda: len(unguarded()) >= 4, "those of the runs without it")
     assert {each.verdict for each in unguarded()} == {Verdict.RAN}

@@ -144,7 +144,7 @@ _BUGS = [
     ),
     Bug(
         "never_stops_a_released_body",
-        "An operator releases a run, and its body goes on beside the body of the next attempt.",
+        "An operator releases a run, and its body continues beside the body of the next attempt.",
         "865c8be Stop a body whose claim an operator took; clean up after workers that were killed",
         "jobguard.celery.worker.claim_audit",
         "compare_claims",
@@ -285,7 +285,7 @@ _BUGS = [
     ),
     Bug(
         "lets_no_run_wait",
-        "With `overlap: queue-one`, a run that is going on counts as the one that waits, so the next one "
+        "With `overlap: queue-one`, a run that is in progress counts as the one that waits, so the next one "
         "is skipped.",
         "",
         "jobguard.celery.beat.plan_and_publish",
@@ -408,7 +408,7 @@ _BUGS = [
     ),
     Bug(
         "leaves_callers_waiting",
-        "A worker and its host die, or a message is lost, and the run ends. `get()` waits for ever.",
+        "A worker and its host die, or a message is lost, and the run ends. `get()` waits forever.",
         "c9db958 Tell the callers of a run that is late or lost, although its message is gone",
         "jobguard.celery.beat.answer_callers",
         "Callers.round",

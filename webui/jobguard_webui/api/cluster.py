@@ -14,7 +14,7 @@ bp = Blueprint("cluster", __name__)
 @bp.get("/status")
 @operation()
 def status() -> observe.Status:
-    """Say whether all is well, and what needs attention, with the reason and what to do.
+    """Get the overall health, and what needs attention, with the reason and what to do.
 
     This is the verdict of the first page and of `jobguard status`.
     """
