@@ -48,6 +48,7 @@ from jobguard.etcd.tls import Certificates, Path, UnusableCertificate
 from jobguard.etcd.txn import namespaced_key, prefix_end, to_bytes
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
 from jobguard.host.boot_clock import boottime
+from jobguard.host.struct_types import build_decoders
 from jobguard.host.threads import write_log
 from jobguard.settings import endpoints_and_login
 from jobguard.url_login import UrlLogin
@@ -106,6 +107,9 @@ class NodeStatus(wire.StatusResponse, frozen=True):
     """A node's status, and by how many seconds its clock was ahead of this host's."""
 
     clock_offset: float | None = None
+
+
+build_decoders(NodeStatus)
 
 
 class _Vote(NamedTuple):

@@ -69,4 +69,4 @@ def test_all_decoders_are_built_on_import() -> None:
         for kind in decoded(module)
         if holds_others(kind) and "build_decoders(" not in MODULES[kind.__module__].read_text()
     }
-    assert not missing, "\n".join(unstudied)
+    assert not missing, "\n".join(missing)

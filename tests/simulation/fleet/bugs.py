@@ -144,7 +144,7 @@ _BUGS = [
     ),
     Bug(
         "never_stops_a_released_body",
-        "An operator releases a run, and its body continues beside the body of the next attempt.",
+        "An operator releases a run, and its body keeps running alongside the body of the next attempt.",
         "865c8be Stop a body whose claim an operator took; clean up after workers that were killed",
         "jobguard.celery.worker.claim_audit",
         "compare_claims",
