@@ -452,11 +452,12 @@ class EtcdClient:
         return (answering if answering.agrees_with(vote.majority) else vote.majority).ahead_of(_our_clock())
 
     def _vote_on_clock(self, answering: Clock) -> _Vote:
-        before = self._vote
+        if (before := self._vote) is not None:  # other threads need not ask, too
+            self._vote = before._replace(answering=answering, at=boottime())
         if before is None and len(self.urls) == 1 and answering.agrees_with(_our_clock()):
             return _Vote(answering, answering, boottime())  # most likely there is no other node to ask
         clocks, size = self._clocks_of_nodes()
-        clocks = clocks or [("", answering)]
+        clocks, size = clocks or [("", answering)], size or len(self.urls)
         ours = _our_clock()
         by_offset = [(clock.ahead_of(ours), clock) for _, clock in clocks]
         if before is not None and len(clocks) == 1 < size:  # one node alone does not overrule a majority
@@ -630,6 +631,8 @@ def _our_clock() -> Clock:
 
 def _still_holds(vote: _Vote, answering: Clock) -> bool:
     """Whether the nodes need not be asked for their clocks again, given the clock in the last answer."""
+    if answering == vote.answering:  # no node has answered since, so asking them would only block
+        return True
     if answering.agrees_with(vote.majority) and answering.agrees_with(_our_clock()):
         return True
     is_news = not answering.agrees_with(vote.majority) and not answering.agrees_with(vote.answering)

@@ -108,3 +108,40 @@ def test_nodes_are_asked_again_only_while_clocks_disagree(
     store.ahead[1] = 0  # the node that answers cannot show this
     a_minute_passes(2)
     assert hours_ahead(client) == 0
+
+
+def test_a_jump_does_not_win_because_no_node_can_be_asked(store: Store) -> None:
+    client = Client(URLS)
+    assert hours_ahead(client) == 0
+    store.ahead[0] = HOUR
+    client.ping()
+    store.reachable = []  # new connections take too long
+    assert client.clock_offset() == 0
+
+
+def test_a_store_that_has_gone_silent_is_not_asked_for_its_clocks(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A beat reads the offset in each turn, and sends its runs without the store meanwhile."""
+    store.ahead, client = [5, 5, 5], Client(URLS)
+    hours_ahead(client)
+    store.reachable, before = [], store.asked
+    monkeypatch.setattr("jobguard.etcd.client._CLOCKS_KEPT_S", 0.0)
+    assert (client.clock_offset(), store.asked) == (pytest.approx(5, abs=1), before)
+
+
+def test_other_threads_do_not_join_a_vote(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, meanwhile = Client(URLS), []
+    hours_ahead(client)
+    store.ahead[0] = HOUR
+    client.ping()
+    before = store.asked
+
+    def exchange(node: Node, *_: object) -> HttpAnswer:
+        answer = store.answer(node.endpoint.url)
+        if store.asked == before + 1:
+            meanwhile.append(client.clock_offset())
+        return answer
+
+    monkeypatch.setattr(Node, "exchange", exchange)
+    assert (client.clock_offset(), meanwhile, store.asked) == (0, [0], before + 3)
