@@ -6,7 +6,8 @@ import time
 from jobguard.errors import JobguardError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import prefix_end
-from jobguard.history.budget import Budget
+from jobguard.history.budget import Budget, summarise_if_possible
+from jobguard.history.summarise import has_beat
 from jobguard.runs import history_transactions
 from jobguard.runs.history_budget import needed
 from jobguard.runs.keys import Keys
@@ -24,7 +25,7 @@ def trim_after_run(client: EtcdClient, job: str) -> None:
     try:
         _trim(client, job)
         store = (client.namespace, *client.urls)
-        budget, due = _budgets.get(store, (Budget(), 0.0))
+        budget, due = _budgets.get(store, (Budget(on_host=True), 0.0))
         if time.monotonic() >= due:
             _budgets[store] = budget, time.monotonic() + budget.pause_s
             budget.keep(client)
@@ -38,8 +39,8 @@ def _trim(client: EtcdClient, job: str) -> None:
     keys = Keys(client.namespace)
     prefix = keys.prefix("done", job)
     oldest = client.range(prefix, prefix_end(prefix), limit=_TRIMMED, keys_only=True)
-    if oldest.count >= _KEPT + _TRIMMED:
+    if oldest.count >= _KEPT + _TRIMMED and not has_beat(client):  # a beat may be set to keep more
+        summarise_if_possible(client)
         need = needed(keys, job).send(client)
-        runs = [keys.occurrence(kv.key) for kv in oldest.kvs]
-        if gone := [each for each in runs if not need.prevents_duplicate(each.nominal)]:
+        if gone := [keys.occurrence(kv.key) for kv in need.unneeded(keys, oldest.kvs)]:
             history_transactions.trim(keys, None, gone).send(client)

@@ -1,7 +1,7 @@
 """Keep a namespace's history within its budget, so that it never fills the store. See `runs.history_budget`.
 
-Every beat does this, whether it leads or not, because no beat can be elected in a full store. So does every
-host at the end of a run. They take turns by the record under the key history.
+Every beat does this, whether it leads or not, because no beat can be elected in a full store. Where no beat
+does it, hosts do at the end of a run. They take turns by the record under the key history.
 
 While the store is less than a quarter full, a look costs one request.
 """
@@ -18,7 +18,7 @@ from jobguard.etcd.space import DEFAULT_QUOTA, Space, compact, is_full, read_spa
 from jobguard.etcd.txn import compare_mod, prefix_end, put_op
 from jobguard.etcd.wire import RangeResponse
 from jobguard.history.shrink import Shrink
-from jobguard.history.summarise import catch_up
+from jobguard.history.summarise import catch_up, has_beat
 from jobguard.history.weigh import weigh_audit, weigh_jobs
 from jobguard.runs.history_budget import SHARE, HistoryUse, budget, look_every
 from jobguard.runs.keys import Keys
@@ -28,6 +28,7 @@ log = logging.getLogger("jobguard.history")
 
 SHRUNK_TO = 0.8  # of the budget, so that the next looks have nothing to do
 _WEIGH_EVERY = timedelta(minutes=10)
+_WEIGH_EVERY_FOR_JOB = timedelta(milliseconds=50)  # each job costs requests, or is read whole
 _HEAVY_RUN = 16 << 10
 
 
@@ -35,6 +36,7 @@ _HEAVY_RUN = 16 << 10
 class Budget:
     """One process's share in keeping the budget. Call `keep` every `pause_s` seconds."""
 
+    on_host: bool = False  # a caller waits for `keep`, so it leaves the work to the beats if it can
     pause_s: float = 1.0
     _unwritten: HistoryUse | None = None  # the last look, if the store was too full to take it
     _warned: frozenset[str] = frozenset()
@@ -51,34 +53,36 @@ class Budget:
             decode_known((kv.value for kv in stored.kvs), HistoryUse), HistoryUse()
         )
         now = client.store_time()
-        if abs(now - last.at) < pause / 2:
+        if abs(now - last.at) < pause * self._pauses_after(last, client):
             return
         crowded = space.used > space.quota / 2
         settles_at = (last.settles_at or int(stored.revision)) if crowded else 0
         use = replace(last, at=now, revision=int(stored.revision), settles_at=settles_at)
+        use = replace(use, weighing=_needs_weighing(client, space, use))
         written = self._write(client, use, stored.kvs[0].mod_revision if stored.kvs else 0)
         if written is None:
             return  # another process was faster
         if crowded and space.is_etcd and space.compacted < last.revision:
             self._compact(client, last.revision)
-        if (weighed := self._look(client, space, use)) != use:
-            self._write(client, weighed, written)
+        if use.weighing:
+            self._write(client, self._weigh_and_shrink(client, space, use), written)
 
-    def _look(self, client: EtcdClient, space: Space, use: HistoryUse) -> HistoryUse:
-        def allowed(size: float) -> int:
-            is_settled = 0 < use.settles_at <= space.compacted
-            return budget(space.quota, int(space.used - size) if is_settled else 0)
+    def _pauses_after(self, last: HistoryUse, client: EtcdClient) -> float:
+        """Return how many pauses must pass after the `last` look before this process takes the next."""
+        if last.weighing:
+            return 10  # then that process has probably died
+        return 3 if self.on_host and has_beat(client) else 0.5  # beats of older releases never look
 
-        expected = _verdicts(client).count * use.verdict_bytes
-        if expected <= allowed(expected) and abs(use.at - use.weighed_at) < _WEIGH_EVERY:
-            return use
+    def _weigh_and_shrink(self, client: EtcdClient, space: Space, use: HistoryUse) -> HistoryUse:
         shrink = weighed(client)
-        if shrink.size > (limit := allowed(shrink.size)):
+        if shrink.size > (limit := _allowed(space, use, shrink.size)):
             self._shrink(shrink, limit)
         left = _verdicts(client)
         return replace(
             use,
+            weighing=False,
             weighed_at=use.at,
+            jobs=len(shrink.jobs),
             verdict_bytes=int(shrink.size / max(left.count, 1)),
             settles_at=int(left.revision) if shrink.deleted else use.settles_at,
         )
@@ -125,6 +129,18 @@ class Budget:
         if text not in self._warned:
             self._warned |= {text}
             log.warning(text, *values)
+
+
+def _needs_weighing(client: EtcdClient, space: Space, use: HistoryUse) -> bool:
+    if abs(use.at - use.weighed_at) >= max(_WEIGH_EVERY, use.jobs * _WEIGH_EVERY_FOR_JOB):
+        return True
+    expected = _verdicts(client).count * use.verdict_bytes
+    return expected > _allowed(space, use, expected)
+
+
+def _allowed(space: Space, use: HistoryUse, size: float) -> int:
+    is_settled = 0 < use.settles_at <= space.compacted
+    return budget(space.quota, int(space.used - size) if is_settled else 0)
 
 
 def weighed(client: EtcdClient) -> Shrink:

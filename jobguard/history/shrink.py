@@ -6,6 +6,7 @@ Invariant: only deletions are sent, because a full store accepts nothing else. T
 several processes may send them at the same time.
 """
 
+import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -35,6 +36,7 @@ class _Stage(NamedTuple):
 
 
 _STAGES = (
+    _Stage(routine_only=True, spared=sys.maxsize),  # a removed one-off is never among the largest
     _Stage(routine_only=True, spared=10),
     _Stage(routine_only=True, spared=10, one_offs=(_SOON, _NEVER)),
     _Stage(routine_only=False, spared=10),

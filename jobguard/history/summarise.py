@@ -35,7 +35,7 @@ _LONGEST_S = 10.0  # a host's command waits for this; the next call continues
 def catch_up(client: EtcdClient) -> None:
     """Count the verdicts that no summary counts yet, unless a beat does. Raises ServerError."""
     keys, until = Keys(client.namespace), time.monotonic() + _LONGEST_S
-    if client.prefix(keys.prefix("elections", "beat"), keys_only=True).kvs:
+    if has_beat(client):
         return
     counted, more = last_counted(client, keys), True
     while more and time.monotonic() < until:
@@ -49,6 +49,10 @@ def catch_up(client: EtcdClient) -> None:
             counted = last_counted(client, keys)
             if counted.record.revision != part[-1].mod_revision:
                 return
+
+
+def has_beat(client: EtcdClient) -> bool:
+    return bool(client.prefix(Keys(client.namespace).prefix("elections", "beat"), keys_only=True).kvs)
 
 
 def last_counted(client: EtcdClient, keys: Keys) -> Seen[Summarised]:

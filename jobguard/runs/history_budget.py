@@ -4,6 +4,7 @@ The budget is a quarter of the store's quota, or a third of what all other data 
 number of namespaces can share a store without knowing of each other, and some space always stays free.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -31,7 +32,9 @@ class HistoryUse(Record, frozen=True, kw_only=True):
 
     at: datetime = LONG_AGO
     revision: int = 0  # of the store at that time
+    weighing: bool = False  # the process that looked is weighing the history, and perhaps shrinking it
     weighed_at: datetime = LONG_AGO
+    jobs: int = 0  # that had a history then
     verdict_bytes: int = 0  # the history's size divided by the number of its verdicts
     # The store's used space says little until this revision is compacted, because it includes deleted data.
     settles_at: int = 0
@@ -71,6 +74,10 @@ class Needed:
     def prevents_duplicate(self, nominal: datetime) -> bool:
         # A time with microseconds is an operator's, which no beat plans again.
         return self.after is not None and nominal > self.after and (self.by_hosts or not nominal.microsecond)
+
+    def unneeded(self, keys: Keys, verdicts: Iterable[KeyValue]) -> list[KeyValue]:
+        counted = (kv for kv in verdicts if kv.mod_revision <= self.summarised)
+        return [kv for kv in counted if not self.prevents_duplicate(keys.occurrence(kv.key).nominal)]
 
 
 def needed(keys: Keys, job: str) -> Transaction[Needed]:

@@ -202,3 +202,13 @@ def test_finished_one_offs_go_before_failures_do(client: Client) -> None:
     assert names(client, "schedules") == ["broken"]
     assert len(left(client, "broken")) == 20
     assert (left(client, "order 0"), left(client, "order 19")) == ([], [19])
+
+
+def test_successes_of_removed_one_offs_go_before_those_of_planned_jobs(client: Client) -> None:
+    for number in range(40):
+        ended(client, f"order {number:02}", range(number, number + 1))
+    planned(client, "hourly")
+    ended(client, "hourly", range(100, 140))
+    shrunk(client, 0.8)
+    assert len(left(client, "hourly")) == 40
+    assert (left(client, "order 00"), left(client, "order 39")) == ([], [39])

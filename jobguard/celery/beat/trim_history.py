@@ -76,25 +76,13 @@ class HistoryTrimmer:
             gone = [kv for kv in oldest.kvs if self._is_past(kv)]
             if gone and len(gone) == oldest.count and job in leader.jobs:
                 gone.pop()
-        gone = self._unneeded(job, gone)
+        gone = gone and leader.send(needed(keys, job)).unneeded(keys, gone)
         if gone:
             ended, forget = [keys.occurrence(kv.key) for kv in gone], len(gone) == oldest.count
             leader.send(history_transactions.trim(keys, leader.fence, ended, forget_job=forget))
         # More may be left. Take the same job again, because a frequent job may add verdicts fast.
         if len(gone) == _STEP:
             self._from, self._next = prefix, 0.0
-
-    def _unneeded(self, job: str, verdicts: list[KeyValue]) -> list[KeyValue]:
-        if not verdicts:
-            return []
-        keys = self.leader.keys
-        need = self.leader.send(needed(keys, job))
-        return [
-            kv
-            for kv in verdicts
-            if not need.prevents_duplicate(keys.occurrence(kv.key).nominal)
-            and kv.mod_revision <= need.summarised
-        ]
 
     def _is_past(self, kv: KeyValue) -> bool:
         try:
