@@ -58,7 +58,8 @@ jobguard.errors jobguard.misspelt_names jobguard.celery.protocols
 
 jobguard_store.grpc
 jobguard_store.__main__
-jobguard_store.api jobguard_store.open_ports
+jobguard_store.api
+jobguard_store.open_ports
 jobguard_store.node
 jobguard_store.backup
 jobguard_store.snapshots

@@ -2,21 +2,18 @@
 
 from jobguard.etcd import wire
 from jobguard.etcd.expiry import expiries
-from jobguard.etcd.loopback import is_loopback
-from jobguard_store.addresses import address
 from jobguard_store.config import NodeConfig
 from jobguard_store.node.node import Node
-from jobguard_store.tls.flags import TlsFiles
+from jobguard_store.open_ports import open_to_other_hosts, without_certificate
 
 
 def node_report(node: Node) -> wire.NodeReport:
     config, has_users = node.config, node.authentication_is_on
-    clients = _without_certificate(config.listen_client_urls, config.client_tls)
     return wire.NodeReport(
         disk_full=node.disk_full,
         certificates=certificate_expiries(config),
-        open_urls=() if has_users else tuple(url for url in clients if not is_loopback(url)),
-        open_peer_urls=_without_certificate(config.listen_peer_urls, config.peer_tls) if has_users else (),
+        open_urls=() if has_users else open_to_other_hosts(config.listen_client_urls, config.client_tls),
+        open_peer_urls=without_certificate(config.listen_peer_urls, config.peer_tls) if has_users else (),
     )
 
 
@@ -27,7 +24,3 @@ def certificate_expiries(config: NodeConfig) -> dict[str, int]:
         for files in (config.client_tls, config.peer_tls)
         for path, expires in expiries(files.cert, files.cacert).items()
     }
-
-
-def _without_certificate(urls: tuple[str, ...], files: TlsFiles) -> tuple[str, ...]:
-    return tuple(url for url in urls if not (address(url).tls and files.cacert))
