@@ -4,8 +4,14 @@
     app.conf.jobguard_endpoints = ["http://10.0.0.1:2379", "http://10.0.0.2:2379", "http://10.0.0.3:2379"]
     jobguard.install(app)
 
-`__all__` is the public interface. Each name is loaded at its first use, so neither a program that only takes
-a lock nor the store's server loads Celery.
+The public API is the `__all__` of this package and of these modules, as listed in docs/api.md:
+
+    apscheduler  client  errors  fencing.django  fencing.redis  fencing.sqlalchemy  once  schedules  testing
+
+Every other module is internal. Import `Lock`, `Config` and the like from `jobguard` itself.
+
+Each name is loaded at its first use, so neither a program that only takes a lock nor the store's server loads
+Celery.
 """
 
 from importlib import import_module

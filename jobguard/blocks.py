@@ -50,7 +50,7 @@ def check_arguments(what: str, name: object, ttl: object = 1, timeout: object = 
     if not name:
         raise ConfigurationError(f"{what} {name!r}: a name is needed")
     if not isinstance(name, str | bytes):
-        raise ConfigurationError(f"{what} {name!r}: its name must be a text, not {type(name).__name__}")
+        raise ConfigurationError(f"{what} {name!r}: its name must be a string, not {type(name).__name__}")
     if isinstance(name, str) and any("\ud800" <= each <= "\udfff" for each in name):
         raise ConfigurationError(f"{what} {name!r}: its name must be valid UTF-8")
     for option, value in (("ttl", ttl), ("timeout", 0 if timeout is None else timeout)):
@@ -140,7 +140,7 @@ class Block(ABC):
     def on_suspect(self, callback: Callback) -> Callback:
         """Call `callback` in a new thread each time half a TTL has passed without a renewal.
 
-        Start nothing new then. The callback also counts for later blocks of this object.
+        Do not start new work after that. The callback also applies to later `with` blocks of this object.
         """
         self._on_suspect.append(callback)
         for session in self._sessions():
@@ -148,10 +148,10 @@ class Block(ABC):
         return callback
 
     def on_lost(self, callback: Callback) -> Callback:
-        """Call `callback` in a new thread when the lease has ended before the block.
+        """Call `callback` in a new thread if the lease is lost before the block ends.
 
-        Stop what relies on it. The callback also counts for later blocks of this object. In asyncio, hand
-        the news to the loop: `loop.call_soon_threadsafe(task.cancel)`.
+        Use it to stop the work that relies on the lease. The callback also applies to later `with` blocks of
+        this object. In asyncio, notify the event loop: `loop.call_soon_threadsafe(task.cancel)`.
 
         >>> with client.lock("reports") as lock:
         ...     stop = threading.Event()

@@ -52,18 +52,18 @@ __all__ = [
 
 
 class _Default(str):
-    """The default of an argument, which can be told from the same text given by the caller."""
+    """The default of an argument, which differs from the same string passed by the caller."""
 
 
 _LOCAL_NODE, _DEFAULT_NAMESPACE = _Default("http://127.0.0.1:2379"), _Default("default")
 
 
 class Client(EtcdClient):
-    """A client of one store, given the URLs of its nodes. It asks the first node until that fails.
+    """A client of one store, given the URLs of its nodes. It uses the first node until that one fails.
 
     A store that was restored, recovered or started in an empty folder is a new cluster, although its URLs are
     the same. While nodes of both clusters answer, each call raises WrongCluster. Once no node of the old
-    cluster answers, the client goes over to the new one and logs a warning. Locks, leaderships and sessions
+    cluster answers, the client switches to the new one and logs a warning. Locks, leaderships and sessions
     of the old cluster are then lost, and their `check()` raises.
     """
 
@@ -107,6 +107,7 @@ class Client(EtcdClient):
 
     @classmethod
     def from_settings(cls, settings: Settings, *, timeout: float | None = None) -> Self:
+        """Create a client with the endpoints, namespace and credentials of `settings`."""
         return cls(
             settings.endpoints,
             namespace=settings.namespace,
@@ -126,7 +127,7 @@ class Client(EtcdClient):
         super().close()
 
     def watch(self, key: str | bytes, *, prefix: bool = True, start_revision: int = 0) -> Watch:
-        """Watch a key or a prefix from `start_revision` on. 0 stands for the next revision.
+        """Watch a key or a prefix from `start_revision` on. 0 means the next revision.
 
         >>> with client.watch("servers/") as changes:
         ...     _ = client.put("servers/s1", "up")
@@ -185,7 +186,7 @@ class Client(EtcdClient):
 
         The times are `cron` or `every` (5m, 1h, 1d or a timedelta), in `zone`, or else in the host's time
         zone. They name the planned run that a call belongs to. If the previous run has not ended, this one is
-        skipped; with `wait` it waits for its turn. With `stand_by` False, the other hosts do not wait. A run
+        skipped; with `wait`, it waits instead. With `stand_by` False, the other hosts do not wait. A run
         that fails is tried `tries` times in all.
         """
         from jobguard.once import Once  # here, because workers and programs that only take locks start faster
@@ -205,7 +206,7 @@ class Client(EtcdClient):
     def semaphore(
         self, name: str, limit: int, ttl: float = 15.0, *, timeout: float | None = None
     ) -> Semaphore:
-        """Return the semaphore `name`, which at most `limit` holders have at a time. It fences nothing.
+        """Return the semaphore `name`, for at most `limit` holders at a time. It has no fencing token.
 
         >>> with client.semaphore("geocoder", 5):  # five requests at a time, from all hosts together
         ...     pass
@@ -213,7 +214,7 @@ class Client(EtcdClient):
         return Semaphore(self, name, limit, ttl, timeout=timeout)
 
     def election(self, name: str, ttl: float = 15.0) -> Election:
-        """Return a candidate for the leadership `name`. A `with` block, or `campaign`, waits until it leads.
+        """Return a candidate in the election `name`. A `with` block, or `campaign`, waits until it leads.
 
         >>> with client.election("importer") as election:
         ...     election.is_leader()  # ask before each piece of work

@@ -38,6 +38,7 @@ class Config(MutableMapping[str, Any]):
 
     @property
     def client(self) -> Client:
+        """The client that was passed in, or else `jobguard.client()`."""
         return self._given_client or shared()
 
     def key(self, name: str) -> str:

@@ -47,7 +47,7 @@ def read(folder: str, file: str, known: Collection[str] | None = None) -> dict[s
         ) from None
     except PermissionError:
         raise UnusableConfigDir(
-            f"{path} cannot be read: give the folder to the user that runs this program, with chown -R"
+            f"{path} cannot be read: use chown -R to give the folder to the user that runs this program"
         ) from None
     except (OSError, ValueError) as error:
         raise UnusableConfigDir(f"{path} cannot be read: {error}") from None

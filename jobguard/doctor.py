@@ -228,7 +228,7 @@ def _check_versions(cluster: observe.Cluster) -> Finding:
     if cluster.etcd and (better := real_etcd.mended_in(cluster.etcd)):
         return warned(
             "versions",
-            f"etcd {cluster.etcd} has known faults that may let two hold the same lock",
+            f"etcd {cluster.etcd} has known bugs that may let two clients hold the same lock",
             f"upgrade etcd to {better} or later",
         )
     return passed("versions", f"jobguard {version('jobguard')} here, {named(builds)} on the store's nodes")
@@ -309,14 +309,14 @@ def _check_entries(client: Client) -> Iterator[Finding]:
         yield failed("entries", found.difference, "start all beats with the same scheduler and settings")
     if unsent.unreadable:
         text = f"the leading beat cannot read {found.leading}: {unsent.unreadable}"
-        yield failed("entries", text, "see that its database is up")
+        yield failed("entries", text, "check that its database is up")
     by_reason: dict[str, list[str]] = {}
     for name, why in unsent.reasons.items():
         by_reason.setdefault(why, []).append(name)
     for why, names in by_reason.items():
         yield failed("entries", f"no beat sends {named(names)}", why)
     if more := unsent.count - len(unsent.reasons):
-        yield failed("entries", f"{more} more entries are not sent", "fix those above, and ask again")
+        yield failed("entries", f"{more} more entries are not sent", "fix those above, and run this again")
 
 
 def _check_jobs(client: Client) -> Iterator[Finding]:
@@ -335,7 +335,7 @@ def _check_other_beats(client: Client) -> Iterator[Finding]:
         yield failed(
             "schedulers",
             beat.text,
-            "stop that process; this finding disappears once a job was due again without it",
+            "stop that process; this finding disappears after the next run that it does not send",
         )
 
 
@@ -351,7 +351,7 @@ def _check_webhook(client: Client) -> Iterator[Finding]:
             "webhook",
             f"the receiver at jobguard_webhook has not taken {len(waiting)} events about jobs, the oldest "
             f"for {duration(max(waiting))}",
-            "see that it runs and answers with 2xx; jobguard notify status has its last answer",
+            "check that it is running and responds with 2xx; jobguard notify status has its last answer",
         )
 
 
@@ -360,7 +360,7 @@ def _check_notify(client: Client) -> Iterator[Finding]:
         if each.error and each.name != "webhook":
             yield warned(
                 "notify",
-                f"{each.name} in jobguard_notify accepts no alarms from {each.sender}: {each.error}",
+                f"{each.name} in jobguard_notify is not accepting alarms from {each.sender}: {each.error}",
                 "correct its URL, and try it on that host with jobguard notify test",
             )
 
@@ -377,7 +377,7 @@ def _check_clock_changes(client: Client) -> Iterator[Finding]:
         fix = f"{CONFIRM_DST}: jobguard schedules change {job} --dst once"
         yield warned("dst", text, fix)
     if made and not ambiguous:
-        yield passed("dst", "no schedule made at run time is ambiguous when the clocks change")
+        yield passed("dst", "no schedule created at run time is ambiguous when the clocks change")
 
 
 def _next_clock_change(schedule: StoredSchedule) -> str:

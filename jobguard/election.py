@@ -19,7 +19,7 @@ from jobguard.watch import Watch
 
 
 class Election(Block):
-    """A candidate for a leadership. One thread campaigns. Any thread may call `is_leader` or `resign`.
+    """A candidate in a leader election. One thread campaigns. Any thread may call `is_leader` or `resign`.
 
     If the lease expires, `is_leader()` returns False before the store lets the next candidate lead.
 

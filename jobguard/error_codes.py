@@ -44,9 +44,9 @@ class PartlyDone(OutcomeUnknown):
 
 
 _FAILED = ProblemKind("failed", 500, "This did not work")
-_LOOK_FIRST = "Look at the current state before you try again."
+_LOOK_FIRST = "Check the current state before you try again."
 _FIND_THE_STORE = (
-    "See that a majority of its nodes runs, and that JOBGUARD_ENDPOINTS (or --endpoints) names them."
+    "Check that a majority of its nodes is running, and that JOBGUARD_ENDPOINTS (or --endpoints) names them."
 )
 _LOG_IN = (
     "Set JOBGUARD_USERNAME and JOBGUARD_PASSWORD to those of a user who may do it, or give --config-dir the "
@@ -63,7 +63,7 @@ KINDS: tuple[tuple[type[JobguardError], ProblemKind], ...] = tuple(
         ValueChanged: ProblemKind("value-changed", 412, "The value has changed", 4, _LOOK_FIRST),
         ScheduleExists: ProblemKind("schedule-exists", 409, "The name is taken", 4),
         OlderSchedule: ProblemKind("older-schedule", 409, "A newer schedule is active", 4),
-        NotConfirmed: ProblemKind("not-confirmed", 409, "Another number than was confirmed", 4),
+        NotConfirmed: ProblemKind("not-confirmed", 409, "The count differs from the confirmed one", 4),
         KeyReused: ProblemKind("key-reused", 422, "The key was used for another request", 4),
         BadCursor: ProblemKind("bad-cursor", 400, "Bad cursor", 2),
         ConfigurationError: ProblemKind("bad-request", 400, "Bad request", 2),
@@ -73,12 +73,12 @@ KINDS: tuple[tuple[type[JobguardError], ProblemKind], ...] = tuple(
             503,
             "The store to copy from does not answer",
             6,
-            "See that --from names its nodes.",
+            "Check that --from names its nodes.",
         ),
         Unavailable: ProblemKind("unavailable", 503, "The store does not answer", 6, _FIND_THE_STORE),
         WrongCluster: _FAILED,
         PartlyDone: ProblemKind(
-            "unknown-outcome", 504, "This may be done only in part", 7, "The audit log has what was done."
+            "unknown-outcome", 504, "This may be only partly done", 7, "The audit log has what was done."
         ),
         OutcomeUnknown: ProblemKind(
             "unknown-outcome", 504, "It is not known whether this was done", 7, _LOOK_FIRST

@@ -1,35 +1,55 @@
 """All exceptions of jobguard, named for what the caller can do next.
 
 After `Unavailable` nothing was done, so the caller can try again. After `OutcomeUnknown` the request may have
-been done, so the caller must look first.
+been done, so the caller must check first.
 """
+
+__all__ = [
+    "Compacted",
+    "ConfigurationError",
+    "Fenced",
+    "JobguardError",
+    "LeaseExists",
+    "LeaseExpired",
+    "LeaseNotFound",
+    "LockLost",
+    "NotAcquired",
+    "NotGuarded",
+    "NotHolder",
+    "NotPermitted",
+    "OutcomeUnknown",
+    "ServerError",
+    "Skipped",
+    "Unavailable",
+    "WrongCluster",
+]
 
 START_OR_ASK = "start the store, or ask `jobguard doctor`"
 """The advice in log lines about a store that does not answer."""
 
 
 class JobguardError(Exception):
-    """The base of all exceptions that jobguard raises on purpose."""
+    """The base class of jobguard's exceptions."""
 
 
 class ConfigurationError(JobguardError, ValueError):
-    """A setting or an argument cannot be used. The text says which one, and what would be right."""
+    """A setting or an argument is invalid. The message names it, and says what is expected."""
 
 
 class Unavailable(JobguardError):
-    """No endpoint answered in time. A write was certainly not done."""
+    """No endpoint answered in time. A write was definitely not applied."""
 
 
 class OutcomeUnknown(JobguardError):
-    """The request was sent and no answer came. It may have been done, or may still be done.
+    """The request was sent, but no response arrived. It may have been applied, or may still be.
 
-    If you send a write again, it may be done twice. `Client.txn_until_known` repeats a transaction whose
+    If you resend a write, it may be applied twice. `Client.txn_until_known` repeats a transaction whose
     compares prevent that.
     """
 
 
 class WrongCluster(OutcomeUnknown):
-    """An endpoint belongs to another cluster than the one that answered before.
+    """An endpoint belongs to a different cluster than the one that answered before.
 
     The request may have been done in that other cluster, but not in the one it was meant for.
     """
@@ -68,7 +88,7 @@ class Compacted(ServerError):
 
 
 class LeaseExpired(JobguardError):
-    """The session's lease has ended, or may have. This host's clock says so before the store does."""
+    """The session's lease has ended, or may have. This host detects that before the store does."""
 
 
 class NotAcquired(JobguardError):
@@ -80,7 +100,7 @@ class NotHolder(JobguardError):
 
 
 class LockLost(NotHolder):
-    """The lock was lost, because its lease ended or an operator released it. Another may hold it now."""
+    """The lock was lost, because its lease ended or an operator released it. It may have a new holder."""
 
 
 class Fenced(JobguardError):

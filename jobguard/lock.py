@@ -170,7 +170,7 @@ class Lock(Block):
     def acquire(self, timeout: float | None = None) -> bool:
         """Take the lock. Returns False if other holders kept it for `timeout` seconds.
 
-        None stands for the `timeout` that the lock was made with. With 0 the lock is taken only if it is
+        None means the lock's default `timeout`. With 0 the lock is taken only if it is
         free. The store may need up to `Client.timeout` more to answer.
 
         Raises Unavailable or OutcomeUnknown if the store does not answer, and LeaseExpired if the lease ended
@@ -218,7 +218,9 @@ class Lock(Block):
         finally:
             self._gate.release()
         if not left:
-            raise LockLost(f"lock {self.name!r} was lost before its release; another may have held it")
+            raise LockLost(
+                f"lock {self.name!r} was lost before its release; another process may have held it"
+            )
 
     def is_valid(self) -> bool:
         """Whether this object holds the lock, by this host's clock. Does not ask the store."""

@@ -197,7 +197,7 @@ class Place:
             self._set_position(own, before)
             return True
         found = _keys_read(answer, 0)
-        if found:  # an earlier sending had succeeded, and its answer was lost
+        if found:  # an earlier attempt had succeeded, and its answer was lost
             self._set_position(found[0], ())
             self._read_position(self.client.timeout)
             return True

@@ -65,6 +65,8 @@ from jobguard.session import Session, State, borrow, give_back
 from jobguard.stack_requests import stack_on_request
 from jobguard.watch import Watch
 
+__all__ = ["Ended", "Once", "Turn"]
+
 log = logging.getLogger("jobguard.once")
 
 P = ParamSpec("P")
@@ -82,8 +84,8 @@ _FINISH_S = (
 class Ended:
     """There is nothing to do: the run has ended, or another process has it. `why` says it in a sentence.
 
-    `warning` is set if no other start is known to do this start's work. `undone` says that this start must
-    not pass for a success.
+    `warning` is set if no other process is known to do the work. `undone` means that this call must not be
+    reported as a success.
     """
 
     why: str
@@ -112,7 +114,7 @@ class _OwnRun(Run):
 
 
 class Turn:
-    """This process runs the job. Call `finish` when the work is done or has failed."""
+    """This process's turn to run the job. Call `finish` when the work is done or has failed."""
 
     def __init__(
         self,
@@ -187,14 +189,14 @@ class Turn:
     def lose(self) -> None:
         """Leave the run to another try, after its work was stopped because the lease was lost.
 
-        The next `take` says that this host lives on. Otherwise the run might be what kills its hosts.
+        The next `take` records that this host survived, so the run is not suspected of killing its hosts.
         """
         if self._owner._start:
             self._owner._start.survived = True
         self.session.close()
 
     def finish(self, *, error: str = "", output: str = "", stays: bool = False, final: bool = False) -> bool:
-        """Write how the run has ended. Returns whether it is left to another try, because it failed.
+        """Record the run's outcome. Returns whether it is left to another try, because it failed.
 
         `stays` says that this process would `take` it again, and `final` that no host may. Raises LockLost if
         another host has taken over.
@@ -251,7 +253,7 @@ class Once:
             every = period_text(every.total_seconds())
         for option, text in {"name": name, "cron": cron, "every": every, "zone": zone}.items():
             if not isinstance(text, str):
-                raise ConfigurationError(f"once {name!r}: {option} must be a text, not {text!r}")
+                raise ConfigurationError(f"once {name!r}: {option} must be a string, not {text!r}")
         if not isinstance(tries, int) or tries < 1:
             raise ConfigurationError(f"once {name!r}: tries must be 1 or more, not {tries!r}")
         self._times = self._read_times(cron, every)
@@ -320,7 +322,7 @@ class Once:
                 final = isinstance(error, KeyboardInterrupt)
                 if not turn.finish(error=error_text(error), stays=retried, final=final) or not retried:
                     raise
-                log.exception("%s failed, and is tried again", self.name)
+                log.exception("%s failed; trying again", self.name)
             else:
                 turn.finish()
                 return result
@@ -376,7 +378,7 @@ class Once:
         except JobguardError as error:
             if failure is None:
                 raise
-            log.warning("%s: its end was not written: %s", self.name, error)
+            log.warning("%s: its outcome was not recorded: %s", self.name, error)
 
     async def __aenter__(self) -> Turn:
         from jobguard.host.await_thread import in_own_thread
@@ -615,7 +617,7 @@ class Once:
                 )
                 if ending is None and not (sent and error):  # else an earlier sending has left it to others
                     raise LockLost(
-                        f"the run of {self.name!r} was lost before its end; another may have had it"
+                        f"the run of {self.name!r} was lost before it finished; another host may have run it"
                     )
                 if ending is None or ending.transaction is None or self._do(ending.transaction):
                     break
@@ -624,7 +626,7 @@ class Once:
                 if time.monotonic() > until:
                     raise
                 sent = True
-                log.info("%s: its end is not written yet: %s", self.name, failure)
+                log.info("%s: its outcome is not recorded yet: %s", self.name, failure)
                 time.sleep(_PAUSE_S)
         trim_after_run(self.client, self.name)
         return ending is None or ending.again

@@ -85,15 +85,15 @@ def pause(
 ) -> Control:
     """Pause a job, forever or `until` a time. Runs that would be due meanwhile are recorded as skipped.
 
-    Runs that are already planned still start. Another pause is replaced. But if `revision` is given, which is
-    the `etag` of the schedule that the caller saw, a pause that is newer raises PauseChanged.
+    Runs that are already planned still start. This replaces an existing pause. But if `revision` is given,
+    which is the `etag` of the schedule that the caller saw, a pause that is newer raises PauseChanged.
 
     Raises NotFound, and ConfigurationError if the actor gives no reason.
     """
     if not actor.reason.strip():
         raise ConfigurationError("a pause needs a reason")
     if until is not None and until <= store_time(client):
-        raise ConfigurationError(f"a pause until {until:%Y-%m-%dT%H:%M:%SZ} would be over already")
+        raise ConfigurationError(f"a pause until {until:%Y-%m-%dT%H:%M:%SZ} would end in the past")
     control = Control(paused=True, by=actor.by, why=actor.reason, until=until)
     return _write_control(client, job, "pause", actor, lambda _: control, revision)
 

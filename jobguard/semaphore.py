@@ -26,9 +26,9 @@ log = logging.getLogger("jobguard.lock")
 class Semaphore(Block):
     """A semaphore like threading.Semaphore that works across hosts, for at most `limit` holders at a time.
 
-    It fences nothing, so it is for a limit that may be exceeded for a moment, such as that of requests to an
-    API. A holder that was paused for longer than its lease keeps running alongside the next ones, and no
-    token can tell them apart, because the older holder may be a rightful one. Use a lock to protect data.
+    It has no fencing token, so use it for a limit that may be exceeded briefly, such as concurrent API
+    requests. A holder that was paused for longer than its lease keeps running alongside the next ones, and no
+    token can tell them apart, because an older holder may still be legitimate. Use a lock to protect data.
 
     Several threads may hold one object at the same time. Each of them counts. A lock of the same name would
     wait in the same queue, so choose another name.
@@ -78,7 +78,7 @@ class Semaphore(Block):
     def acquire(self, timeout: float | None = None) -> bool:
         """Take one of the `limit` places. Returns False if none was free within `timeout` seconds.
 
-        None stands for the `timeout` that the semaphore was made with. Raises the same errors as
+        None means the semaphore's default `timeout`. Raises the same errors as
         `Lock.acquire`.
         """
         return self._acquire(timeout, Wait())

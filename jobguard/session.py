@@ -87,7 +87,7 @@ class Session:
 
     @property
     def deadline(self) -> float:
-        """The time until which the lease certainly lives, on the clock that `boottime()` reads.
+        """The time until which the lease is guaranteed to last, on the clock that `boottime()` reads.
 
         It is 0 after the lease's end, and in a forked child, which does not own the lease.
         """
@@ -117,7 +117,7 @@ class Session:
         return State.SUSPECT if left < self.ttl / 2 else State.HELD
 
     def seconds_left(self) -> float:
-        """Return how many seconds the lease certainly still lives."""
+        """Return for how many more seconds the lease is guaranteed to last."""
         return max(self.deadline - boottime(), 0.0)
 
     def check(self) -> None:
@@ -218,7 +218,7 @@ class Session:
         if self._renewing_client.known_cluster_id != self._cluster_id:
             # A restored store may have this lease too, with the keys that were on it when the backup was
             # made.
-            self._lose("the store is another one now")
+            self._lose("the store has been replaced")
             return False
         if not ttl:
             self._lose("the store says it has ended")

@@ -75,7 +75,7 @@ def _task_names(value: Any) -> tuple[str, ...]:
 
 def _text(value: Any) -> str:
     if not isinstance(value, str) or not value:
-        raise ValueError("a text that is not empty is needed")
+        raise ValueError("a non-empty string is needed")
     return value
 
 
@@ -152,7 +152,7 @@ def _setting(default: Any, read: Callable[[Any], Any]) -> Any:
 def _url(value: Any) -> str:
     parts = urlsplit(str(value).strip())
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise ValueError("a URL is needed that begins with https:// or http://")
+        raise ValueError("the URL must begin with https:// or http://")
     return parts.geturl()
 
 
@@ -193,7 +193,7 @@ def _secret(value: Any) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """All settings, checked. A new setting is one field here and one line in docs/settings.md."""
+    """All settings, validated. docs/settings.md describes each of them."""
 
     enabled: bool = _setting(False, _switch)
     """Whether jobguard guards the app's workers and leads its beats, without a call of `jobguard.install`."""
@@ -303,7 +303,7 @@ class Settings:
 
     @classmethod
     def from_folder(cls, folder: str) -> "Settings":
-        """Read the settings of a config folder alone, whatever the environment says."""
+        """Read the settings from a config folder only, ignoring the environment."""
         return cls._of(_from_folder(folder, ()))
 
     @classmethod

@@ -39,6 +39,8 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError, LockLost
 from jobguard.runs.checkpoints import Position
 
+__all__ = ["FakeRun", "fake_run", "jobguard_client", "jobguard_run", "jobguard_store", "node"]
+
 _START_S = 60.0
 _tokens = itertools.count(1)  # as with a real store, a later run has a larger token
 _namespaces = itertools.count(1)
@@ -51,7 +53,7 @@ def node() -> Iterator[str]:
     It takes half a second to start. Raises ConfigurationError if the extra `store` is not installed.
     """
     if find_spec("jobguard_store") is None:
-        raise ConfigurationError('a node needs the store: pip install "jobguard[store]"')
+        raise ConfigurationError('a node needs the store: pip install "/path/to/jobguard[store]"')
     with tempfile.TemporaryDirectory(prefix="jobguard-testing-") as folder:
         client_url, peer_url = _free_urls(2)
         command = [sys.executable, "-m", "jobguard_store", "--data-dir", folder]

@@ -223,7 +223,7 @@ class TypedConfig(Generic[T]):
 def trimmed_prefix(prefix: str) -> str:
     """Return the prefix without slashes around it. Raises ConfigurationError if it is no text."""
     if not isinstance(prefix, str):
-        raise ConfigurationError(f"the prefix of a configuration must be a text, not {prefix!r}")
+        raise ConfigurationError(f"the prefix of a configuration must be a string, not {prefix!r}")
     return prefix.strip("/")
 
 
@@ -293,4 +293,4 @@ class _Report:
                 session.on_lost(self._write)
             except JobguardError as error:
                 self._why = ""  # so the next change is reported again
-                log.warning("operators cannot see who refuses %r: %s", self._prefix, error)
+                log.warning("operators cannot see which process rejects %r: %s", self._prefix, error)

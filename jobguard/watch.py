@@ -87,8 +87,8 @@ class Watch:
     def poll(self, timeout: float) -> Batch | None:
         """Return the next changes; None if none come in `timeout` seconds, or if the watch is closed.
 
-        Raises Compacted if changes may be missing, or another ServerError if the store refuses the watch for
-        good. Either error closes the watch.
+        Raises Compacted if changes may be missing, or another ServerError if the store permanently refuses
+        the watch. Either error closes the watch.
         """
         deadline = time.monotonic() + timeout
         # This thread sets `_reading` and then reads `_closed`, while `close()` does the opposite. So at least

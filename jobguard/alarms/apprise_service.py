@@ -24,7 +24,9 @@ class Service:
         try:
             import apprise
         except ModuleNotFoundError:
-            raise ConfigurationError('jobguard_notify needs: pip install "jobguard[notify]"') from None
+            raise ConfigurationError(
+                'jobguard_notify needs: pip install "/path/to/jobguard[notify]"'
+            ) from None
         self.name = name
         asset = apprise.AppriseAsset(async_mode=False, interpret_emojis=False)
         asset.app_id = asset.app_desc = "jobguard"

@@ -69,7 +69,7 @@ class Writer:
 
     def about_store(self, host: str, error: str, now: datetime) -> Message:
         if not error:
-            lines = [f"The store works again, as seen from {plain(host)}."]
+            lines = [f"The store is reachable again from {plain(host)}."]
             return self._message("store", "success", f"Recovered: {host} can use the store", lines, now)
         lines = [
             "If the store is down, no job starts, and no other alarm is sent.",
@@ -79,7 +79,7 @@ class Writer:
         return self._message("store", "failure", f"{host} cannot use the store", lines, now)
 
     def test(self, by: str, now: datetime) -> Message:
-        lines = [f"This is a test by {plain(by)}. Alarms will arrive like this.", *self._link("Web UI")]
+        lines = [f"This is a test from {plain(by)}. Alarms will arrive like this.", *self._link("Web UI")]
         return self._message("test", "info", "Test message", lines, now)
 
     def _message(

@@ -125,7 +125,7 @@ class Outbox(Generic[Item]):
         self._next_try[item.id] = time.monotonic() + pause
         self._quiet_until = time.monotonic() + min(error.retry_after, _RETRY_AFTER_MAX_S)
         if self._failure is None:
-            logger.warning("jobguard: %s accepts no alarms: %s", self.name, error)
+            logger.warning("jobguard: %s is not accepting alarms: %s", self.name, error)
         self._failure = Delivery(at=self._failure.at if self._failure else now, error=str(error))
 
 

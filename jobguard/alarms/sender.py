@@ -97,7 +97,7 @@ class Sender:
             try:
                 one_round()
             except JobguardError as error:
-                logger.debug("jobguard: no alarms are sent for the moment: %r", error)
+                logger.debug("jobguard: alarms cannot be sent right now: %r", error)
             except Exception:
                 # Without this thread, no alarm would come.
                 logger.exception("jobguard: a round of sending alarms failed; the next one starts over")

@@ -219,4 +219,4 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
             try:
                 forget_ended_jobs(self._client, datetime.now(UTC))
             except JobguardError as error:
-                self._logger.info("Ended jobs are deleted from the store later: %s", error)
+                self._logger.info("Finished jobs will be deleted from the store later: %s", error)

@@ -12,7 +12,7 @@ _LOOK_S = 0.05
 
 
 class Interrupted(JobguardError):
-    """This process has given up a run, for example at shutdown. A process that stands by runs it again."""
+    """This process has given up a run, for example at shutdown. A standby process runs it again."""
 
 
 def run_in_loop(
@@ -43,5 +43,5 @@ def run_in_loop(
     if not tasks:
         coroutine.close()
     if not tasks or not tasks[0].done() or tasks[0].cancelled():
-        raise Interrupted("it was cancelled, and is left to a process that stands by")
+        raise Interrupted("it was cancelled, and is left to a standby process")
     return tasks[0].result()

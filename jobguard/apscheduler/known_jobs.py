@@ -61,7 +61,7 @@ class KnownJobs:
         self._scheduler.remove_listener(self._on_event)
 
     def get(self, job: Any) -> KnownJob:
-        """Return what is known of a job. Raises ConfigurationError if it cannot be told from another one."""
+        """Return what is known of a job. Raises ConfigurationError if it looks like another one."""
         if known := self._by_id.get(job.id):
             return known
         name = name_of(job)
@@ -73,7 +73,7 @@ class KnownJobs:
             log.warning(
                 'Give job "%s" an id. Processes cannot compare its objects, so %s',
                 job,
-                "each that adds it will run it"
+                "every process that adds it will run it"
                 if is_one_off(job.trigger)
                 else "all jobs that differ only in them count as one",
             )

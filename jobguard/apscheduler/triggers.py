@@ -61,7 +61,7 @@ class Timetable:
         for part in _parts(self._trigger):
             if part is not self._trigger and isinstance(part, IntervalTrigger):
                 raise ConfigurationError(
-                    f"in {trigger}, each process counts the interval from another moment: give the interval "
+                    f"in {trigger}, each process starts the interval at a different time: give the interval "
                     "a job of its own, or use a cron trigger"
                 )
             if getattr(part, "jitter", None):

@@ -22,7 +22,7 @@ between two answers, the beat would have to take it for one without jobguard, an
 """
 
 _GUARDED_TASK = "Request=<class 'jobguard."
-"""What remote control tells of a guarded task, with every version of Celery and of jobguard."""
+"""What remote control reports about a guarded task, with every version of Celery and of jobguard."""
 
 
 @dataclass(frozen=True, slots=True)

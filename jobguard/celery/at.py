@@ -17,7 +17,7 @@ class at(BaseSchedule):  # type: ignore[misc]
     def __init__(self, moment: datetime, **options: Any) -> None:
         if moment.tzinfo is None:
             raise ValueError(
-                f"{moment.isoformat()} needs a time zone: it would be another moment on each host"
+                f"{moment.isoformat()} needs a time zone, or it would mean a different time on each host"
             )
         self.moment = moment.astimezone(UTC)
         super().__init__(**options)

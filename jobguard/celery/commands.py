@@ -48,7 +48,7 @@ def _doctor(ctx: click.Context) -> click.Command:
 )
 @click.pass_context
 def jobguard(ctx: click.Context) -> None:
-    """Look at, and look after, what jobguard guards for this app: doctor, health, locks, runs, schedules."""
+    """Inspect and manage this app's jobs: doctor, health, locks, runs, schedules."""
     from jobguard.cli.command import PROJECT, CeleryProject
 
     app = ctx.obj.app

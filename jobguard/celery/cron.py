@@ -24,7 +24,9 @@ class cron(BaseSchedule):  # type: ignore[misc]
 
     def __init__(self, fields: str, **options: Any) -> None:
         if not isinstance(fields, str):
-            raise TypeError(f'jobguard.cron takes five fields as one text, as in "0 6 L * *", not {fields!r}')
+            raise TypeError(
+                f'jobguard.cron takes five fields in one string, as in "0 6 L * *", not {fields!r}'
+            )
         self.times = times.cron(fields)
         super().__init__(**options)
 

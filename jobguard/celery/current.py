@@ -51,13 +51,13 @@ class Run:
     progress: Progress = field(default_factory=_NoProgress, repr=False, compare=False)
 
     def checkpoint(self, value: object, *, done: int | None = None, total: int | None = None) -> None:
-        """Store how far this run has come: up to 4 KiB of JSON. `done` and `total` are shown to operators.
+        """Save this run's progress: up to 4 KiB of JSON. `done` and `total` are shown to operators.
 
         Call it after your own commit, because the next attempt repeats the work since then. It is one write
-        to the store. Raises LockLost if the claim is gone, and ConfigurationError for an unfit value.
+        to the store. Raises LockLost if the claim is gone, and ConfigurationError for an invalid value.
 
-        If the body has read `last_checkpoint` and its worker is shutting down, the body ends here by a
-        BaseException, and another worker continues.
+        If the body has read `last_checkpoint` and its worker is shutting down, this raises a BaseException to
+        end the body, and another worker continues.
         """
         self.progress.checkpoint(value, done, total)
 
@@ -118,8 +118,8 @@ def within(variable: ContextVar[T], value: T) -> Iterator[None]:
 def current() -> Run:
     """Return the scheduled run that the calling code belongs to: a Celery task's, or one of `client.once`.
 
-    Raises NotGuarded elsewhere: in a plain or eager call, in a task that was not scheduled, and in another
-    thread than the body's.
+    Raises NotGuarded elsewhere: in a plain or eager call, in a task that was not scheduled, and in any
+    thread but the body's.
     """
     run = RUN.get(None)
     # It does not return None, because code that needs a fencing token must not continue without one.

@@ -83,7 +83,7 @@ def _on_beat_init(sender: Any, **_: object) -> None:
         _unmute()
         if not isinstance(sender, Service):
             raise SystemExit(
-                "jobguard: this beat was started in a way that jobguard cannot take part in: use celery beat "
+                "jobguard: this beat was started in a way that jobguard does not support: use celery beat "
                 "or celery worker -B"
             )
     elif sender.app.steps["worker"] >= STEPS:

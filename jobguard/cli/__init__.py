@@ -13,19 +13,19 @@ import click
 
 # For each command: its module, or None if an extra brings the command, and its line in `jobguard --help`.
 COMMANDS = {
-    "acknowledge": ("jobguard.cli.notify", "Say that you are on a problem, so its alarm is not repeated."),
-    "checkpoint": ("jobguard.cli.checkpoint", "Store how far a command of `run --once` has come."),
+    "acknowledge": ("jobguard.cli.notify", "Acknowledge a problem, so its alarm is not repeated."),
+    "checkpoint": ("jobguard.cli.checkpoint", "Save the progress of a command under `run --once`."),
     "cluster": ("jobguard.cli.cluster", "Set up the store, check it, and change members and users."),
     "config": ("jobguard.cli.config", "Read, set and watch the live configuration."),
     "demo": (None, "Start a store, beats, workers and the web UI, kill some of them, and watch the runs."),
-    "doctor": ("jobguard.cli.doctor", "Find what is wrong, or soon will be, and say what to do."),
+    "doctor": ("jobguard.cli.doctor", "Diagnose current and upcoming problems, and suggest fixes."),
     "health": ("jobguard.cli.health", "Check this host's beat, for a liveness probe."),
     "jobs": ("jobguard.cli.jobs", "List jobs with their state, last run and next time, or show one job."),
-    "leaders": ("jobguard.cli.leaders", "Show who leads each election, since when, and who stands by."),
+    "leaders": ("jobguard.cli.leaders", "Show who leads each election, since when, and who is on standby."),
     "locks": ("jobguard.cli.locks", "List who holds each lock, and release a stuck one."),
     "notify": ("jobguard.cli.notify", "Send a test alarm, and show whether alarms get through."),
     "pause": ("jobguard.cli.schedules", "Pause a job: short for schedules pause."),
-    "people": ("jobguard.cli.people", "Say who may use the web UI and the REST API."),
+    "people": ("jobguard.cli.people", "Manage the users of the web UI and the REST API."),
     "resume": ("jobguard.cli.schedules", "Resume a paused job: short for schedules resume."),
     "run": ("jobguard.cli.run", "Run any command once across all hosts, or one at a time."),
     "runs": ("jobguard.cli.runs", "Show how runs ended and why; stop them, or start them again."),
@@ -34,7 +34,7 @@ COMMANDS = {
     "store": (None, "Run a node of the store."),
     "trigger": ("jobguard.cli.schedules", "Start one more run of a job now: short for schedules trigger."),
     "web": (None, "Serve the web UI and the REST API."),
-    "workers": ("jobguard.cli.workers", "Show which workers are there, and what each of them does."),
+    "workers": ("jobguard.cli.workers", "List the workers, and what each is running."),
 }
 
 
@@ -68,7 +68,7 @@ class Commands(click.Group):
         assert isinstance(command, click.Command)
         if cmd_name == "store":
             assert isinstance(command, click.Group)
-            command.add_command(_StoreImport("import", short_help="Copy keys from a real etcd, or back."))
+            command.add_command(_StoreImport("import", short_help="Copy keys from or to etcd."))
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -95,7 +95,9 @@ def _from_extra(name: str) -> object:
         if (missing.name or "").startswith("jobguard"):
             raise
         extra = "ui" if name == "web" else name
-        raise click.ClickException(f'jobguard {name} needs: pip install "jobguard[{extra}]"') from None
+        raise click.ClickException(
+            f'jobguard {name} needs: pip install "/path/to/jobguard[{extra}]"'
+        ) from None
 
 
 @click.command(
@@ -105,4 +107,4 @@ def _from_extra(name: str) -> object:
 )
 @click.version_option(package_name="jobguard", message="jobguard %(version)s")
 def main() -> None:
-    """Look after Celery jobs that start once: see who leads, what runs and why, and release stuck locks."""
+    """Manage Celery jobs that start once: see what is running, and release stuck locks."""

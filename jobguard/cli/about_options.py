@@ -10,8 +10,8 @@ from jobguard.jobs.about import READERS, About
 
 ABOUT = (
     click.option("--description", help="What the job does. Its page and its alarms show this."),
-    click.option("--owner", help="Who looks after the job."),
-    click.option("--runbook", metavar="URL", help="A link to what to do if the job fails."),
+    click.option("--owner", help="Who is responsible for the job."),
+    click.option("--runbook", metavar="URL", help="A link to the runbook for this job."),
     click.option(
         "--alert-after", type=int, metavar="N", help="Send an alarm after N bad runs in a row. [default: 1]"
     ),

@@ -57,9 +57,9 @@ def variables(turn: Turn | None, options: Mapping[str, str | None]) -> dict[str,
 @click.command(epilog='Example: jobguard checkpoint "$file" --done 412 --total 1000')
 @click.argument("value")
 @click.option("--done", type=click.IntRange(0), help="How many items are done, for operators to see.")
-@click.option("--total", type=click.IntRange(0), help="How many items there are.")
+@click.option("--total", type=click.IntRange(0), help="The total number of items.")
 def checkpoint(value: str, done: int | None, total: int | None) -> None:
-    """Store how far a command has come that `jobguard run --once` has started.
+    """Save the progress of a command that `jobguard run --once` started.
 
     The next try of the run finds VALUE in $JOBGUARD_ONCE_CHECKPOINT. Exits with 1 if it is not stored, for
     example because another host has taken the run over. The command must stop then.

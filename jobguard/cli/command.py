@@ -94,9 +94,9 @@ OUTPUT = click.option(
     "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True
 )
 STALE = click.option(
-    "--stale", is_flag=True, help="Read what one node remembers. This works without a leader."
+    "--stale", is_flag=True, help="Allow stale data from one node. This works without a leader."
 )
-REASON = click.option("--reason", default="", help="Why. The audit log keeps it.")
+REASON = click.option("--reason", default="", help="The reason, for the audit log.")
 
 
 def page_options(limit: int) -> Callable[[Any], Any]:

@@ -110,7 +110,7 @@ def diff(call: Invocation, key: str, revision: int | None) -> None:
 def rollback(call: Invocation, key: str, revision: int | None, reason: str) -> None:
     """Give KEY, and all keys below it, the values that they had at REVISION.
 
-    Without REVISION, undo the latest change. `jobguard config diff` shows beforehand what it undoes.
+    Without REVISION, undo the latest change. `jobguard config diff` previews what this undoes.
     """
     found = roll_back_config(call.client, key, actor=by_cli(reason), revision=revision)
     back = [Difference(key=each.key, then=each.now, now=each.then, revision=0) for each in found]

@@ -24,9 +24,9 @@ SETTINGS = (
     _setting_option("config_dir", "DIR", "A folder from `jobguard cluster init`: app, or admin."),
     _setting_option("endpoints", "URLS", "The store's nodes, separated by commas."),
     _setting_option("namespace", "NAME", "The app's part of the store."),
-    _setting_option("cacert", "FILE", "The authorities (PEM) that sign the certificate of an https store."),
-    _setting_option("cert", "FILE", "Our certificate (PEM), if the store asks for one."),
-    _setting_option("key", "FILE", "The key of our certificate (PEM)."),
+    _setting_option("cacert", "FILE", "The CA certificates (PEM) to verify an https store with."),
+    _setting_option("cert", "FILE", "The client certificate (PEM), if the store requires one."),
+    _setting_option("key", "FILE", "The private key of the client certificate (PEM)."),
     _setting_option(
         "username", "NAME", "A user of the store. JOBGUARD_PASSWORD or --password-file has the password."
     ),

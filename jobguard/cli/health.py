@@ -59,7 +59,7 @@ def _health_of_local_beats(client: Client) -> Health:
     if not beats:
         summary = f"no jobguard beat of namespace {client.namespace!r} runs on this host"
         if users := beat_pulse.hidden_from_us():
-            summary += f", as far as this user may see: ask again as {' or '.join(users)}"
+            summary += f", as far as this user can see: run this again as {' or '.join(users)}"
         return Health(state="no beat", summary=summary, beats=[])
     worst = min(beats, key=lambda each: _WORST_FIRST.index(each.state))
     trouble = f": {store_error or worst.trouble}" if store_error or worst.trouble else ""

@@ -18,13 +18,13 @@ from jobguard.settings import endpoint_urls
 @click.option(
     "--from", "urls", required=True, metavar="URLS", help="The nodes to copy from, comma-separated."
 )
-@click.option("--prefix", required=True, help="Copy the keys that begin with this; '' stands for all keys.")
+@click.option("--prefix", required=True, help="Copy the keys that begin with this; '' means all keys.")
 @click.option("--overwrite", is_flag=True, help="Replace keys that have another value here.")
-@click.option("--yes", is_flag=True, help="Copy them. Without it, the command only says what it would do.")
+@click.option("--yes", is_flag=True, help="Copy the keys. Without this flag, it is a dry run.")
 def import_keys(call: Invocation, urls: str, prefix: str, overwrite: bool, yes: bool) -> None:
     """Copy the keys of a prefix from another store, such as a real etcd.
 
-    The way back is the same command with the addresses exchanged. Both stores get the same certificate and
+    To copy back, swap the addresses. Both stores get the same certificate and
     user, unless the URLs name one. Leases are not copied, and neither are the keys that belong to them,
     such as locks.
     """

@@ -6,7 +6,7 @@ from jobguard.cli.command import Invocation, command, lease_left, print_table, u
 
 @command(epilog="Example: jobguard leaders -o json")
 def leaders(call: Invocation) -> None:
-    """Show who leads each election, since when, and who stands by. The beats' election is called `beat`."""
+    """Show the leader and the standbys of each election. The beats' election is called `beat`."""
     page = observe.leaders(call.client, stale=call.stale)
     rows = [
         (

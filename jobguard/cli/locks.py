@@ -58,7 +58,7 @@ def _print_locks(page: observe.Page[observe.Lock]) -> None:
 )
 @click.option("--lock-id", required=True, help="The LOCK ID in `jobguard locks list`.")
 @click.option("--revision", required=True, type=click.IntRange(1), help="The TOKEN in that list.")
-@click.option("--reason", help="Why. The audit log keeps it. On a terminal you are asked for it.")
+@click.option("--reason", help="The reason, for the audit log. On a terminal, you are prompted for it.")
 @click.option(
     "--then",
     type=click.Choice([each.value for each in release_holders.Then]),
@@ -70,7 +70,7 @@ def _print_locks(page: observe.Page[observe.Lock]) -> None:
 def release(call: Invocation, lock_id: str, revision: int, reason: str | None, then: str, yes: bool) -> None:
     """Take a lock from its holder.
 
-    Only `jobguard run` and a worker with the pool prefork stop what had the lock.
+    Only `jobguard run` and prefork workers also stop the code that held it.
 
     --revision says which holder you mean. If the lock has another holder by now, the command changes nothing.
     """
@@ -97,7 +97,7 @@ def ask_reason() -> str:
 
 def require_terminal() -> None:
     if not is_interactive():
-        raise click.UsageError("there is no terminal to ask on: confirm with --yes")
+        raise click.UsageError("there is no terminal to prompt on: confirm with --yes")
 
 
 def _confirm_release(lock: observe.Lock, then: str) -> None:
@@ -108,7 +108,7 @@ def _confirm_release(lock: observe.Lock, then: str) -> None:
     else:
         click.echo(
             f"{lock.name} is held by {lock.where} since {utc(lock.since)}. "
-            f"Time left of its lease: {lease_left(lock.seconds_left)} ({lock.liveness}).\n"
+            f"Time left on its lease: {lease_left(lock.seconds_left)} ({lock.liveness}).\n"
             f"{release_holders.effect_on_process(lock)}",
             err=True,
         )

@@ -80,7 +80,7 @@ def print_start_command(added: wire.Member, words: list[str]) -> None:
     pairs = [f"{flag} {shlex.quote(value)}" for flag, value in zip(flags[::2], flags[1::2], strict=True)]
     click.echo(" \\\n  ".join((" ".join(program), *pairs)))
     if any(flag.endswith("cert-file") for flag in flags):
-        click.echo("Put in its own certificate files, and add the other TLS flags of the members.", err=True)
+        click.echo("Use its own certificate files, and add the other TLS flags of the members.", err=True)
 
 
 @command(member, reads=False, epilog="Example: jobguard cluster member promote s4")
@@ -96,7 +96,7 @@ def promote(call: Invocation, which: str) -> None:
 @WHICH
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def remove(call: Invocation, which: str, yes: bool) -> None:
-    """Remove a member for good. Its node stops, and can come back only as a new member."""
+    """Remove a member permanently. Its node stops, and can come back only as a new member."""
     found = members.find(call.client, which)
     if warning := _cost_of_removing(call, found):
         click.echo(f"Warning: {warning}.", err=True)
@@ -133,7 +133,7 @@ def replace(call: Invocation, which: str, yes: bool) -> None:
 
 def _confirm(question: str) -> None:
     if not is_interactive():
-        raise click.UsageError("there is no terminal to ask on: confirm with --yes")
+        raise click.UsageError("there is no terminal to prompt on: confirm with --yes")
     click.confirm(question, abort=True, err=True)
 
 
@@ -150,7 +150,7 @@ def _cost_of_removing(call: Invocation, found: wire.Member) -> str:
 @WHICH
 @PEER_URLS
 def update(call: Invocation, which: str, peer_urls: str) -> None:
-    """Tell the other members the new address of MEMBER. A member that moves keeps its data and its id."""
+    """Change the peer address of MEMBER. A member that moves keeps its data and its id."""
     found = members.find(call.client, which)
     members.update(call.client, found, _split(peer_urls))
     _answer_with_members(call, f"{_called(found)} is reached at {peer_urls} from now on.")

@@ -61,7 +61,7 @@ def status(call: Invocation) -> None:
 @click.option("--undo", is_flag=True, help="Take the acknowledgement back.")
 @REASON
 def acknowledge(call: Invocation, problem: str, undo: bool, reason: str) -> None:
-    """Say that you are working on a problem. Its alarm is then not repeated.
+    """Acknowledge a problem that you are working on. Its alarm is then not repeated.
 
     PROBLEM is the name of one of its jobs, or its `cause` in `jobguard status -o json`.
     """

@@ -12,9 +12,9 @@ from jobguard.runs.records.operator import Role
 
 @click.group()
 def people() -> None:
-    """Say who may use the web UI and the REST API, each with a role and a token of its own.
+    """Manage the users of the web UI and the REST API. Each has a role and a personal token.
 
-    A viewer may look, an operator may also change things, and an admin may roll back the schedule, too.
+    A viewer can only read. An operator can also make changes, and an admin can also roll back the schedule.
     """
 
 
@@ -27,7 +27,7 @@ def list_people(call: Invocation) -> None:
         for each in page.items
     ]
     heads = ("NAME", "ROLE", "SIGNS IN BY", "SINCE", "ADDED BY")
-    call.answer(page, lambda: print_table(heads, rows, "Nobody has a token of their own."))
+    call.answer(page, lambda: print_table(heads, rows, "There are no personal tokens."))
 
 
 @command(people, reads=False, epilog="Example: jobguard people add prometheus --role viewer")

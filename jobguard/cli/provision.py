@@ -29,7 +29,9 @@ def _provisioning() -> Iterator[None]:
     """Say how to install the extra if it is missing, and print an error of jobguard as a sentence."""
     if not (find_spec("cryptography") and find_spec("bcrypt")):
         name = click.get_current_context().info_name
-        raise click.ClickException(f'jobguard cluster {name} needs: pip install "jobguard[certificates]"')
+        raise click.ClickException(
+            f'jobguard cluster {name} needs: pip install "/path/to/jobguard[certificates]"'
+        )
     try:
         yield
     except JobguardError as error:

@@ -60,22 +60,22 @@ def _read_timeout(ctx: click.Context, parameter: click.Parameter, text: str | No
     epilog='Example, for each crontab: 0 2 * * * jobguard run --once backup --cron "0 2 * * *" -- ./backup',
 )
 @click.option("--once", metavar="NAME", help="Run this job once for each planned time, on one of the hosts.")
-@click.option("--cron", metavar="FIELDS", help='When the job is planned, such as "0 2 * * *" or @daily.')
+@click.option("--cron", metavar="FIELDS", help='The schedule, such as "0 2 * * *" or @daily.')
 @click.option("--every", metavar="TIME", help="Or how often, such as 5m, 1h or 1d.")
 @click.option("--zone", help="The time zone of these times, such as Europe/Berlin. [default: this host's]")
 @click.option("--tries", type=click.IntRange(1), help="How often to try a run that fails. [default: 1]")
 @click.option("--again", is_flag=True, help="Start the latest run again, although it has ended.")
 @click.option("--start-over", is_flag=True, help="With --again: do not resume at its last checkpoint.")
-@click.option("--no-wait", is_flag=True, help="Do not stand by while another host runs the job.")
-@click.option("--lock", metavar="NAME", help="Or run while this lock is held, so one at a time.")
+@click.option("--no-wait", is_flag=True, help="Do not wait on standby while another host runs the job.")
+@click.option("--lock", metavar="NAME", help="Or run while holding this lock, so one at a time.")
 @click.option(
     "--wait",
     is_flag=False,
     flag_value="inf",
     callback=_read_wait,
     metavar="[TIME]",
-    help="Wait for the lock, perhaps no longer than 10m. With --once: wait for the run before, instead of "
-    "skipping this one.",
+    help="Wait for the lock, at most this long, such as 10m. With --once: wait for the previous run, "
+    "instead of skipping this one.",
 )
 @click.option(
     "--timeout",
@@ -94,7 +94,7 @@ def _read_timeout(ctx: click.Context, parameter: click.Parameter, text: str | No
     type=click.Choice(["fail", "run"]),
     default="fail",
     show_default=True,
-    help="What to do if the store does not answer: fail, or run the command all the same.",
+    help="What to do if the store does not answer: fail, or run the command anyway.",
 )
 @about_options
 @store_options
@@ -122,21 +122,21 @@ def run(
     With --once, give each host the same line in its crontab. One host runs the command. The others stand by
     until it has ended, and one of them takes over if that host dies.
 
-    jobguard passes signals on to the command, and exits as the command does. If jobguard itself fails, it
-    exits with 125.
+    jobguard passes signals on to the command, and exits with the command's exit code. If jobguard itself
+    fails, it exits with 125.
     """
     if (once is None) == (lock is None):
         raise click.UsageError("choose either --once or --lock")
     if lock and (cron or every or zone or tries or again or no_wait):
-        raise click.UsageError("--cron, --every, --zone, --tries, --again and --no-wait belong to --once")
+        raise click.UsageError("--cron, --every, --zone, --tries, --again and --no-wait require --once")
     if lock and about != NOTHING:
-        raise click.UsageError("--description, --owner, --runbook and --alert-after belong to --once")
+        raise click.UsageError("--description, --owner, --runbook and --alert-after require --once")
     if once and ((cron is None) == (every is None) or not (cron or every)):
-        raise click.UsageError("say when: choose either --cron or --every, and leave it not empty")
+        raise click.UsageError("a schedule is required: give either --cron or --every a value")
     if start_over and not again:
         raise click.UsageError("--start-over belongs to --again")
     if once and 0 < wait < math.inf:
-        raise click.UsageError("with --once, --wait takes no time")
+        raise click.UsageError("with --once, --wait takes no duration")
     # A renewal that fails is repeated, so it does not concern those who read the command's output.
     logging.getLogger("jobguard").setLevel(logging.ERROR)
     foreground = Foreground(timeout)

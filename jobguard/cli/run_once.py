@@ -52,7 +52,7 @@ def run_once(
     except (Unavailable, OutcomeUnknown) as error:
         if not unguarded:
             raise
-        say(f"the command runs, perhaps on other hosts, too, as --if-unavailable says: {why(error)}")
+        say(f"running the command because of --if-unavailable, possibly on other hosts too: {why(error)}")
         ended = foreground.run(command, _environment(job, None, store), until=lambda: math.inf, ttl=job.ttl)
         return _cut_short(ended) if ended.cut_short else ended
     failed = None
@@ -67,9 +67,7 @@ def run_once(
             failed = replace(ended, exit_code=OUR_FAILURE, signal=0)
         elif _is_interrupted(foreground, ended):
             found.session.close()  # without a verdict, as if this host had died
-            say(
-                "the command was interrupted by SIGTERM; a host that stands by, or the next start, takes over"
-            )
+            say("the command was interrupted by SIGTERM; a standby host, or the next start, takes over")
             return ended
         else:
             failed, again = _finish(foreground, command, found, ended)
@@ -140,17 +138,17 @@ def _failure(command: Sequence[str], ended: CommandEnded) -> str:
 @contextmanager
 def _patience() -> Iterator[None]:
     """Say what this process waits for, if the store is unreachable when the command has ended."""
-    notice = Timer(_SILENT_S, say, ["the command has ended; waiting for the store to write that down"])
+    notice = Timer(_SILENT_S, say, ["the command has ended; waiting for the store to record that"])
     notice.daemon = True
     notice.start()
     try:
         yield
     except Interrupted:
-        say("the command has ended, but this could not be written in time, so it may be started again")
+        say("the command has ended, but this could not be recorded in time, so it may be started again")
         raise
     except Unavailable as error:
         raise OutcomeUnknown(
-            f"the command has ended, but this could not be written, so it may be started again: {error}"
+            f"the command has ended, but this could not be recorded, so it may be started again: {error}"
         ) from error
     finally:
         notice.cancel()

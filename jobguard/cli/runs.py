@@ -46,14 +46,14 @@ def runs() -> None:
     "--verdict",
     type=click.Choice(observe.VERDICTS),
     multiple=True,
-    help="Only runs with this verdict or state. You may give several.",
+    help="Only runs with this verdict or state. Can be repeated.",
 )
 @click.option(
     "--since",
     callback=read_start,
-    help="Only runs that were due then or later: 1h, 2d, or a time with its offset.",
+    help="Only runs due at or after this time: 1h, 2d, or a time with its offset.",
 )
-@click.option("--until", callback=read_start, help="Only runs that were due before.")
+@click.option("--until", callback=read_start, help="Only runs due before this time.")
 @page_options(50)
 def list_runs(call: Invocation, job: str | None, **asked: Any) -> None:
     """List runs. The runs that have not ended come first."""
@@ -109,7 +109,7 @@ def _run_that_matters(call: Invocation, job: str) -> str:
 @command(runs, reads=False, epilog="Example: jobguard runs stop digest --reason 'waits for a dead server'")
 @click.argument("job")
 @click.argument("due", required=False, callback=read_moment)
-@click.option("--reason", help="Why. The audit log keeps it. On a terminal you are asked for it.")
+@click.option("--reason", help="The reason, for the audit log. On a terminal, you are prompted for it.")
 @click.option(
     "--then",
     type=click.Choice([each.value for each in Then]),
@@ -122,7 +122,7 @@ def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, t
     """Stop a run that hangs, or end one that is still waiting.
 
     Without DUE, this is the run of JOB that has been running the longest, or else its oldest waiting run.
-    Only `jobguard run` and a worker with the pool prefork can stop the code that is running.
+    Only `jobguard run` and a prefork worker can stop the code that is running.
     """
     run = run_to_stop(call.client, job, due)
     name = f"{job} of {stamp(run.nominal_time)}"
@@ -150,15 +150,15 @@ def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, t
     "--verdict",
     type=click.Choice(observe.WENT_WRONG),
     multiple=True,
-    help="Only runs with this verdict. You may give several.",
+    help="Only runs with this verdict. Can be repeated.",
 )
 @click.option("--error", default="", help="Only runs with this in their error.")
 @click.option(
     "--since",
     callback=read_start,
-    help="Only runs that were due then or later: 1h, 2d, or a time with its offset.",
+    help="Only runs due at or after this time: 1h, 2d, or a time with its offset.",
 )
-@click.option("--until", callback=read_start, help="Only runs that were due before.")
+@click.option("--until", callback=read_start, help="Only runs due before this time.")
 @click.option(
     "--confirm", type=click.IntRange(1), metavar="COUNT", help="Start them, if there are still this many."
 )
@@ -174,10 +174,10 @@ def again(
     verdict: tuple[str, ...],
     **filters: Any,
 ) -> None:
-    """Start runs again that ended badly.
+    """Rerun runs that did not succeed.
 
-    With JOB, its latest run starts again, or the run that was due at DUE. Without JOB, all jobs are meant
-    whose latest run ended badly. They are only listed until you --confirm their number.
+    With JOB, its latest run starts again, or the run that was due at DUE. Without JOB, this covers every job
+    whose latest run did not succeed. They are only listed until you --confirm their number.
 
     A run keeps its planned time, so a task that works on that time does the same work. A resumable run
     continues at its last checkpoint. Any other run repeats the work that it has done already.
@@ -185,7 +185,7 @@ def again(
     wanted = Wanted(verdict=list(verdict), **filters)
     if job:
         if confirm or wanted != Wanted():
-            raise click.UsageError("the options to find runs go without JOB")
+            raise click.UsageError("the filter options cannot be combined with JOB")
         which = run_id(Occurrence(job, due)) if due else _latest_bad_run(call, job)
         started = repeat_of(call.client, which, actor=by_cli(reason), start_over=start_over)
         answer = {"job": job, "nominal_time": started.nominal, "run_id": run_id(started)}
@@ -240,7 +240,7 @@ def _print_run(run: observe.Run) -> None:
         print_details(run)
         if run.output:  # its only attempt stands in the sentence above
             lines = "\n".join(map(one_line, run.output.splitlines()))
-            click.echo(f"The last lines it has printed:\n{lines}")
+            click.echo(f"Its last lines of output:\n{lines}")
         return
     attempts = run.history or []
     # The last attempt may have no outcome of its own: then the run's verdict says how it ended.

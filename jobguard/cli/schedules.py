@@ -32,7 +32,7 @@ from jobguard.settings import Settings
 
 @click.group()
 def schedules() -> None:
-    """List, make, change and remove jobs; pause, resume and start them."""
+    """List, add, change and remove jobs; pause, resume and start them."""
 
 
 schedules.add_command(jobs, "list")
@@ -73,7 +73,7 @@ def changes(call: Invocation, job: str | None, limit: int, cursor: str | None) -
     schedules, epilog="Example: jobguard schedules add digest --task app.digest --cron '30 2 * * *'"
 )
 def add(call: Invocation, job: str, definition: Callable[[Definition], Definition], reason: str) -> None:
-    """Make a schedule for JOB. The leading beat plans it within a second, and no deploy removes it."""
+    """Create a schedule for JOB. The leading beat plans it within a second, and no deploy removes it."""
     schedule = operations.add(call.client, job, definition(Definition(task="")), actor=by_cli(reason))
     _answer_with_schedule(call, schedule)
 
@@ -82,7 +82,7 @@ def add(call: Invocation, job: str, definition: Callable[[Definition], Definitio
     schedules, epilog="Example: jobguard schedules change digest --cron '0 3 * * *' --zone Europe/Berlin"
 )
 def change(call: Invocation, job: str, definition: Callable[[Definition], Definition], reason: str) -> None:
-    """Change a schedule that was made at run time. What you give no option for stays as it is."""
+    """Change a schedule that was created at run time. Options that you leave out keep their values."""
     schedule = operations.change(call.client, job, definition, actor=by_cli(reason))
     _answer_with_schedule(call, schedule)
 
@@ -110,7 +110,7 @@ def _answer_with_schedule(call: Invocation, schedule: observe.Schedule) -> None:
 @click.argument("job")
 @REASON
 def remove(call: Invocation, job: str, reason: str) -> None:
-    """Remove a schedule that was made at run time. Runs that are already planned still start.
+    """Remove a schedule that was created at run time. Runs that are already planned still start.
 
     A job that hosts start themselves is removed until one of them starts it again.
     """
@@ -126,25 +126,25 @@ def remove(call: Invocation, job: str, reason: str) -> None:
 )
 @click.argument("scheduler", type=click.Choice(["django-celery-beat", "redbeat", "crontab"]))
 @click.argument("file", type=click.File("rb"), required=False)
-@click.option("--yes", is_flag=True, help="Add them. Without it, the command only says what it would do.")
+@click.option("--yes", is_flag=True, help="Add the schedules. Without this flag, it is a dry run.")
 @click.option(
     "--users/--no-users",
     default=None,
-    help="Whether each line of the crontab names a user, as in /etc/cron.d.  [default: as it seems]",
+    help="Whether each line of the crontab names a user, as in /etc/cron.d.  [default: detected]",
 )
 @REASON
 def import_(
     call: Invocation, scheduler: str, file: BinaryIO | None, yes: bool, users: bool | None, reason: str
 ) -> None:
-    """Bring the schedules that another scheduler keeps.
+    """Import the schedules of another scheduler.
 
-    Stop its beat first. The command can be repeated: it then brings what is new or was changed there, and
-    leaves alone what was changed here.
+    Stop its beat first. The command can be repeated: it then imports what is new or changed there, and keeps
+    what was changed here.
 
     With `crontab FILE`, print that file with `jobguard run --once` before each command, for all hosts.
     """
     if (scheduler == "crontab") != (file is not None):
-        raise click.UsageError("a FILE goes with crontab alone, as in: crontab -l | … import crontab -")
+        raise click.UsageError("only crontab takes a FILE, as in: crontab -l | … import crontab -")
     if file is not None:
         print_converted(file, users)
         return
@@ -221,14 +221,14 @@ def take_over(call: Invocation, app: str, reason: str) -> None:
     epilog="Example: jobguard schedules pause digest --reason 'mail server moves' --until 2026-12-01T06:00Z",
 )
 @click.argument("job")
-@click.option("--reason", required=True, help="Why. Every run that is skipped shows it.")
+@click.option("--reason", required=True, help="The reason, which every skipped run shows.")
 @click.option(
     "--until",
     callback=read_end,
     help="When the pause ends: 2h, 3d, or a time with its offset, such as 2026-12-01T06:00Z.",
 )
 def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> None:
-    """Pause a job. Runs that are due meanwhile are skipped for good. No deploy ends the pause."""
+    """Pause a job. Runs that are due meanwhile are skipped, and not made up. No deploy ends the pause."""
     before = observe.schedule(call.client, job)
     operations.pause(call.client, job, actor=by_cli(reason), until=until)
     ends = f"until {utc(until)}" if until else "until it is resumed"
@@ -276,9 +276,7 @@ def trigger(call: Invocation, job: str, reason: str) -> None:
 )
 @click.argument("job")
 @click.option("--from", "start", required=True, callback=read_moment, help="The start of the window.")
-@click.option(
-    "--to", "end", required=True, callback=read_moment, help="The end of the window, which is not part of it."
-)
+@click.option("--to", "end", required=True, callback=read_moment, help="The end of the window (exclusive).")
 @click.option(
     "--confirm", type=click.IntRange(1), metavar="COUNT", help="Run them, if there are still this many."
 )

@@ -6,7 +6,7 @@ from jobguard.cli.command import Invocation, command, print_table, utc
 
 @command(epilog="Example: jobguard workers -o json")
 def workers(call: Invocation) -> None:
-    """Show the workers that guard their tasks, and what each of them runs.
+    """List the guarded workers, and what each is running.
 
     Workers without jobguard are not listed.
     """

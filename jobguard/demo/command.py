@@ -31,7 +31,7 @@ from jobguard.errors import JobguardError
     help="Kill parts, print what happened, and exit 0 if each run was once-only.",
 )
 @click.option("--broker", metavar="URL", help="A Redis or RabbitMQ to use instead of starting a broker.")
-@click.option("--keep", is_flag=True, help="Keep the logs and databases of a run that went well.")
+@click.option("--keep", is_flag=True, help="Keep the logs and databases even if the demo succeeds.")
 def demo(kill: bool, broker: str | None, keep: bool) -> None:
     """Watch a scheduled job run once while its workers, beats and stores are killed.
 
@@ -60,9 +60,7 @@ def demo(kill: bool, broker: str | None, keep: bool) -> None:
         failed = kill
         say("stopped")
     except DemoError as error:
-        raise click.ClickException(
-            f"the demonstration broke off: {error}\nIts logs are in {folder}"
-        ) from error
+        raise click.ClickException(f"the demo was aborted: {error}\nIts logs are in {folder}") from error
     finally:
         if failed or keep:
             click.echo(f"Logs and databases are kept in {folder}", err=True)

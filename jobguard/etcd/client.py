@@ -96,7 +96,7 @@ class Grant(NamedTuple):
 class Known(NamedTuple):
     """The answer to a transaction that may have been sent more than once.
 
-    `repeated` is True if it was. The failure branch may then see what an earlier sending wrote.
+    `repeated` is True if it was. The failure branch may then see what an earlier attempt wrote.
     """
 
     response: wire.TxnResponse
@@ -181,7 +181,7 @@ class EtcdClient:
         self.endpoints.close()
 
     def at(self, urls: Sequence[str], *, timeout: float | None = None) -> Self:
-        """Return a client for these nodes alone, with the same settings and connections of its own."""
+        """Return a client for only these nodes, with the same settings but its own connections."""
         other = copy(self)
         other.timeout = self.timeout if timeout is None else timeout
         ours = self.endpoints
@@ -195,10 +195,12 @@ class EtcdClient:
 
     @property
     def urls(self) -> tuple[str, ...]:
+        """The URLs of the nodes that this client uses."""
         return tuple(node.endpoint.url for node in self._endpoints.nodes)
 
     @property
     def endpoints(self) -> Endpoints:
+        """This process's connections to the nodes. For their addresses, use `urls`."""
         if self._endpoints.pid != os.getpid():
             self._endpoints = self._endpoints.after_fork()
         return self._endpoints
@@ -295,7 +297,7 @@ class EtcdClient:
         """Repeat a transaction until its outcome is known, for at most `timeout` seconds.
 
         Use it only if a second success does no harm, or if the first one makes the compares fail. Failed
-        compares may then mean that an earlier sending had succeeded. To find out, write a random value, and
+        compares may then mean that an earlier attempt had succeeded. To find out, write a random value, and
         read it in the failure branch.
 
         After OutcomeUnknown the transaction may still take effect. To prevent that, make one of its compares
@@ -442,7 +444,7 @@ class EtcdClient:
         """Return by how many seconds the store's clock is ahead of this host's; None before the first answer.
 
         The store's clock is that of most of its nodes. So this may ask them, at the first call and while some
-        clocks disagree. The result is right to half a second, and 0 if the clocks may agree.
+        clocks disagree. The result is accurate to half a second, and 0 if the clocks may agree.
         """
         if not self._last_date[0]:
             return None
@@ -592,7 +594,7 @@ class EtcdClient:
             if self.urls not in _arrivals or _arrivals[self.urls][0] != new:
                 _arrivals[self.urls] = new, boottime()
             _, self._replaced_at = _arrivals[self.urls]
-            text = "the store at %s is another one now: cluster %x instead of %x. All old locks are lost"
+            text = "the store at %s has been replaced: it is cluster %x instead of %x. All old locks are lost"
             write_log(log.warning, text, urls, new, before)
 
     def _is_replaced_by(self, new: int) -> bool:

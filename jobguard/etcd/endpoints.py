@@ -90,7 +90,7 @@ class Node:
             return self.login.renew(refused, ask, deadline - time.monotonic())
         except AnswerLost as lost:
             # Not AnswerLost: the refused request was not done, so the caller may send it to another node.
-            raise NotConnected(f"{self.endpoint.url}: {lost}, while it was to log us in") from lost
+            raise NotConnected(f"{self.endpoint.url}: {lost}, while logging in") from lost
 
     def _exchange(self, path: str, body: bytes, token: str, deadline: float, connect_by: float) -> HttpAnswer:
         return self._send(self.endpoint.request(path, body, token), deadline, connect_by)
@@ -202,7 +202,8 @@ class Endpoints:
             if node not in errors or time.monotonic() < deadline:
                 errors[node] = text
         raise Unavailable(
-            "; ".join(errors[node] for node in self.nodes if node in errors) or "no time was left to ask"
+            "; ".join(errors[node] for node in self.nodes if node in errors)
+            or "timed out before the request was sent"
         )
 
     def page(self, path: str, patience: float) -> HttpAnswer:

@@ -30,9 +30,7 @@ HEAD_BYTES_MAX = 64 * 1024
 """No store sends a longer head."""
 
 _RECEIVE_BYTES = 64 * 1024
-_NEVER_ANSWERED = (
-    "; if that node has TLS, write https://; if that is its port for other nodes, name the one for clients"
-)
+_NEVER_ANSWERED = "; if that node has TLS, use https://; if that is its peer port, use its client port"
 _LAST_READ_S = 0.001
 
 
@@ -212,7 +210,7 @@ class Connection:
     def _ask(self, request: bytes, deadline: float) -> _Head:
         left = deadline - time.monotonic()
         if left <= 0:
-            raise NotConnected(f"{self._url}: no time was left to ask")
+            raise NotConnected(f"{self._url}: timed out before the request was sent")
         self._socket.settimeout(left)
         self._send(request)
         while (end := self._buffer.find(b"\r\n\r\n")) < 0:

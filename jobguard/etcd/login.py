@@ -73,7 +73,7 @@ class Login:
         Returns the store's answer if the password is wrong, else None.
         """
         if not self._renewing.acquire(timeout=max(timeout, 0.0)):
-            raise NotConnected("no time was left to log in")
+            raise NotConnected("timed out before logging in")
         try:
             return self._renew(ask) if self.token == refused else None
         finally:

@@ -17,7 +17,7 @@ log = logging.getLogger("jobguard.tls")
 
 Path = str | os.PathLike[str]
 
-_KEPT = "%s; the files as read before stay in use"
+_KEPT = "%s; the previously loaded files stay in use"
 
 
 class UnusableCertificate(ValueError):
@@ -49,7 +49,7 @@ class Certificates:
         cacert: Path | None = None,
     ) -> None:
         if (cert is None) != (key is None):
-            raise UnusableCertificate("a certificate and its key are needed together")
+            raise UnusableCertificate("a certificate and its key must be given together")
         self.cert = cert
         self._key = key
         self.cacert = cacert

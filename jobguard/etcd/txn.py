@@ -24,10 +24,12 @@ def compare_value(key: str | bytes, value: str | bytes) -> Compare:
 
 
 def compare_absent(key: str | bytes) -> Compare:
+    """Require that the key does not exist."""
     return compare_created(key, 0)
 
 
 def compare_present(key: str | bytes) -> Compare:
+    """Require that the key exists."""
     return Compare(target="CREATE", result="GREATER", key=to_bytes(key))
 
 
@@ -38,6 +40,7 @@ def compare_none(first: str | bytes, end: str | bytes) -> Compare:
 
 
 def put_op(key: str | bytes, value: str | bytes, lease: int = 0) -> RequestOp:
+    """Return the operation that writes `key`, and attaches it to `lease` unless that is 0."""
     return RequestOp(
         request_put=wire.PutRequest(key=to_bytes(key), value=to_bytes(value), lease=int64(lease))
     )
@@ -92,5 +95,5 @@ def to_bytes(text: str | bytes) -> bytes:
     if isinstance(text, str):
         return text.encode()
     if not isinstance(text, bytes | bytearray | memoryview):  # None would be written as an empty value
-        raise ConfigurationError(f"a key or value must be a text or bytes, not {type(text).__name__}")
+        raise ConfigurationError(f"a key or value must be a string or bytes, not {type(text).__name__}")
     return bytes(text)

@@ -17,6 +17,8 @@ from typing import Any, Protocol
 from jobguard.errors import Fenced
 from jobguard.fencing import Holder, explain_other_cluster, refuse_unguarded
 
+__all__ = ["Redis", "fence", "guarded", "move"]
+
 Word = str | bytes | int | float
 
 PREFIX = "jobguard:guard:"
@@ -47,9 +49,10 @@ return replies
 
 
 class Redis(Protocol):
-    """A client of Redis that has the method `eval` of redis-py."""
+    """Any Redis client with redis-py's `eval` method."""
 
-    def eval(self, script: str, numkeys: int, *keys_and_args: Any) -> Any: ...
+    def eval(self, script: str, numkeys: int, *keys_and_args: Any) -> Any:
+        """Run a Lua script on the server."""
 
 
 def fence(redis: Redis, resource: str, holder: Holder) -> None:

@@ -26,6 +26,8 @@ from jobguard.fencing import EXACT_COLLATION, Holder, explain_row, refuse_unguar
 if TYPE_CHECKING:  # importing them needs greenlet
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 
+__all__ = ["advance", "create_guards", "fence", "fence_async", "guard_table", "move"]
+
 Transaction = Connection | Session | scoped_session[Any]
 
 _MYSQL = ("mysql", "mariadb")
@@ -68,7 +70,7 @@ async def fence_async(
     *,
     table: Table = guards,
 ) -> None:
-    """Do what `fence` does, in an async connection or session."""
+    """Like `fence`, but for an async connection or session."""
     own = transaction() if callable(transaction) else transaction  # a scoped session returns this task's
     await own.run_sync(fence, resource, holder, table=table)
 

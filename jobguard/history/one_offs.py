@@ -50,7 +50,7 @@ def remove_finished(client: EtcdClient, now: datetime, fine: timedelta, other: t
         deletes = [delete_op(key(job)) for key in (keys.schedule, keys.cursor, keys.control)]
         removed += client.txn(unchanged, deletes).succeeded
     if removed:
-        log.info("jobguard: finished one-offs removed from the schedule: %d", removed)
+        log.info("jobguard: finished one-off jobs removed from the schedule: %d", removed)
 
 
 def _only_time(record: StoredSchedule) -> datetime | None:

@@ -47,7 +47,7 @@ def shortened(description: str) -> str:
 def _line(most: int) -> Callable[[Any], str]:
     def read(value: Any) -> str:
         if not isinstance(value, str) or len(value) > most:
-            raise ValueError(f"a text of at most {most} characters is needed")
+            raise ValueError(f"a string of at most {most} characters is needed")
         return " ".join(value.encode(errors="replace").decode().split())
 
     return read
@@ -58,7 +58,7 @@ def _link(value: Any) -> str:
     parts = urlsplit(url)
     is_web = parts.scheme in ("http", "https") and parts.hostname
     if url and (not is_web or " " in url or not url.isprintable()):
-        raise ValueError("a link is needed that begins with https:// or http://, and has no spaces")
+        raise ValueError("the link must begin with https:// or http://, and have no spaces")
     if "@" in parts.netloc:
         raise ValueError("a link without a user or password is needed, because every viewer sees it")
     return url

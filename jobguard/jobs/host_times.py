@@ -43,12 +43,12 @@ def host_times(*, cron_fields: str = "", every: str = "", zone: str = "UTC") -> 
     agree, also on a day with 23 hours.
     """
     if bool(cron_fields) == bool(every):
-        raise ValueError("say when: either cron or every")
+        raise ValueError("a schedule is required: give either cron or every")
     if cron_fields:
         return _as_cron_reads(cron_fields, zone)
     seconds = seconds_in(every)
     if not seconds:
-        raise ValueError(f"{every!r} is no period: 5m, 1h and 1d are")
+        raise ValueError(f"{every!r} is not a period such as 5m, 1h or 1d")
     if seconds == _UNITS["w"]:
         return cron("@weekly", zone)
     period = timedelta(seconds=min(seconds, _UNITS["w"]))

@@ -154,7 +154,7 @@ def policies(jobs: Mapping[str, Mapping[str, Any]], names: Collection[str]) -> d
     for name in jobs:
         if name != DEFAULTS and name not in names:
             hint = suggest(name, list(names)) if names else "there are no beat entries"
-            raise ConfigurationError(f"jobguard_jobs names {name!r}, which is no beat entry; {hint}")
+            raise ConfigurationError(f"jobguard_jobs names {name!r}, which is not a beat entry; {hint}")
     policy_of(jobs, DEFAULTS)  # checked even without entries: workers use them for schedules made at run time
     return {name: policy_of(jobs, name) for name in names}
 

@@ -62,7 +62,7 @@ class Polled:
     """
 
     described: str
-    identity: str  # what tells it from other schedules
+    identity: str  # what distinguishes it from other schedules
     ask: Ask = field(compare=False)
     window: Window = ALWAYS
     _answers: _Answers = field(default_factory=_Answers, compare=False, repr=False)
@@ -73,11 +73,11 @@ class Polled:
 
     @property
     def fingerprint(self) -> str:
-        """A text that schedules share only if their nominal times are equal. It does not tell these times."""
+        """A text that schedules share only if their nominal times are equal. It does not reveal them."""
         return f"asked {quote(self.identity)}{self.window.fingerprint}"
 
     def after(self, moment: datetime) -> Iterator[datetime]:
-        """Yield nominal times later than `moment`. Ends if the schedule answers only about the present."""
+        """Yield the planned times after `moment`. Stop early if the schedule cannot predict future times."""
         last = at = self._not_before_start(moment)
         for _ in range(_LOOKS):
             if self.window.has_ended(at):

@@ -17,7 +17,7 @@ _UNITS = {"week": 604800, "day": 86400, "hour": 3600, "minute": 60, "second": 1}
 class Fire:
     """One time at which a job is due.
 
-    `note` tells how a change of the clocks affects it, as in "02:30 comes twice; this is the first".
+    `note` says how a change of the clocks affects it, as in "02:30 comes twice; this is the first".
     """
 
     nominal: datetime

@@ -281,7 +281,7 @@ def cron(fields: str, zone: str = "UTC", dst: str = "once", *, either_day: bool 
     if fields.strip().lower() == "@reboot":
         raise ValueError("@reboot names no time: start it from a service that starts with the host")
     if spelled[:1] and spelled[0].startswith("@"):
-        raise ValueError(f"{fields!r} is not known here; known are {', '.join(_NICKNAMES)}, and five fields")
+        raise ValueError(f"{fields!r} is not supported; use {', '.join(_NICKNAMES)}, and five fields")
     if len(spelled) != 5:
         raise ValueError(f"five fields are needed, as in 30 2 * * *, and {fields!r} has {len(spelled)}")
     try:

@@ -24,7 +24,7 @@ class NotFound(JobguardError):
 
 class BadCursor(JobguardError):
     def __init__(self) -> None:
-        super().__init__("this cursor was not given out by this server")
+        super().__init__("this cursor was not issued by this server")
 
 
 class Page(msgspec.Struct, Generic[T], frozen=True, kw_only=True):

@@ -37,6 +37,7 @@ class Actor:
     reason: str = ""
 
     def audit(self, action: str, target: str, *, before: str = "", after: str = "") -> Audit:
+        """Return the audit log entry for a change that this actor makes now."""
         return Audit(
             at=datetime.now(UTC),
             by=self.by,

@@ -35,7 +35,7 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 class NotConfirmed(JobguardError):
-    """The window has another number of runs than the caller confirmed, or the job has changed since."""
+    """The window's number of runs differs from the confirmed one, or the job has changed since."""
 
 
 class Window(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,9 +68,9 @@ def backfill(
 ) -> list[Occurrence]:
     """Plan the runs of the window from `start` until just before `end` again, even if the job is paused.
 
-    `count` is the number of runs that the caller has confirmed. The job's policies hold. If its runs must not
-    overlap, they run one after the other. A run ends as late if no worker starts it within a day, or within a
-    longer `start_deadline`.
+    `count` is the number of runs that the caller has confirmed. The job's policies apply. If its runs must
+    not overlap, they run one after the other. A run ends as late if no worker starts it within a day, or
+    within a longer `start_deadline`.
 
     Raises NotFound, ConfigurationError and NotConfirmed. Each 50 runs are planned in one transaction, the
     oldest first, so after an error some of them may be planned.
@@ -90,7 +90,7 @@ def _look(
     client: Client, job: str, start: datetime, end: datetime
 ) -> tuple[Seen[StoredSchedule], Sequence[datetime]]:
     if start >= end or end > store_time(client):
-        raise ConfigurationError("a backfill needs a window of the past, its start before its end")
+        raise ConfigurationError("a backfill needs a window in the past, with its start before its end")
     seen = defined(client, job)
     try:
         after = times_of(seen.record.fingerprint).after(start - _MICROSECOND)
@@ -100,7 +100,7 @@ def _look(
     except OverflowError:
         raise ConfigurationError("a backfill needs a later start than the year 1") from None
     if len(nominals) > LIMIT:
-        raise ConfigurationError(f"the window holds more than {LIMIT} runs: take a part of it at a time")
+        raise ConfigurationError(f"the window holds more than {LIMIT} runs: split it into smaller windows")
     return seen, nominals
 
 

@@ -74,7 +74,7 @@ def _copy(client: Client, part: Sequence[KeyValue], overwrite: bool) -> int:
         pairs = list(zip(part, _here(client, part), strict=True))
         pairs = [(kv, here) for kv, here in pairs if here is None or here.value != kv.value]
         if not overwrite and any(here for _, here in pairs):
-            raise ConfigurationError("a key was changed here meanwhile: look again, or add --overwrite")
+            raise ConfigurationError("a key was changed here meanwhile: run this again, or add --overwrite")
         unchanged = [compare_mod(kv.key, here.mod_revision if here else 0) for kv, here in pairs]
         writes = [put_op(kv.key, kv.value) for kv, _ in pairs]
         if not writes or client.txn_until_known(unchanged, writes).succeeded:

@@ -36,6 +36,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     alert_after: int = 1  # how many runs in a row must end badly before an alarm is sent
 
     def times(self) -> Times:
+        """Return the planned times of this definition. Raises ConfigurationError if they are invalid."""
         try:
             return within(self._without_end(), None, self.until)
         except ValueError as error:
@@ -44,11 +45,11 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     def _without_end(self) -> Times:
         named = [bool(self.cron), self.every_seconds is not None, self.at is not None]
         if sum(named) != 1:
-            raise ConfigurationError("say when: exactly one of cron, every_seconds and at")
+            raise ConfigurationError("a schedule is required: give exactly one of cron, every_seconds and at")
         if not self.cron and (self.dst or self.zone != "UTC"):
-            raise ConfigurationError("zone and dst go with cron alone: other times are the same everywhere")
+            raise ConfigurationError("zone and dst apply only to cron: other times are the same everywhere")
         if self.offset_seconds and self.every_seconds is None:
-            raise ConfigurationError("offset_seconds goes with every_seconds alone")
+            raise ConfigurationError("offset_seconds applies only to every_seconds")
         try:
             if self.cron:
                 said = {"dst": self.dst} if self.dst else {}

@@ -4,7 +4,7 @@ This works on a real etcd, too. There a new voter counts at once, while our stor
 promotes it once it has caught up.
 
 Invariant: a change is never sent a second time automatically. If no answer came, the caller gets
-OutcomeUnknown, and the list of members tells what happened.
+OutcomeUnknown, and the list of members shows what happened.
 """
 
 import time
@@ -39,19 +39,19 @@ _SENTENCES = {
         f"Too few members would have started: start those that {LIST} shows without a name, or remove them"
     ),
     "etcdserver: unhealthy cluster": (
-        "Too few members are in touch with the leader for this: bring back first those that do not answer"
+        "Too few members are connected to the leader: first bring back those that are down"
     ),
     "etcdserver: too many learner members in cluster": (
         "The cluster has a learner already: promote or remove that one first"
     ),
     "etcdserver: can only promote a learner member": "This member votes already: there is nothing to promote",
     "etcdserver: can only promote a learner member which is in sync with leader": (
-        "This learner has not caught up with the leader: see that it runs, and try again in a moment"
+        "This learner has not caught up with the leader: check that it is running, and try again in a moment"
     ),
     "etcdserver: bad leader transferee": (
-        "This member cannot lead: choose one that votes and is in touch with the leader"
+        "This member cannot lead: choose one that votes and is connected to the leader"
     ),
-    "etcdserver: not leader": "Another member leads since this moment: try again",
+    "etcdserver: not leader": "The leader has just changed: try again",
 }
 _ONLY_LOCAL = (
     "Other hosts cannot reach {name} at {url}: first run `jobguard cluster member update {name} --peer-urls "
@@ -103,7 +103,7 @@ def promote(client: Client, member: wire.Member) -> wire.MemberChangeResponse:
 
 
 def remove(client: Client, member: wire.Member) -> wire.MemberChangeResponse:
-    """Remove a member for good. Its process stops, and can come back only as a new member."""
+    """Remove a member permanently. Its process stops, and can come back only as a new member."""
     request = wire.MemberRemoveRequest(ID=member.ID)
     return _change(client, "/v3/cluster/member/remove", request, wire.MemberChangeResponse)
 

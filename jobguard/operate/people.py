@@ -28,13 +28,13 @@ def add(client: Client, name: str, role: Role, *, actor: Actor, with_token: bool
     """
     name = name.strip()
     if not name or not name.isprintable() or len(name) > _NAME_MAX:
-        raise ConfigurationError(f"a name needs 1 to {_NAME_MAX} characters that can be printed")
+        raise ConfigurationError(f"a name needs 1 to {_NAME_MAX} printable characters")
     token = f"jgp_{secrets.token_urlsafe(32)}" if with_token else ""
     audit = actor.audit("admit", f"person {name}", after=role)
     record = Person(name=name, role=role, digest=digest(token) if token else "", since=audit.at, by=audit.by)
     key = Keys(client.namespace).person(name)
     if not commit(client, audit, [compare_absent(key)], [put_op(key, encode(record))]):
-        raise ConfigurationError(f"{name} is there already; to change the role or the token, remove it first")
+        raise ConfigurationError(f"{name} already exists; to change the role or the token, remove it first")
     return token
 
 

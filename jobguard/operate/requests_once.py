@@ -38,7 +38,7 @@ class Once:
             return None
         first = decode(kv.value, Asked)
         if first.request != _digest(self.about):
-            raise KeyReused(f"the key {self.key} came with another request before; choose a new one")
+            raise KeyReused(f"the key {self.key} was already used for another request; choose a new one")
         return first.runs
 
     def remember(self, runs: Iterable[str]) -> tuple[list[Compare], list[RequestOp]]:

@@ -117,8 +117,8 @@ def run_all_again(
 ) -> list[Occurrence]:
     """Start the runs again that `bad_runs` finds, and return the new ones.
 
-    `count` is the number of runs that the caller has seen there. Raises NotConfirmed if it is another one
-    now. A caller that sends the same request again, with the same `key`, gets the same answer.
+    `count` is the number of runs that the caller has seen there. Raises NotConfirmed if it has been
+    replaced. A caller that sends the same request again, with the same `key`, gets the same answer.
     """
 
     def find() -> list[str]:

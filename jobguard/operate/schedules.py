@@ -95,7 +95,7 @@ def change(
 ) -> observe.Schedule:
     """Replace the definition of a schedule that was created at run time. Planned runs still start.
 
-    `changing` is the new definition, or a function that makes it from the present one. New times hold from
+    `changing` is the new definition, or a function that makes it from the present one. New times apply from
     now on, so no runs are planned for the past.
 
     Raises NotFound and ConfigurationError, and ScheduleChanged if the schedule is not at `revision` any more.
@@ -148,7 +148,7 @@ def definition_at(client: Client, job: str, revision: int) -> Definition:
 
 
 def remove(client: Client, job: str, *, actor: Actor, revision: int | None = None) -> Definition:
-    """Remove a schedule that was made at run time, with its pause, and return its definition.
+    """Remove a schedule that was created at run time, with its pause, and return its definition.
 
     Runs that are already planned still start. Raises NotFound, and ScheduleChanged if the schedule is not at
     `revision` any more. A job that hosts start themselves is forgotten until one of them starts it again.
@@ -171,7 +171,9 @@ def _forget(client: Client, seen: Seen[OnceJob], actor: Actor, revision: int | N
     record, keys = seen.record, Keys(client.namespace)
     job, hosts = record.job, keys.prefix("once-hosts", record.job)
     if client.prefix(hosts, keys_only=True).kvs:
-        raise ConfigurationError(f"a host runs {job!r} at this moment, or waits for it: wait for its end")
+        raise ConfigurationError(
+            f"a host runs {job!r} at this moment, or is waiting to: try again when it has finished"
+        )
     _check_revision(client, job, seen, revision)
     now = store_time(client)
     left = [
@@ -199,7 +201,7 @@ def _forget(client: Client, seen: Seen[OnceJob], actor: Actor, revision: int | N
 
 def _exists(there: observe.Schedule) -> ScheduleExists:
     made = there.source == RUN_TIME
-    whose = f"was made at run time by {there.by}" if made else f"comes from {_origin(there.source)}"
+    whose = f"was created at run time by {there.by}" if made else f"comes from {_origin(there.source)}"
     return ScheduleExists(f"there is a schedule {there.job} already: it {whose}")
 
 
@@ -325,7 +327,7 @@ def _must_come(definition: Definition, now: datetime, *, may_end: bool = False) 
         raise ConfigurationError(f"{times.text} is over already")
     if until := times.window.until:
         if until <= now:
-            raise ConfigurationError(f"until {utc_text(until)} is over already: choose a later end date")
+            raise ConfigurationError(f"until {utc_text(until)} is in the past: choose a later end date")
         if not may_end and not upcoming(times, now, 1):
             raise ConfigurationError(f"the job would never be due before its end date {utc_text(until)}")
 

@@ -40,7 +40,9 @@ class Position:
             text = json.dumps(value, allow_nan=False, separators=(",", ":"), ensure_ascii=False)
             size, is_same = len(text.encode()), json.loads(text) == value
         except (TypeError, ValueError, RecursionError) as error:
-            raise ConfigurationError(f"a checkpoint must be JSON, such as an id or a text: {error}") from None
+            raise ConfigurationError(
+                f"a checkpoint must be JSON, such as an id or a string: {error}"
+            ) from None
         if size > VALUE_MAX:
             raise ConfigurationError(
                 f"a checkpoint may have {VALUE_MAX} bytes as JSON, and this one has {size}: store a "
@@ -49,7 +51,7 @@ class Position:
         if not is_same:
             raise ConfigurationError(
                 f"the checkpoint {value!r} would come back as {json.loads(text)!r}: use lists instead of "
-                "tuples, and texts as keys"
+                "tuples, and strings as keys"
             )
         for name, count in (("done", done), ("total", total)):
             if count is not None and (type(count) is not int or not 0 <= count <= _COUNT_MAX):

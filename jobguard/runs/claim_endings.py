@@ -6,7 +6,7 @@ as running, and the job's overlap policy can hold back other runs.
 
 Invariant: each step that writes compares a key that it also changes. So if an answer is lost, the transaction
 can be sent again, and takes effect only once. Most steps also write a random id, the nonce. If a step finds
-its own nonce in the store, an earlier sending had succeeded.
+its own nonce in the store, an earlier attempt had succeeded.
 """
 
 from dataclasses import dataclass

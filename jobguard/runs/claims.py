@@ -215,7 +215,7 @@ def settle(
 ) -> Transaction[bool]:
     """End a run that will not start. `done` is its verdict, skipped or expired.
 
-    With `unanswered`, the run's record, the leading beat tells the callers. Returns False if the run has been
+    With `unanswered`, the run's record, the leading beat notifies callers. Returns False if the run has been
     claimed, has ended or is at another attempt by now.
     """
     compare = (*_unclaimed(keys, occurrence, n, r, identity), *open_at(keys, occurrence, n, r))

@@ -79,7 +79,7 @@ class RunState:
         return Standing.PASSED if _at(self.open) > (n, r) else Standing.EARLY
 
     def missing_attempt(self, keys: Keys) -> bytes | None:
-        """Return the key to read for `with_attempt`, if only that tells a lost claim from a returned one."""
+        """Return the key to read for `with_attempt`, if needed to tell a lost claim from a returned one."""
         if self.open and self.was_claimed and not self.active:
             return keys.attempt(self.open.record.occurrence, *_at(self.open))
         return None

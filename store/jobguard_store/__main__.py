@@ -80,25 +80,27 @@ def _variable(name: str) -> str:
 @click.group(invoke_without_command=True)
 @node_folder(all_flags=True)
 @flag("name", "This member's name.", defaults.DEFAULT_NAME)
-@flag("data-dir", "Where this member's file lives.  [default: <name>.jobguard]")
-@flag("listen-client-urls", "Where clients are served, comma-separated.", defaults.DEFAULT_CLIENT_URL)
-@flag("advertise-client-urls", "Where clients should go.  [default: --listen-client-urls]")
-@flag("listen-peer-urls", "Where this member listens for the others.", defaults.DEFAULT_PEER_URL)
-@flag("initial-advertise-peer-urls", "Where the others reach it.  [default: as in --initial-cluster]")
+@flag("data-dir", "This member's data directory.  [default: <name>.jobguard]")
+@flag(
+    "listen-client-urls", "The URLs to listen on for clients, comma-separated.", defaults.DEFAULT_CLIENT_URL
+)
+@flag("advertise-client-urls", "The client URLs to advertise.  [default: --listen-client-urls]")
+@flag("listen-peer-urls", "The URLs to listen on for peers.", defaults.DEFAULT_PEER_URL)
+@flag("initial-advertise-peer-urls", "The peer URLs to advertise.  [default: as in --initial-cluster]")
 @flag("initial-cluster", "All members, as name=url,name=url.  [default: only this one]")
 @flag("initial-cluster-state", "new; or existing, if this member joins a running cluster.", defaults.NEW)
-@flag("initial-cluster-token", "Keeps clusters on one network apart.", defaults.DEFAULT_TOKEN)
+@flag("initial-cluster-token", "Distinguishes clusters on the same network.", defaults.DEFAULT_TOKEN)
 @flag("heartbeat-interval", "In milliseconds.", defaults.HEARTBEAT_INTERVAL_MS)
 @flag("election-timeout", "In milliseconds.", defaults.ELECTION_TIMEOUT_MS)
 @flag("snapshot-count", "Applied log entries held before the older half is trimmed.", defaults.SNAPSHOT_COUNT)
 @flag(
     "auto-compaction-retention",
-    "How long history stays, such as 90s, 10m or 1h30m. 0: forever.",
+    "How long history is kept, such as 90s, 10m or 1h30m. 0: forever.",
     defaults.AUTO_COMPACTION_RETENTION,
 )
 @flag(
     "auto-compaction-revisions",
-    "How many revisions of history stay. 0: no limit.",
+    "How many revisions of history are kept. 0: no limit.",
     defaults.AUTO_COMPACTION_REVISIONS,
 )
 @flag(
@@ -108,18 +110,21 @@ def _variable(name: str) -> str:
 )
 @flag("listen-metrics-urls", "More addresses that serve /metrics and /health, comma-separated.")
 @flag("cors", "The origins of web pages that may call this store, comma-separated, or *.  [default: none]")
-@flag("cert-file", "The certificate that this member shows to clients, in PEM.")
+@flag("cert-file", "The certificate that this member presents to clients, in PEM.")
 @flag("key-file", "The key of --cert-file.")
 @flag("trusted-ca-file", "The CA that must have signed the certificates of clients.")
-@switch("client-cert-auth", "Clients must show a certificate.")
-@flag("peer-cert-file", "The certificate that this member shows to other members.")
+@switch("client-cert-auth", "Clients must present a certificate.")
+@flag("peer-cert-file", "The certificate that this member presents to other members.")
 @flag("peer-key-file", "The key of --peer-cert-file.")
 @flag("peer-trusted-ca-file", "The CA that must have signed the certificates of other members.")
-@switch("peer-client-cert-auth", "Other members must show a certificate.")
+@switch("peer-client-cert-auth", "Other members must present a certificate.")
 @flag("peer-cert-allowed-cn", "The common name that the certificates of other members must have.")
 @flag("initial-users-file", "Create these users and turn authentication on before serving, unless it is on.")
-@flag("backup-dir", "Where this member backs itself up.  [default: backups in --data-dir]")
-@flag("backup-interval", "How often. 0: never.  [default: 12h with --config-dir or --backup-dir, else 0]")
+@flag("backup-dir", "The directory for automatic backups.  [default: backups in --data-dir]")
+@flag(
+    "backup-interval",
+    "The interval between backups. 0: never.  [default: 12h with --config-dir or --backup-dir, else 0]",
+)
 @flag("backup-count", "How many backups are kept.", defaults.BACKUP_COUNT)
 @click.pass_context
 def store(context: click.Context, /, **flags: Any) -> None:
@@ -128,7 +133,7 @@ def store(context: click.Context, /, **flags: Any) -> None:
     if context.invoked_subcommand is not None:
         return
     if not __debug__:
-        raise click.UsageError("asserts are part of the store: start it without -O and PYTHONOPTIMIZE.")
+        raise click.UsageError("the store relies on assertions: start it without -O and PYTHONOPTIMIZE.")
     if wrong := misspelt_variable(VARIABLES, [*flags, "config_dir"]):
         raise click.UsageError(wrong)
     try:
@@ -251,7 +256,7 @@ def end(error: BaseException) -> None:
     if isinstance(error, StartupError):
         log.critical("%s", error)
     else:
-        log.critical("this must not happen; the process ends", exc_info=error)
+        log.critical("internal error; the process is exiting", exc_info=error)
     logging.shutdown()
     os._exit(1)
 

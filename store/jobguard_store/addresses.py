@@ -46,7 +46,7 @@ def check_url(flag: str, url: str) -> None:
 
 _ADVICE = {
     errno.EADDRINUSE: "stop the program that listens there, or choose another port",
-    errno.EADDRNOTAVAIL: "choose an address of this host, or 0.0.0.0 for all that it has",
+    errno.EADDRNOTAVAIL: "choose an address of this host, or 0.0.0.0 for all interfaces",
 }
 
 

@@ -229,12 +229,12 @@ class NodeConfig:
                 try:
                     address(url).host.encode("idna")  # binding does so too, and would not raise an OSError
                 except UnicodeError:
-                    raise StartupError(f"{flag} {url}: {address(url).host} is no host's name.") from None
+                    raise StartupError(f"{flag} {url}: {address(url).host} is not a host name.") from None
         # Clients may be given https URLs although this node listens on http: a proxy may handle TLS.
         plain = [url for url in self.advertise_client_urls if not address(url).tls]
         if plain and all(address(url).tls for url in self.listen_client_urls):
             raise StartupError(
-                f"--advertise-client-urls {plain[0]} is not https, but --listen-client-urls is nothing else."
+                f"--advertise-client-urls {plain[0]} is not https, but --listen-client-urls has only https."
             )
         heard = {address(url).tls for url in self.listen_peer_urls}
         for url in self.initial_advertise_peer_urls:

@@ -82,7 +82,7 @@ def test_a_broken_service_gets_its_messages_later_and_its_url_stays_secret(
     assert titles(service) == ["digest failed", "Recovered: digest failed"]
     assert len(mail.mails) == 2
     assert [each.error for each in alarms(desk.client).receivers] == ["", ""]
-    assert "mmost accepts no alarms: it answered 404" in caplog.text
+    assert "mmost is not accepting alarms: it answered 404" in caplog.text
     assert TOKEN not in f"{caplog.text} {stored}"
 
 
@@ -203,7 +203,7 @@ def test_a_wrong_url_is_refused_without_being_shown(
         Settings.from_environment()
     assert TOKEN not in f"{unknown.value} {no_url.value} {caplog.text}"
     monkeypatch.setitem(sys.modules, "apprise", None)
-    with pytest.raises(ConfigurationError, match=r"pip install \"jobguard\[notify\]\""):
+    with pytest.raises(ConfigurationError, match=r"pip install \"/path/to/jobguard\[notify\]\""):
         services(["json://127.0.0.1"])
 
 

@@ -146,7 +146,7 @@ def test_endpoints_are_read_as_by_every_other_command(inside: Inside, tmp_path: 
         backup, [str(tmp_path / "backup")], env={"JOBGUARD_ENDPOINTS": f"127.0.0.1:1, {bare},"}
     )
     assert said.exit_code == 0, said.output
-    assert "whole and durable" in said.output
+    assert "complete and synced" in said.output
 
 
 @pytest.fixture

@@ -44,8 +44,8 @@ def test_jobs_go_on_without_a_restart_and_none_starts_twice(bench: Bench, tmp_pa
             assert f"has its data in {elsewhere}\n" in node.said()
             assert set(runs(bench).values()) == {1}
             assert beat.process.poll() is None
-            assert "is another one now" in beat.log
-            assert "is another one now" in worker.log
+            assert "has been replaced" in beat.log
+            assert "has been replaced" in worker.log
             assert "Traceback" not in beat.log  # a body that ends when its store is gone raises LockLost
 
 

@@ -54,8 +54,8 @@ def test_a_wrong_address_gives_a_plain_sentence(monkeypatch: pytest.MonkeyPatch)
     where = nowhere()
     answer, url = CliRunner(env=where).invoke(cli.main, ["leaders"]), where["JOBGUARD_ENDPOINTS"]
     assert answer.stderr == (
-        f"Error: The store does not answer: {url}: Connection refused. See that a majority of its nodes "
-        "runs, and that JOBGUARD_ENDPOINTS (or --endpoints) names them.\n"
+        f"Error: The store does not answer: {url}: Connection refused. Check that a majority of its nodes "
+        "is running, and that JOBGUARD_ENDPOINTS (or --endpoints) names them.\n"
     )
 
     def unknown(*_: object, **__: object) -> NoReturn:
@@ -93,7 +93,7 @@ def test_a_missing_extra_is_named(name: str, extra: str, monkeypatch: pytest.Mon
     answer = CliRunner().invoke(cli.main, [name])
     assert (answer.exit_code, answer.stderr) == (
         1,
-        f'Error: jobguard {name} needs: pip install "jobguard[{extra}]"\n',
+        f'Error: jobguard {name} needs: pip install "/path/to/jobguard[{extra}]"\n',
     )
 
 

@@ -141,7 +141,9 @@ def test_wrong_hosts_are_explained(hosts: str, said: str, tmp_path: Path) -> Non
 def test_a_missing_extra_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(provision, "find_spec", lambda name: None)
     done = jobguard("cluster", "init", "db1", "--out", tmp_path)
-    assert done.stderr == 'Error: jobguard cluster init needs: pip install "jobguard[certificates]"\n'
+    assert (
+        done.stderr == 'Error: jobguard cluster init needs: pip install "/path/to/jobguard[certificates]"\n'
+    )
 
 
 def test_renew_replaces_expired_certificates_and_nothing_else(

@@ -65,8 +65,8 @@ def test_without_a_store_the_policy_decides() -> None:
     out, told = failed.communicate(timeout=60)
     assert (out, failed.returncode) == ("", 125)
     assert told == (
-        f"jobguard run: the store does not answer: {client.urls[0]}: Connection refused. See that a "
-        "majority of its nodes runs, and that JOBGUARD_ENDPOINTS (or --endpoints) names them.\n"
+        f"jobguard run: the store does not answer: {client.urls[0]}: Connection refused. Check that a "
+        "majority of its nodes is running, and that JOBGUARD_ENDPOINTS (or --endpoints) names them.\n"
     )
     without = ("--lock", "reports", "--if-unavailable", "run", "--")
     went_on = start(client, *without, "sh", "-c", "echo $JOBGUARD_TOKEN", timeout=1)

@@ -232,7 +232,7 @@ def test_without_a_store_it_runs_only_if_told_to() -> None:
     planned, token = json.loads(out)
     assert planned.endswith(":00:00Z")
     assert token == 0
-    assert "perhaps on other hosts, too" in told
+    assert "possibly on other hosts too" in told
 
 
 @pytest.fixture
@@ -247,7 +247,7 @@ def waits_for_the_store(client: Client, tmp_path: Path) -> Iterator[tuple[subpro
         proxy.freeze()
         (tmp_path / "go").touch()
         told = process.stderr.readline()
-        assert told == "jobguard run: the command has ended; waiting for the store to write that down\n"
+        assert told == "jobguard run: the command has ended; waiting for the store to record that\n"
         yield process, proxy
 
 
@@ -266,13 +266,13 @@ def test_a_signal_that_ends_this_wait_may_start_the_run_again(
 ) -> None:
     process, _ = waits_for_the_store
     process.terminate()
-    assert "could not be written in time, so it may be started again" in process.communicate(timeout=60)[1]
+    assert "could not be recorded in time, so it may be started again" in process.communicate(timeout=60)[1]
     assert process.returncode == -signal.SIGTERM
 
 
 def test_the_last_lines_of_a_run_are_shown(run: Callable[..., Result], jobguard_run: Start) -> None:
     jobguard_run(*NIGHTLY, "--", "printf", "one\\n\\033two\\n").communicate(timeout=60)
-    assert run("runs", "show", "backup").stdout.endswith("The last lines it has printed:\none\n two\n")
+    assert run("runs", "show", "backup").stdout.endswith("Its last lines of output:\none\n two\n")
 
 
 @pytest.mark.parametrize(("program", "code"), [("true", 0), ("caf\udce9", 127)])
@@ -298,7 +298,7 @@ def test_a_second_line_with_the_same_name_says_why_it_does_nothing(jobguard_run:
 def test_a_job_needs_one_kind_of_times(jobguard_run: Start, when: tuple[str, ...]) -> None:
     """An empty one comes from a shell variable that is not set."""
     process = jobguard_run("--once", "backup", *when, "--", "true")
-    assert "choose either --cron or --every" in process.communicate(timeout=60)[1]
+    assert "give either --cron or --every" in process.communicate(timeout=60)[1]
     assert process.returncode == 125
 
 

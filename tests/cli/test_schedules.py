@@ -119,7 +119,7 @@ def test_a_job_is_paused_until_a_time_and_resumed(client: Client, run: Run) -> N
         ("soon", "--until soon is neither a duration such as 2h nor a time such as 2026-12-01T06:00Z"),
         ("2199-01-01", "--until 2199-01-01 needs a time and an offset: 2199-01-01T00:00Z in UTC"),
         ("2199-01-01T01:00", "--until 2199-01-01T01:00 needs an offset: 2199-01-01T01:00Z for UTC"),
-        ("2020-01-01T01:00Z", "would be over already."),
+        ("2020-01-01T01:00Z", "would end in the past."),
         ("9999999w", "--until 9999999w is too long"),
     ],
 )
@@ -296,7 +296,7 @@ def test_a_schedule_may_be_a_single_time_or_a_period(run: Run) -> None:
         (("add", "new", "--every", "5"), 2, "the name of a task"),
         (("add", "new", "--task", "t"), 2, "exactly one of"),
         (("add", "new", "--task", "t", "--every", "5", "--cron", "* * * * *"), 2, "choose one of"),
-        (("add", "new", "--task", "t", "--every", "5", "--zone", "Europe/Berlin"), 2, "go with cron alone"),
+        (("add", "new", "--task", "t", "--every", "5", "--zone", "Europe/Berlin"), 2, "apply only to cron"),
         (("add", "new", "--task", "t", "--every", "5", "--kwargs", "[1]"), 2, "JSON"),
         (
             ("add", "new", "--task", "t", "--every", "often"),
@@ -307,7 +307,7 @@ def test_a_schedule_may_be_a_single_time_or_a_period(run: Run) -> None:
         (
             ("add", "new", "--task", "t", "--cron", "@dayly"),
             2,
-            "'@dayly' is not known here; known are @hourly",
+            "'@dayly' is not supported; use @hourly",
         ),
         (("add", "new", "--task", "t", "--cron", "0 0 30 2 *"), 2, "'0 0 30 2 *' names no times"),
         (("add", "new", "--task", "t", "--cron", "0 0 31 4 1"), 2, "'0 0 31 4 1' names no times"),
@@ -388,7 +388,7 @@ def test_a_crontab_is_printed_for_all_hosts(run: Run, tmp_path: Path) -> None:
     crontab.write_text("0 2 * * * ./backup\n")
     told = run("schedules", "import", "crontab", str(crontab))
     assert told.stdout == '0 2 * * * jobguard run --once backup --cron "0 2 * * *" -- ./backup\n'
-    assert "a FILE goes with crontab alone" in run("schedules", "import", "crontab").stderr
+    assert "only crontab takes a FILE" in run("schedules", "import", "crontab").stderr
 
 
 def test_a_crontab_may_have_any_encoding_and_a_column_for_users(run: Run, tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ def test_a_client_goes_over_once_all_endpoints_belong_to_the_new_cluster(
     nodes.clusters = [NEW, NEW]
     client.get("k")
     assert client.cluster_id() == NEW
-    assert "is another one now: cluster 2 instead of 1" in caplog.text
+    assert "has been replaced: it is cluster 2 instead of 1" in caplog.text
     nodes.clusters = [OLD, OLD]  # the operator has found the folder
     client.get("k")
     assert client.cluster_id() == OLD

@@ -78,7 +78,7 @@ def test_between_the_two_files_of_a_renewal_the_old_pair_is_in_use(
         assert shown(certificates.context(), authority) == before
     assert levels(caplog) == ["WARNING"], "once per change"
     assert (
-        f"{pair.key} is not the key of the certificate in {pair.cert}; the files as read before"
+        f"{pair.key} is not the key of the certificate in {pair.cert}; the previously loaded files"
         in caplog.text
     )
     os.replace(renewed.key, pair.key)
@@ -165,7 +165,7 @@ def test_files_that_go_while_they_are_read_change_nothing(
 
     monkeypatch.setattr(ssl.SSLContext, reading, too_late)
     assert certificates.context() is context
-    assert "cannot be read: No such file or directory; the files as read before" in caplog.text
+    assert "cannot be read: No such file or directory; the previously loaded files" in caplog.text
 
 
 def test_links_that_are_turned_as_kubernetes_does_are_followed(authority: Authority, tmp_path: Path) -> None:
@@ -224,5 +224,5 @@ def test_a_file_without_an_authority_and_half_a_pair_are_refused(authority: Auth
     with pytest.raises(ConfigurationError, match=r"ca\.pem holds no certificates in PEM form"):
         Client("https://localhost", cacert=authority.cacert)
     for half in ({"cert": pair.cert}, {"key": pair.key}):
-        with pytest.raises(ConfigurationError, match="a certificate and its key are needed together"):
+        with pytest.raises(ConfigurationError, match="a certificate and its key must be given together"):
             Client("https://localhost", **half)  # type: ignore[arg-type]

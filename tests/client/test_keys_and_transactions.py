@@ -288,6 +288,6 @@ def compact(client: Client) -> None:
 @pytest.mark.parametrize("value", [None, 5, {"host": "db"}])
 def test_a_value_that_is_no_text_is_not_written(client: Client, value: Any) -> None:
     key = client.key("no text")
-    with pytest.raises(ConfigurationError, match=f"must be a text or bytes, not {type(value).__name__}"):
+    with pytest.raises(ConfigurationError, match=f"must be a string or bytes, not {type(value).__name__}"):
         client.put(key, value)
     assert client.get(key) is None

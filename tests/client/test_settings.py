@@ -147,7 +147,7 @@ def test_the_refusal_of_a_value_says_what_is_needed(
 def test_the_refusal_of_a_url_does_not_show_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever knows the URL of a heartbeat can keep it going."""
     monkeypatch.setenv("JOBGUARD_HEARTBEAT", "hc-ping.com/secret")
-    with pytest.raises(ConfigurationError, match=r"^JOBGUARD_HEARTBEAT cannot be used: a URL is needed that"):
+    with pytest.raises(ConfigurationError, match=r"^JOBGUARD_HEARTBEAT cannot be used: the URL must begin"):
         Settings.from_environment()
 
 

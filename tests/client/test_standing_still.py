@@ -129,7 +129,7 @@ def test_a_request_that_was_not_sent_has_no_unknown_outcome(monkeypatch: pytest.
     with answering(b"") as endpoint:
         connection = Connection(endpoint, PATIENCE_S)
         monkeypatch.setattr("jobguard.etcd.http.time", SimpleNamespace(monotonic=lambda: 100.0))
-        with pytest.raises(NotConnected, match="no time was left"):
+        with pytest.raises(NotConnected, match="timed out before"):
             connection.exchange(endpoint.request("/x", b"{}"), 1.0)
         connection.close()
 

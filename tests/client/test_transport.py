@@ -56,7 +56,7 @@ def exchange(
 
 
 def test_a_connection_that_closes_without_an_answer_may_want_tls() -> None:
-    with pytest.raises(AnswerLost, match="if that node has TLS, write https://"):
+    with pytest.raises(AnswerLost, match="if that node has TLS, use https://"):
         exchange([])
     with pytest.raises(AnswerLost, match=r"before the answer was complete$"):
         exchange([b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{"])

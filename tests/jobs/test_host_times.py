@@ -64,7 +64,7 @@ def test_a_start_may_come_a_little_early(every: str, now: str, planned: str) -> 
 
 @pytest.mark.parametrize("every", ["7m", "5h", "2d", "0s", "soon", "1.5d", "99999999999999w"])
 def test_a_period_that_no_clock_shows_is_refused(every: str) -> None:
-    with pytest.raises(ValueError, match=r"does not divide a day|is no period"):
+    with pytest.raises(ValueError, match=r"does not divide a day|is not a period"):
         host_times(every=every)
 
 

@@ -22,6 +22,7 @@ PUBLIC = (
     "jobguard.errors",
     "jobguard.schedules",
     "jobguard.client",
+    "jobguard.once",
     "jobguard.fencing.sqlalchemy",
     "jobguard.fencing.django",
     "jobguard.fencing.redis",
@@ -29,10 +30,7 @@ PUBLIC = (
     "jobguard.apscheduler",
     "jobguard_webui",
 )
-"""The modules that users may import.
-
-The public names of each are its `__all__`, or else those that it defines.
-"""
+"""The modules that users may import. The public names of each are its `__all__`."""
 
 HEAD = """\
 # Python API
@@ -51,7 +49,7 @@ def page() -> str:
     seen: set[int] = set()
     contents, sections = [], []
     for module in modules:
-        found = {name: getattr(module, name) for name in _public_names(module)}
+        found = {name: getattr(module, name) for name in module.__all__}
         new = {name: each for name, each in found.items() if id(each) not in seen}
         seen.update(map(id, new.values()))
         links = (f"[{name}](#{_anchor(f'{module.__name__}.{name}')})" for name in new)
@@ -61,11 +59,6 @@ def page() -> str:
             sections += [f"### {module.__name__}.{name}", *_entry(name, each)]
     table = "\n".join(["| module | names |", "|---|---|", *contents])
     return "\n\n".join([HEAD.rstrip(), table, *filter(None, sections)]) + "\n"
-
-
-def _public_names(module: ModuleType) -> list[str]:
-    own = (name for name, each in vars(module).items() if getattr(each, "__module__", "") == module.__name__)
-    return getattr(module, "__all__", None) or [name for name in own if not name.startswith("_")]
 
 
 def _anchor(title: str) -> str:

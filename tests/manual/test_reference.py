@@ -2,11 +2,18 @@
 
 import re
 
+import jobguard
 from tests.manual import reference
 
 
 def test_the_page_is_what_the_docstrings_say() -> None:
     assert reference.PAGE.read_text() == reference.page(), "make docs writes it again"
+
+
+def test_the_package_names_its_public_modules() -> None:
+    (named,) = re.findall(r"^    (apscheduler .*)$", jobguard.__doc__ or "", re.MULTILINE)
+    public = {each.removeprefix("jobguard.") for each in reference.PUBLIC if each.startswith("jobguard.")}
+    assert set(named.split()) == public
 
 
 def test_what_the_manual_imports_is_public() -> None:

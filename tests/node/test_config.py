@@ -146,7 +146,7 @@ def test_a_mistake_is_refused_in_one_sentence(flags: dict[str, str | int], sente
     [
         (
             {**HTTPS, "advertise_client_urls": "http://h:1"},
-            "--advertise-client-urls http://h:1 is not https, but --listen-client-urls is nothing else",
+            "--advertise-client-urls http://h:1 is not https, but --listen-client-urls has only https",
         ),
         (
             {**PEERS, "initial_cluster": "default=http://h:1"},
@@ -162,15 +162,15 @@ def test_a_mistake_is_refused_in_one_sentence(flags: dict[str, str | int], sente
         ),
         (
             {"listen_client_urls": "http://s1..example:1"},
-            "--listen-client-urls http://s1..example:1: s1..example is no host's name",
+            "--listen-client-urls http://s1..example:1: s1..example is not a host name",
         ),
         (
             {"listen_peer_urls": f"http://{'s' * 64}:1"},
-            "--listen-peer-urls http://s+:1: s+ is no host's name",
+            "--listen-peer-urls http://s+:1: s+ is not a host name",
         ),
         (
             {"listen_metrics_urls": "http://127.0.0.1:1,http://.example:2"},
-            "--listen-metrics-urls http://.example:2: .example is no host's name",
+            "--listen-metrics-urls http://.example:2: .example is not a host name",
         ),
     ],
 )

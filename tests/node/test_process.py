@@ -72,7 +72,7 @@ def test_an_unexpected_error_ends_the_process(tmp_path: Path) -> None:
         with pytest.raises(OSError):
             gateway.put("a", "1")
         assert node.wait(PATIENCE_S) == 1
-        assert "this must not happen; the process ends" in output.read_text()
+        assert "internal error; the process is exiting" in output.read_text()
         assert "ZeroDivisionError" in output.read_text()
     with process(tmp_path) as (_, url, _output), Gateway(url) as gateway:
         assert gateway.ok("/v3/kv/range", {"key": "YQ=="})["count"] == "1", "the log had it"

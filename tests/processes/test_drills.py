@@ -95,7 +95,7 @@ def test_a_new_cluster_begins_with_a_backup(cluster: Cluster, tmp_path: Path) ->
         gateway.put("leased", "1", lease=7)
     with writing(cluster.nodes):
         said = jobguard("backup", str(backup), "--endpoints", ",".join(cluster.endpoints))
-    assert "whole and durable" in said
+    assert "complete and synced" in said
     assert "exists already" in jobguard("backup", str(backup), "--endpoints", cluster.endpoints[0], code=1)
     before = max(map(revision, cluster.nodes))
     for node in cluster.nodes:
@@ -145,7 +145,7 @@ def test_what_is_no_whole_backup_is_refused(tmp_path: Path, how: str) -> None:
     backup.write_bytes(content)
     target = tmp_path / "restored"
     said = jobguard("restore", str(backup), "--data-dir", str(target), code=1)
-    assert "is not a whole backup, its checksum does not match: use another copy." in said
+    assert "is incomplete or damaged, because its checksum does not match: use another copy." in said
     assert [each.name for each in target.iterdir()] == ["node.sqlite.lock"]
 
 

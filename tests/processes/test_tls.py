@@ -143,7 +143,7 @@ def test_what_breaks_off_in_the_middle_of_tls_costs_nobody_else(three: Cluster, 
         client.put("hel", "lo")
     assert node.process is not None
     assert node.process.poll() is None
-    assert "this must not happen" not in node.log.read_text()
+    assert "internal error" not in node.log.read_text()
     assert "nobody expected" not in node.log.read_text()
 
 

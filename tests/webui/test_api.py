@@ -46,7 +46,7 @@ def test_lists_go_on_by_cursor(client: Client, api: FlaskClient) -> None:
 def test_an_unchanged_list_is_not_sent_again(client: Client, api: FlaskClient) -> None:
     ended(client, done("a", 5))
     first = api.get("/api/v1/runs")
-    client.put("elsewhere", "anything")  # the store's revision is another one now, the list is not
+    client.put("elsewhere", "anything")  # the store's revision has been replaced, the list is not
     seen = {"If-None-Match": first.headers["ETag"]}
     again = api.get("/api/v1/runs", headers=seen)
     assert (again.status_code, again.data) == (304, b"")

@@ -45,7 +45,10 @@ def test_the_thread_that_asks_a_hanging_member_ends_soon(monkeypatch: pytest.Mon
     [
         ([LEADER, FOLLOWER, member("s3", "follower")], []),
         ([LEADER, FOLLOWER, GONE], ["start s3 again", "if its data is lost"]),
-        ([member("s1", "no leader"), GONE, GONE], ["start s3, s3 again", "if most of them are lost"]),
+        (
+            [member("s1", "no leader"), GONE, GONE],
+            ["start s3, s3 again", "if most of them are permanently lost"],
+        ),
         ([LEADER], ["three nodes survive"]),
         ([LEADER, FOLLOWER, FOLLOWER, member("s4", "learner", lag=0)], ["s4 has caught up"]),
         ([LEADER, FOLLOWER, FOLLOWER, member("s4", "learner", lag=7)], []),

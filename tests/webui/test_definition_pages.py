@@ -223,7 +223,7 @@ def test_a_backfill_starts_as_many_runs_as_its_page_has_counted(client: Client, 
     assert (audits(client)[-1].action, audits(client)[-1].reason) == ("backfill", "the list was wrong")
     for wrong, told in (
         ({"end": ""}, "A date and a time are needed."),
-        ({"end": "2199-01-01T00:00"}, "of the past"),
+        ({"end": "2199-01-01T00:00"}, "in the past"),
     ):
         answer = pages.get(path, query_string=window | wrong)
         assert answer.status_code == 422

@@ -133,7 +133,7 @@ def test_the_store_keeps_no_token(client: Client) -> None:
     assert token.encode() not in kv.value
     (known,) = observe.people(client).items
     assert (known.name, known.role, known.has_token, known.by) == ("bob", "viewer", True, "ann")
-    with pytest.raises(ConfigurationError, match="there already"):
+    with pytest.raises(ConfigurationError, match="already exists"):
         people.add(client, "bob", "admin", actor=ANN)
     for name in ("", " ", "a\nb", "x" * 81):
         with pytest.raises(ConfigurationError, match="a name needs"):

@@ -284,7 +284,7 @@ def test_starting_a_job_now_makes_one_more_run(client: Client, pages: FlaskClien
     ("given", "told"),
     [
         ({"reason": " ", "until": "2199-01-01T06:00"}, "a pause needs a reason"),
-        ({"reason": "mail moves", "until": "2001-01-01T06:00"}, "would be over already"),
+        ({"reason": "mail moves", "until": "2001-01-01T06:00"}, "would end in the past"),
         ({"reason": "mail moves", "until": "soon"}, "soon is not a time such as"),
     ],
 )

@@ -245,6 +245,6 @@ def test_a_body_nested_too_deep_and_a_revision_with_too_many_digits(client: Clie
 def test_a_schedule_has_an_end_date(api: FlaskClient) -> None:
     made = api.post("/api/v1/schedules", json={"job": "n", **NIGHTLY, "until": "2199-01-01T01:00:00+01:00"})
     assert (made.json["until"], made.json["ended"]) == ("2199-01-01T00:00:00Z", False)
-    for until, why in (("2199-01-01T00:00:00", "needs an offset"), ("2001-01-01T00:00:00Z", "over already")):
+    for until, why in (("2199-01-01T00:00:00", "needs an offset"), ("2001-01-01T00:00:00Z", "in the past")):
         answer = api.put(made.headers["Location"], json={**NIGHTLY, "until": until}, headers=match(made))
         assert (answer.status_code, why in answer.json["detail"]) == (400, True)

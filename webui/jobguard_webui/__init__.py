@@ -10,6 +10,8 @@ if TYPE_CHECKING:
 
     from jobguard import Client
 
+__all__ = ["create_app"]
+
 
 def create_app(client: "Client | None" = None, *, token: str | None = None) -> "Flask":
     """Return the WSGI application.
@@ -27,7 +29,7 @@ def create_app(client: "Client | None" = None, *, token: str | None = None) -> "
     except ModuleNotFoundError as missing:
         if missing.name != "flask":
             raise
-        raise SystemExit('the web UI needs: pip install "jobguard[ui]"') from None
+        raise SystemExit('the web UI needs: pip install "/path/to/jobguard[ui]"') from None
     try:
         app = build(client, token)
         send_alarms(senders(Settings.from_environment(), WEB, client))

@@ -17,7 +17,7 @@ PLAIN = {"Content-Type": "text/plain; charset=utf-8"}
 
 @bp.get("/livez")
 def livez() -> ResponseReturnValue:
-    """Check that this process lives."""
+    """Check that this process is alive."""
     return "ok\n", PLAIN
 
 

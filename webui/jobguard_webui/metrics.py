@@ -54,7 +54,7 @@ def _lines(jobs: Sequence[JobHealth], *, beat_leads: bool) -> Iterator[str]:
     )
     yield from _by_job(
         "jobguard_schedule_last_success_timestamp_seconds",
-        "When a run of the job returned for the last time.",
+        "When a run of the job last succeeded.",
         {each.job: each.succeeded_at.timestamp() for each in jobs if each.succeeded_at},
     )
     yield from _by_job(

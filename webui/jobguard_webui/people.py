@@ -36,7 +36,7 @@ class People:
     def check_known(self) -> None:
         """Raise Unavailable if the store has not answered since this server's start, so no user is known."""
         if self._known is None:
-            raise Unavailable("it is not known yet who may use this server")
+            raise Unavailable("the list of users has not been loaded yet")
 
     def with_token(self, token: str) -> Person | None:
         wanted = digest(token)

@@ -31,7 +31,7 @@ class ProxySignOn:
             return None
         if not header or not said:
             raise ConfigurationError(
-                f"{HEADER} and {FROM} belong together: the header in which a proxy names who has signed in, "
+                f"{HEADER} and {FROM} must be set together: the header in which a proxy names the user, "
                 "and the addresses of such proxies"
             )
         parts = [part.strip() for part in said.split(",") if part.strip()]

@@ -189,7 +189,7 @@ def _until(form: Mapping[str, str]) -> datetime | None:
 def _coming(form: Mapping[str, str], name: str, zone: tzinfo) -> datetime:
     moment = read_moment(form, name, zone)
     if moment <= datetime.now(UTC):
-        raise WrongField(name, "this time is over already")
+        raise WrongField(name, "this time is in the past")
     return moment
 
 

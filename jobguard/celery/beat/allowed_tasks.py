@@ -50,7 +50,7 @@ class AllowedTasks:
             PlainMessage(record.args, record.kwargs, record.options),
         ):
             return ""
-        found = "options that are nested so deeply" if is_too_deep(record.options) else ""
+        found = "options that are nested this deeply" if is_too_deep(record.options) else ""
         found = found or next(self._forbidden(record.task, record.options), "")
         return (
             found and f"jobguard_allowed_tasks does not allow {found}: change that setting, or the schedule"

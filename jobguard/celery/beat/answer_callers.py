@@ -1,6 +1,6 @@
 """Tell the callers of a task that it gives no result, because a beat has given up its attempt of a run.
 
-A worker tells them, too, if it gets the message after the run has ended. But the message may be gone, for
+A worker notifies them, too, if it gets the message after the run has ended. But the message may be gone, for
 example with its worker. So the transaction that gives up an attempt also writes a key for its callers. The
 key stays until a leading beat has notified them, even if that is another beat.
 
@@ -29,7 +29,7 @@ _AFTER_FAILURE_S = 30.0
 
 
 class Callers:
-    """Tells callers during one term of leadership. The scheduler often calls `round`."""
+    """Notifies callers during one term of leadership. The scheduler often calls `round`."""
 
     def __init__(self, app: Celery, leader: Leader) -> None:
         self._app, self._leader = app, leader
@@ -39,7 +39,7 @@ class Callers:
         self._trouble = ""
 
     def round(self) -> None:
-        """Every few seconds, start a thread that tells those who wait."""
+        """Every few seconds, start a thread that notifies waiting callers."""
         if time.monotonic() < self._next or (self._thread is not None and self._thread.is_alive()):
             return
         self._next = time.monotonic() + _ROUND_S

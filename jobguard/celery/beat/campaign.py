@@ -70,7 +70,7 @@ class Campaign:
         self._thread.start()
 
     def fence(self) -> Fence | None:
-        """Return the proof that this beat leads at present, called a fence; None if it does not lead.
+        """Return the fence that proves this beat's leadership, or None if it is not the leader.
 
         The leader sends the fence with each write. The store rejects the write if that leadership has ended.
         """
@@ -150,7 +150,7 @@ class Campaign:
                 self._report(f"jobguard: this beat cannot stand for election: {error}{remedy}")
             except Exception:
                 # Without this thread, a beat would follow forever and never say why.
-                logger.exception("jobguard: the campaign failed and begins again")
+                logger.exception("jobguard: the election campaign failed; trying again")
             self._closed.wait(_AGAIN_S)
         self.resign()  # the election may have been won while we closed
 
@@ -205,7 +205,7 @@ class Campaign:
         if time.monotonic() - self._turn_finished_at < IDLE_LIMIT_S:
             return False
         logger.error(
-            "jobguard: this beat leads and has not finished a turn for %d s: it resigns, so another can lead",
+            "jobguard: this beat has not finished a tick for %d s: it resigns, so another can lead",
             IDLE_LIMIT_S,
         )
         return True

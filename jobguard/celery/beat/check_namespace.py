@@ -98,7 +98,7 @@ class NamespaceOwner:
         self._app, self._settings, self._jobs = app, settings, jobs
         self._keys = Keys(settings.namespace)
         self._asking: Thread | None = None
-        self._broker_names = {"", self.project.broker}  # of our broker; an empty name tells nothing
+        self._broker_names = {"", self.project.broker}  # of our broker; an empty name means nothing
         self._warned: set[str] = set()
         self._met_new_store = False  # at the last question, a worker used another store without an identity
         self._unsure = True

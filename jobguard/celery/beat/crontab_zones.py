@@ -40,7 +40,7 @@ def zone_of(crontab: Any) -> tzinfo | None:
 
 
 def clock_of(schedule: Any) -> Callable[[datetime], datetime]:
-    """Return a function that tells what `schedule.now()` would return at a given moment."""
+    """Return a function that returns what `schedule.now()` would return at a given moment."""
     shown = schedule.now()
     if shown.tzinfo is None:
         naive = UTC if _is_utc(shown) else host_zone()

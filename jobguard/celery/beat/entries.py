@@ -346,7 +346,7 @@ def times_said(name: str, schedule: Any, policy: Policy) -> Times:
     if isinstance(schedule, celery_schedules.BaseSchedule):
         return _polled(schedule)
     raise ConfigurationError(
-        f"beat entry {name!r} has a schedule of type {kind.__qualname__}, which is none of Celery's: "
+        f"beat entry {name!r} has a schedule of type {kind.__qualname__}, which is not a Celery schedule: "
         f"{_PLANNABLE}"
     )
 
@@ -368,7 +368,7 @@ def _polled(schedule: Any, text: str = "") -> Polled:
     kind, text = type(schedule), text or _ADDRESS.sub("", repr(schedule))
     shown = clock_of(schedule)
 
-    # `is_due` tells only whether the job is due now. So `ask` lets the schedule's clock show another moment.
+    # `is_due` says only whether the job is due now. So `ask` lets the schedule's clock show another moment.
     def ask(last: datetime, moment: datetime) -> PollAnswer:
         looked = False
 

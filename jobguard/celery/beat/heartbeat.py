@@ -53,9 +53,9 @@ class Heartbeat:
             call(self._url)
         except NotTaken as error:
             if not self._failing:
-                logger.warning("jobguard: the URL in jobguard_heartbeat was not reached: %s", error)
+                logger.warning("jobguard: the URL in jobguard_heartbeat is unreachable: %s", error)
             self._failing = True
         else:
             if self._failing:
-                logger.info("jobguard: the URL in jobguard_heartbeat is reached again")
+                logger.info("jobguard: the URL in jobguard_heartbeat is reachable again")
             self._failing = False

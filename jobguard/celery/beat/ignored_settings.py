@@ -36,7 +36,7 @@ ENTRY_IN_VAIN = {
     "total_run_count": "the store keeps the runs themselves",
 }
 
-_ELSEWHERE = {"enabled": "to stop a job for a while, say: jobguard schedules pause"}
+_ELSEWHERE = {"enabled": "to stop a job for a while, run: jobguard schedules pause"}
 """Keys that django-celery-beat adds."""
 
 
@@ -60,7 +60,7 @@ def check(entries: Any) -> None:
     """Raise ConfigurationError if Celery's beat could not read these entries of `beat_schedule`."""
     if not isinstance(entries, Mapping):
         raise ConfigurationError(
-            f"beat_schedule is a dict of entries by name, and no {type(entries).__name__}"
+            f"beat_schedule must be a dict of entries by name, not a {type(entries).__name__}"
         )
     for job, entry in entries.items():
         if not isinstance(entry, ScheduleEntry):
@@ -69,7 +69,7 @@ def check(entries: Any) -> None:
 
 def _check_entry(where: str, entry: Any) -> None:
     if not isinstance(entry, Mapping):
-        raise ConfigurationError(f'{where} is no dict, such as {{"task": "app.digest", "schedule": 30}}')
+        raise ConfigurationError(f'{where} is not a dict, such as {{"task": "app.digest", "schedule": 30}}')
     known = ENTRY_HONOURED | ENTRY_IN_VAIN.keys()
     for key in entry:
         if key not in known:

@@ -225,7 +225,7 @@ class Definitions:
             if own:
                 self.shadowed.add(name)
                 logger.error(
-                    "jobguard: %s was made at run time by %s; the beat entry of that name is not planned: "
+                    "jobguard: %s was created at run time by %s; the beat entry of that name is not planned: "
                     "rename or remove one of the two",
                     *(name, old.record.by),
                 )

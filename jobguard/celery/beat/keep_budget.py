@@ -41,10 +41,10 @@ class BudgetKeeper:
                     budget.keep(client)
                     self._remove_one_offs(client)
                 except JobguardError as error:
-                    logger.debug("jobguard: the history is trimmed later: %s", error)
+                    logger.debug("jobguard: trimming the history is postponed: %s", error)
                 except Exception:
                     # Without this thread, the store would fill up.
-                    logger.exception("jobguard: trimming the history failed, and is tried again")
+                    logger.exception("jobguard: trimming the history failed; trying again")
 
     def _remove_one_offs(self, client: Client) -> None:
         if self._leads() and time.monotonic() >= self._one_offs_at:

@@ -42,7 +42,7 @@ def isolated(what: str) -> Iterator[None]:
     except (LeadershipEnded, Stale, Unavailable, OutcomeUnknown):
         raise
     except Exception:
-        logger.exception("jobguard: %s is set aside for %d s", what, AFTER_FAILURE.total_seconds())
+        logger.exception("jobguard: %s is postponed for %d s", what, AFTER_FAILURE.total_seconds())
 
 
 def send(client: Client, step: Transaction[T]) -> T:

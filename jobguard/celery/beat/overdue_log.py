@@ -87,9 +87,11 @@ class Standby:
         for each in new[:_NAMED_MAX]:
             logger.warning("jobguard: %s", _text(each))
         if len(new) > _NAMED_MAX:
-            logger.warning("jobguard: and %d more are behind: jobguard schedules late", len(new) - _NAMED_MAX)
+            logger.warning(
+                "jobguard: and %d more are overdue: jobguard schedules late", len(new) - _NAMED_MAX
+            )
         if self._reported and not found:
-            logger.info("jobguard: nothing is behind any more")
+            logger.info("jobguard: nothing is overdue any more")
         self._reported = set(found)
 
 

@@ -171,7 +171,7 @@ class Leader:
         try:
             self.definitions.install(part)
         except ServerError:
-            # One job may be at fault. Install them one by one, so that only that job is set aside.
+            # One job may be at fault. Install them one by one, so that only that job is postponed.
             if len(part) == 1:
                 self._set_aside(part[0].job.name)
                 return
@@ -197,7 +197,7 @@ class Leader:
         self._agenda.put(name, self.clock() + AFTER_FAILURE)
 
     def _set_aside(self, name: str) -> None:
-        logger.exception("jobguard: %s is set aside for %d s", name, AFTER_FAILURE.total_seconds())
+        logger.exception("jobguard: %s is postponed for %d s", name, AFTER_FAILURE.total_seconds())
         self._agenda.put(name, self.clock() + AFTER_FAILURE)
 
     def _put_on_agenda(self, name: str) -> None:
@@ -347,7 +347,7 @@ class Leader:
         try:
             outcomes = send_all(self.client, [plan.step for plan in plans])
         except ServerError:
-            # One job may be at fault. Write the plans one by one, so that only that job is set aside.
+            # One job may be at fault. Write the plans one by one, so that only that job is postponed.
             if len(plans) > 1:
                 return [planned for plan in plans for planned in self._write([plan])]
             self._set_aside(plans[0].job)

@@ -174,7 +174,7 @@ class Upkeep:
         if isinstance(error, msgspec.DecodeError):
             self._warn_once(key, f"jobguard: {key} is left alone; has newer code written it? {error}")
         else:
-            self._warn_once(key, f"jobguard: {key} is no key of ours and is left alone")
+            self._warn_once(key, f"jobguard: {key} is not a jobguard key, and is ignored")
 
     def _warn_once(self, about: str, text: str) -> None:
         if about not in self._warned:
@@ -228,7 +228,7 @@ class Upkeep:
     def _knows_job(self, opened: Seen[Open]) -> bool:
         job = opened.record.job
         if self.leader.definitions.find_job(job) is None:
-            self._warn_once(job, f"jobguard: {job} is open, but is no entry of this beat")
+            self._warn_once(job, f"jobguard: {job} is open, but this beat has no such entry")
             return False  # if no beat knows the job, the run ends as late
         return True
 

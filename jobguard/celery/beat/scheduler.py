@@ -228,7 +228,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         except Exception:
             # An exception out of tick would end beat, and with it every job. The next turn starts from what
             # the store holds.
-            logger.exception("jobguard: this turn of the scheduler failed; the next one starts afresh")
+            logger.exception("jobguard: this tick of the scheduler failed; the next one starts over")
         if self._term is not None:
             self._term.begun = False
         return _TROUBLE_S
@@ -250,7 +250,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
                 self._heartbeat.turn_finished()
             return pause
         except (LeadershipEnded, NamespaceTaken):
-            logger.warning("jobguard: this beat does not lead any more")
+            logger.warning("jobguard: this beat is no longer the leader")
             self._ensure_campaign().resign(term.leader.fence)
             self._end_term()
         except Stale as error:
@@ -269,7 +269,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             if campaign.may_recover():
                 return None
             if self._term is not None:
-                logger.warning("jobguard: this beat does not lead any more")
+                logger.warning("jobguard: this beat is no longer the leader")
             self._end_term()
         elif self._term is None or self._term.leader.fence != fence:
             self._end_term()
@@ -582,7 +582,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         if trouble and not self._trouble:
             logger.error("%s", trouble)
         elif self._trouble and not trouble:
-            logger.info("jobguard: the store answers again")
+            logger.info("jobguard: the store is reachable again")
         self._trouble = trouble
 
 

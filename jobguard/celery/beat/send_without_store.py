@@ -52,7 +52,7 @@ class OfflineSender:
             try:
                 self._send_due_of(name, job, now)
             except Exception:  # a user's own schedule may need what is down, such as our store
-                logger.exception("jobguard: %s is set aside for %d s", name, AFTER_FAILURE.total_seconds())
+                logger.exception("jobguard: %s is postponed for %d s", name, AFTER_FAILURE.total_seconds())
                 self._set_aside_until[name] = now + AFTER_FAILURE
 
     def _send_due_of(self, name: str, job: Job, now: datetime) -> None:

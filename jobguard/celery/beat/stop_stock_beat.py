@@ -136,14 +136,14 @@ class StockBeat:
         kind = f"{type(self._scheduler).__module__}.{type(self._scheduler).__qualname__}"
         if known and shared.is_complete:
             logger.warning(
-                "jobguard: this beat ends, because %s leads and sends the same jobs, so each went out twice. "
-                'Its scheduler is %s: start it without -S, and with beat_scheduler = "jobguard"',
+                "jobguard: this beat exits, because %s leads and sends the same jobs, so each was sent "
+                'twice. Its scheduler is %s: start it without -S, and with beat_scheduler = "jobguard"',
                 *(leading.leader, kind),
             )
             raise SystemExit
         if shared.twice and shared != self._reported:
             logger.warning(
-                "jobguard: this beat and %s both send %s. This one does not end by itself, because %s: "
+                "jobguard: this beat and %s both send %s. This one keeps running, because %s: "
                 "move its entries to beat_schedule, and stop it",
                 *(leading.leader, named(shared.twice)),
                 f"it alone sends {named(shared.alone)}"
@@ -163,10 +163,10 @@ class StockBeat:
                     if leading is not None and not self._reaches_our_workers(client, leading):
                         leading = None
                 except JobguardError as error:
-                    logger.debug("jobguard: cannot find out whether a beat of ours leads: %s", error)
+                    logger.debug("jobguard: cannot find out whether a jobguard beat leads: %s", error)
                 except Exception:
                     # Without this thread, each job would be sent twice from the day a beat of ours leads.
-                    logger.exception("jobguard: the look for a beat of ours failed, and is repeated")
+                    logger.exception("jobguard: the check for a jobguard beat failed; trying again")
                 self._leading = leading
                 self._looked.set()
                 time.sleep(LOOK_S)
@@ -183,7 +183,7 @@ class StockBeat:
             elsewhere = leading.broker not in ("", self._namespace_owner.project.broker)
             objection = self._namespace_owner.objection(client, ask_workers=elsewhere)
             if objection:
-                logger.debug("jobguard: the beat that leads is another project's: %s", objection)
+                logger.debug("jobguard: the leading beat belongs to another project: %s", objection)
                 self._ask_again_at = time.monotonic() + _ASK_AGAIN_S
                 return False
             self._replaced_by = leading.leader

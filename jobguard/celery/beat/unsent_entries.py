@@ -24,7 +24,7 @@ from jobguard.settings import Settings
 logger = get_logger("jobguard.beat")
 
 _LOOK_S = 10.0
-_SHADOWED = "a schedule that was made at run time has the same name: rename or remove one of the two"
+_SHADOWED = "a schedule that was created at run time has the same name: rename or remove one of the two"
 _WHY = {
     DJANGO_CELERY_BEAT: "it is a row of django-celery-beat, which the beats do not read: start them with "
     "JOBGUARD_ENABLED=1 and its DatabaseScheduler, or disable the row",

@@ -156,7 +156,7 @@ class Fleet:
     ) -> FleetAnswer:
         if not can_be_asked(self._app):
             self._warn_once(
-                "this broker cannot carry a question to all workers. So a message that is lost is not sent "
+                "this broker cannot broadcast to workers. So a message that is lost is not sent "
                 "again, and its run ends as late: use Redis or RabbitMQ where that matters"
             )
             return FleetAnswer(time.monotonic(), Workers.NONE)

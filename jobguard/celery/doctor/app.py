@@ -165,7 +165,7 @@ def _safely(check: str, look: Callable[[], Iterable[Finding]]) -> Iterator[Findi
 
 def _cannot_look(check: str, error: Exception) -> Finding:
     return failed(
-        check, f"cannot be looked at: {explained(error)}", remedy(error, "correct the setting it names")
+        check, f"cannot be inspected: {explained(error)}", remedy(error, "correct the setting it names")
     )
 
 
@@ -225,8 +225,8 @@ def _install(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
     else:
         yield failed(
             "install",
-            "jobguard is not switched on, so workers of this app guard nothing",
-            "set JOBGUARD_ENABLED=1, or call jobguard.install(app) in the module that makes the app",
+            "jobguard is not switched on, so this app's workers are unguarded",
+            "set JOBGUARD_ENABLED=1, or call jobguard.install(app) in the module that creates the app",
         )
 
 
@@ -246,8 +246,8 @@ def _always_eager(app: Celery) -> Iterator[Finding]:
     if app.conf.task_always_eager:
         yield failed(
             "eager",
-            "task_always_eager is on, so beat would run the tasks itself, past every guard",
-            "leave it to tests; jobguard.testing has a run for them",
+            "task_always_eager is on, so beat would run the tasks itself, unguarded",
+            "use it only in tests; jobguard.testing provides a fake run",
         )
 
 
@@ -302,7 +302,7 @@ def _clock_changes(app: Celery, planned: Mapping[str, Job]) -> Iterator[Finding]
             f'{CONFIRM_DST}: jobguard_jobs = {{"{name}": {{"dst": "once"}}}}',
         )
     if not ambiguous:
-        yield passed("dst", "no schedule of the code is in doubt when the clocks change")
+        yield passed("dst", "no schedule in the code is ambiguous when the clocks change")
 
 
 # --- the workers --------------------------------------------------------------------------------
@@ -327,7 +327,7 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
         yield warned(
             "workers",
             "no worker answers",
-            "start one; if one runs, see that worker_enable_remote_control is on",
+            "start one; if one runs, check that worker_enable_remote_control is on",
         )
         return
     if not store_answers:
@@ -366,12 +366,12 @@ def _pools(workers: WorkerReports) -> Iterator[Finding]:
         yield warned(
             "pools",
             f"tasks cannot be stopped on {named(f'{node} ({pool})' for node, pool in others.items())}. If "
-            "one outlives its lease, check() raises and fenced writes fail, but the task runs on",
+            "one outlives its lease, check() raises and fenced writes fail, but the task keeps running",
             "run scheduled jobs in a prefork worker, or fence their writes (jobguard.fencing)",
         )
     elif workers.guarding:
         yield passed(
-            "pools", "all workers that guard are prefork, so a task is stopped before its lease expires"
+            "pools", "all guarded workers use prefork, so a task is stopped before its lease expires"
         )
 
 
@@ -382,9 +382,9 @@ def past_the_guard(guarding: Mapping[str, Worker]) -> Iterator[Finding]:
         where = named(node for node, worker in guarding.items() if worker.escaping)
         yield warned(
             "escaping",
-            f"{named(tasks)} ran past the guard on {where}: a library calls the body in a way of its own, so "
+            f"{named(tasks)} ran past the guard on {where}: a library calls the task's body directly, so "
             "nothing is claimed, and scheduled runs end as unclaimed",
-            "schedule a plain task that sends the work on, or accept that such a run is never repeated",
+            "schedule a plain task that calls this one, or accept that such a run is never repeated",
         )
 
 

@@ -131,7 +131,7 @@ def _unscheduled(app: Celery, transport: str, scheduled: set[str]) -> Iterator[F
         yield warned(
             "unguarded",
             f"{named(for_ever)}: reject_on_worker_lost redelivers a task that kills its process forever",
-            "schedule it (on_lost counts), or do without reject_on_worker_lost",
+            "schedule it (on_lost counts), or turn off reject_on_worker_lost",
         )
 
 
@@ -143,7 +143,7 @@ def _loss(app: Celery, late: Iterable[str]) -> Iterator[Finding]:
         yield warned(
             "acks",
             "worker_cancel_long_running_tasks_on_connection_loss: a short loss of the broker stops "
-            f"{named(late)}, and on_lost says what follows",
+            f"{named(late)}, and on_lost decides what happens next",
             "turn it off, because the guard drops the messages that the broker then delivers again",
         )
     else:

@@ -116,7 +116,7 @@ def _redbeat_leads(app: Celery, _: Facts) -> Iterator[Finding]:
         yield warned(
             "schedulers",
             f"cannot find out whether a redbeat scheduler holds {key}: {error}",
-            "correct redbeat_redis_url, or take it out once no redbeat is left",
+            "correct redbeat_redis_url, or remove it once redbeat is gone",
         )
         return
     if held:
@@ -175,7 +175,7 @@ def _django_has_another(_: Celery, facts: Facts) -> Iterator[Finding]:
         yield warned(
             "schedulers",
             f"django_celery_beat is installed, and its tables cannot be read: {error}",
-            "let this command reach Django's database, or take django_celery_beat out of INSTALLED_APPS",
+            "let this command reach Django's database, or remove django_celery_beat from INSTALLED_APPS",
         )
         return
     yield from compare_rows(found, facts.tasks, datetime.now(UTC))
@@ -194,7 +194,7 @@ def compare_rows(
         yield warned(
             "schedulers",
             f"django_celery_beat's tables have enabled tasks that jobguard does not send: {named(theirs)}",
-            "start the beats with JOBGUARD_ENABLED=1 and its DatabaseScheduler, bring them with `jobguard "
+            "start the beats with JOBGUARD_ENABLED=1 and its DatabaseScheduler, import them with `jobguard "
             "schedules import django-celery-beat`, or disable them there",
         )
     ages = {
@@ -208,7 +208,7 @@ def compare_rows(
             "schedulers",
             f"a beat with django_celery_beat's DatabaseScheduler sent {named(fresh)}, the last one "
             f"{min(fresh.values()):.0f} s ago: jobguard's beats send the same",
-            "stop that beat; ten minutes later this is gone",
+            "stop that beat; this finding disappears ten minutes later",
         )
 
 

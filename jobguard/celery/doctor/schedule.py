@@ -20,7 +20,7 @@ _LATEST = 20  # verdicts looked at, of each job
 _SKIPPED_MIN = 3
 _OFTEN = 0.25
 _NO_JOBS = warned(
-    "schedule", "the schedule has no jobs", "see that the beats run with the right app and scheduler"
+    "schedule", "the schedule has no jobs", "check that the beats run with the right app and scheduler"
 )
 
 

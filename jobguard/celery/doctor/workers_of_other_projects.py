@@ -56,7 +56,7 @@ def without_remote_control(app: Celery) -> Iterator[Finding]:
     if not can_be_asked(app):
         yield warned(
             "remote-control",
-            "this broker cannot carry a question to all workers, so a message that it loses is not sent "
+            "this broker cannot broadcast to workers, so a message that it loses is not sent "
             "again, and its run ends as late",
             "use Redis or RabbitMQ where that matters",
         )

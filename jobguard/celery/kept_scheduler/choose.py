@@ -55,7 +55,7 @@ def is_kept(kind: Any) -> bool:
 
 def _cannot_serve(kind: Any, why: str) -> ConfigurationError:
     return ConfigurationError(
-        f"the scheduler {name_of(kind)} cannot be served, because {why}: use another one, or run a single "
+        f"the scheduler {name_of(kind)} is not supported, because {why}: use another one, or run a single "
         "beat with JOBGUARD_ENABLED=0"
     )
 

@@ -134,7 +134,7 @@ class _HeldRun:
         else:
             kept = call.leave(held.key, held.token, held.lease)
         if not kept:
-            raise LockLost(f"{call} finished, but {call.name} (token {held.token}) was not its own any more")
+            raise LockLost(f"{call} finished, but {call.name} (token {held.token}) was no longer held")
 
     def _complete(self, result: Any) -> bool:
         call, now = self.call, self.call.process.client.store_time()
@@ -154,7 +154,9 @@ class _HeldRun:
             call.process.completion_leases.forget(call.option.window)
             known = self._record(completed, 0)
         if known is None and call.unscheduled:
-            raise LockLost(f"{call} finished, but that is not recorded in time; the worker keeps trying")
+            raise LockLost(
+                f"{call} finished, but that could not be recorded in time; the worker keeps trying"
+            )
         return known is not False  # a scheduled run has returned, and its own outcome is recorded next
 
     def _record(self, completed: Completed, lease: int) -> bool | None:

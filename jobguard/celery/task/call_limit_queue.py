@@ -287,7 +287,7 @@ class Call:
                 logger.info("%s not run: it completed already", self)
                 raise Dropped("it completed already")
             if done.result is not None:
-                logger.info("%s not run: it completed already; giving the recorded result", self)
+                logger.info("%s not run: it completed already; returning the recorded result", self)
                 return done
         when, until = done.finished.replace(microsecond=0), done.until.replace(microsecond=0)
         by = f"{done.host} pid {done.pid}"

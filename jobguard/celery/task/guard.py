@@ -375,7 +375,7 @@ class ClaimedRun:
                 raise LockLost(f"{self.delivery} cannot be retried: its claim was lost")
 
     def abandon(self, reason: str) -> LockLost:
-        """Free the claim, and record the attempt as lost. Returns the error that tells the callers."""
+        """Free the claim, and record the attempt as lost. Returns the error that the callers get."""
         keys, run, claim = self.process.keys, self.delivery.occurrence, self.claim
         step = abandoning(keys, run, claim.attempt, claim.token, reason, self.output.log)
         self.process.send_briefly(self.unsent_name, step, time.monotonic() + 1.0)

@@ -63,7 +63,7 @@ def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
     if theirs == ours:
         return
     text = (
-        f"it is of namespace {theirs!r}, and this worker serves {ours!r}: "
+        f"it belongs to namespace {theirs!r}, and this worker serves {ours!r}: "
         "set jobguard_namespace to the same for both, or let them use queues of their own"
     )
     logger.error("%s[%s] not run: %s", delivery.task.name, delivery.request.id, text)
@@ -87,7 +87,7 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
     event, why = _event(process, delivery, refused)
     fate = delivery.fate(event)
     if fate.callers is Callers.REPLAY and refused.done:
-        logger.info("%s not run: %s; giving the recorded outcome", delivery, why)
+        logger.info("%s not run: %s; returning the recorded outcome", delivery, why)
         return refused.done
     if refused.reason is RejectionReason.ELSEWHERE and fate.action is Action.RESEND:
         logger.log(

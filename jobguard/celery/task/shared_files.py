@@ -82,7 +82,7 @@ class LeaseFile:
 
 
 class Activity(IntEnum):
-    """What a pool process does now, as it tells the worker's main process."""
+    """What a pool process does now, as it reports to the worker's main process."""
 
     NOTHING = 0  # or recording an outcome: no code of the user's runs
     STOPPABLE = 1  # a body under a claim, which must be dead before the lease expires

@@ -126,7 +126,7 @@ class UnclaimedRuns:
             return
         self.tasks = (*self.tasks, task)
         logger.warning(
-            "jobguard: task %s runs past the guard on this worker: a library calls its body in a way of its "
-            "own. Its scheduled runs end as unclaimed, and none is sent again",
+            "jobguard: task %s runs past the guard on this worker: a library calls its body "
+            "directly. Its scheduled runs end as unclaimed, and none is sent again",
             task,
         )

@@ -50,7 +50,7 @@ class LeaseKeeper:
             self._no_lease.add(str(error))
             return AGAIN_S
         if self._no_lease:
-            logger.warning("jobguard: the store answers again")
+            logger.warning("jobguard: the store is reachable again")
         self._no_lease = set()
         return LOOK_S
 
@@ -60,7 +60,7 @@ class LeaseKeeper:
                 self._publish_lease()
                 self._kill_late_bodies()
             except Exception as error:  # noqa: BLE001 - without this thread pool processes would see no renewals
-                text = "jobguard: a look at the lease failed; the next one follows"
+                text = "jobguard: checking the lease failed; trying again"
                 write_log(logger.error, text, exc_info=error)
 
     def _publish_lease(self) -> None:
@@ -102,7 +102,7 @@ class LeaseKeeper:
             if report.nonce not in self._logged:
                 write_log(
                     logger.error,
-                    "jobguard: a body %s and cannot be stopped in this pool: check() tells it, its outcome "
+                    "jobguard: a body %s and cannot be stopped in this pool: check() raises, its outcome "
                     "will not count, and only fencing protects what it writes",
                     problem,
                 )

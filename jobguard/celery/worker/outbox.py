@@ -40,10 +40,12 @@ class Outbox:
             except ServerError as error:
                 if error.code == _EXHAUSTED:
                     if nonce not in self._kept:
-                        logger.error("jobguard: an outcome waits for the store to have room again: %s", error)
+                        logger.error(
+                            "jobguard: an outcome cannot be recorded while the store is full: %s", error
+                        )
                     self._kept.add(nonce)
                     continue
-                logger.error("jobguard: the store refused an outcome for good: %s", error)
+                logger.error("jobguard: the store permanently rejected an outcome: %s", error)
             self._shared.directory.remove_sent(nonce, request)
         return LOOK_S
 

@@ -74,7 +74,7 @@ _LOGIN = re.compile(r"(?<=//)[^/@]*@")
 
 
 class Serves(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The store and the namespace that a worker uses, as it tells beats.
+    """The store and the namespace that a worker uses, as reported to beats.
 
     Beats of other versions read it, so fields may be added, but never renamed or removed.
     """

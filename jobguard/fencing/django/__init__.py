@@ -16,6 +16,8 @@ from django.db import transaction
 from jobguard.errors import Fenced
 from jobguard.fencing import Holder, explain_row, refuse_unguarded, stored_cluster
 
+__all__ = ["advance", "fence", "move"]
+
 _TABLE = "jobguard_guards"
 _UPSERT = (
     f"INSERT INTO {_TABLE} (resource, cluster, token) VALUES (%s, %s, %s) "
@@ -33,7 +35,7 @@ def fence(resource: str, holder: Holder, *, using: str | None = None) -> None:
 
 
 def advance(resource: str, token: int, cluster_id: int, *, using: str | None = None) -> None:
-    """Do what `fence` does, if you know only the holder's token, such as one from a message."""
+    """Like `fence`, for when you know only the holder's token, such as one from a message."""
     refuse_unguarded(resource, token)
     connection = transaction.get_connection(using)
     if connection.get_autocommit():

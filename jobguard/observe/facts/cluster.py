@@ -25,9 +25,9 @@ PATIENCE_S = 1.0
 _CLOCK_ERROR_S = 4.0  # two offsets may differ by less because answers have whole seconds, and take time
 
 State = Literal["leader", "follower", "learner", "no leader", "unreachable", "unknown"]
-"""Unknown means that the member answers, but tells its state to root alone."""
+"""Unknown means that the member answers, but shows its status only to root."""
 
-_DENIED = "tells its state to root alone"
+_DENIED = "shows its status only to root"
 _ELSEWHERE = "another member answers at"
 _EMPTY = "is new and empty, and waits for the other founders"
 
@@ -189,7 +189,7 @@ def _with_host(known: Member, answer: StatusResponse | str, usual_offset: float)
 def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
     """Yield a sentence for each problem that counting the nodes does not explain."""
     for name in strays:
-        yield f"The data of {name} is of another cluster, so clients that reach both are refused."
+        yield f"The data of {name} belongs to another cluster, so clients that reach both are refused."
     for each in members:
         if each.disk_full:
             yield f"The disk of {name_or_id(each)} is full."
@@ -361,7 +361,7 @@ def advice(members: Sequence[Member], strays: Sequence[str] = ()) -> Iterator[st
     with_data = [each for each in voters if each.state != "unreachable" and _EMPTY not in each.trouble]
     if 2 * len(with_data) <= len(voters):
         yield (
-            "if most of them are lost for good, or have lost their data, keep the data of the others, and "
+            "if most of them are permanently lost, or have lost their data, keep the data of the others, and "
             "continue from one of these: jobguard store recover --force-new-cluster"
         )
     elif silent:
@@ -370,7 +370,7 @@ def advice(members: Sequence[Member], strays: Sequence[str] = ()) -> Iterator[st
     if has_alarm(members, "NOSPACE"):
         yield (
             "make room, because nothing is written until then: jobguard cluster make-room deletes old "
-            "history. Or free the disk, or raise --quota-backend-bytes; the alarm goes by itself"
+            "history. Or free the disk, or raise --quota-backend-bytes; the alarm clears by itself"
         )
     if has_alarm(members, "CORRUPT"):
         yield "the data of one member differs: jobguard cluster member replace, for the one in the alarm"
@@ -398,7 +398,7 @@ def etcd_advice(members: Sequence[Member], revision: int, *, serves: bool) -> It
             "(--listen-client-http-urls, if it has such a flag) to jobguard_endpoints"
         )
     if not serves and not any(each.state == "leader" for each in members):
-        yield "if most of them are lost for good, restore etcd from a snapshot: etcdutl snapshot restore"
+        yield "if most of them are permanently lost, restore etcd from a snapshot: etcdutl snapshot restore"
     yield from _advice_on_hosts(members)
     if has_alarm(members, "NOSPACE"):
         yield (

@@ -18,7 +18,7 @@ from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 
 _MARGIN = timedelta(minutes=1)
-"""A message may wait that long for a worker, and the worker tells the store some seconds later."""
+"""A message may wait that long for a worker, and the worker reports to the store some seconds later."""
 
 _NAMED_MAX = 5
 

@@ -40,7 +40,7 @@ def _stopped(backups: Mapping[str, BackupStatus]) -> Iterator[Notice]:
             urgent=len(stopped) == len(backups),
             headline=f"The backups of {' and '.join(stopped)} have stopped",
             text=" ".join(_last_backup(name, each) for name, each in stopped.items()),
-            fix="see that the node can write to its backup folder; its log has each failure",
+            fix="check that the node can write to its backup folder; its log has each failure",
         )
 
 

@@ -1,4 +1,4 @@
-"""Show which workers are there, and what each of them does."""
+"""List the workers, and what each is running."""
 
 from datetime import datetime
 

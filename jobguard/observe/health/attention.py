@@ -264,7 +264,7 @@ def _headline_of(job: JobHealth) -> str:
 
 
 def _identified(concern: Concern) -> Concern:
-    """Give a concern that is not about jobs its `cause`. What it has there tells it from similar concerns."""
+    """Give a concern that is not about jobs its `cause`. Its value separates it from similar ones."""
     return replace(concern, cause=_digest(concern.subject, concern.cause or essence(concern.headline)))
 
 

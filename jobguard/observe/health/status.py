@@ -25,9 +25,9 @@ _BY_STATE = {
     "slower": "the job's page in the web UI shows the last 90 days",
     "no leader": "start a beat; if one runs, its log says why it does not lead",
     "different schedulers": "start all beats with the same scheduler and the same JOBGUARD_ENABLED",
-    "unreadable": "see that the scheduler's database is up; the beat's log has the whole error",
+    "unreadable": "check that the scheduler's database is up; the beat's log has the whole error",
     "not sent": "jobguard doctor names the entries",
-    "empty": "see that the beats run with the right app and scheduler",
+    "empty": "check that the beats run with the right app and scheduler",
 }
 _AGAIN_ON_A_HOST = {
     "command": "repeat its line on a host, with --again",
@@ -87,7 +87,7 @@ def _fix(concern: Concern, page: Overview) -> str:
     again = _AGAIN_ON_A_HOST.get(concern.started_by, "start it again on a host, a command with --again")
     if concern.text == ABANDONED:
         if concern.job:
-            return f"{again}; to give the run up instead: jobguard runs stop {shlex.quote(concern.job)}"
+            return f"{again}; to abandon the run instead: jobguard runs stop {shlex.quote(concern.job)}"
         return f"for each job, {again}"
     if concern.by_hosts and concern.state == "not started":
         remove = (
@@ -95,13 +95,13 @@ def _fix(concern: Concern, page: Overview) -> str:
             if concern.job
             else "jobguard schedules remove"
         )
-        return f"see that cron or its scheduler runs on its hosts; if they do not start it any more: {remove}"
+        return f"check that cron or its scheduler runs on its hosts; if they no longer start it: {remove}"
     if concern.route and (concern.route.problem or concern.state not in ENDED):
         job = shlex.quote(concern.job) if concern.job else "JOB"
         then = (
             f"then: jobguard runs again {job}"
             if concern.state in ENDED
-            else f"to give the run up: jobguard runs stop {job}"
+            else f"to abandon the run: jobguard runs stop {job}"
         )
         return f"{_fix_route(concern.route, of_one_job=bool(concern.job))}; {then}"
     if concern.state == "late" and concern.error.startswith(NOT_PUBLISHED):
@@ -133,7 +133,7 @@ def _fix_route(route: Route, *, of_one_job: bool) -> str:
     if route.problem:
         is_one_queue = route.queue and (of_one_job or route.problem == "no consumer")
         option = f" with -Q {shlex.quote(route.queue)}" if is_one_queue else ""
-        return f"start a worker{option}; if one is running, see that it reaches the store and the broker"
+        return f"start a worker{option}; if one is running, check that it can reach the store and the broker"
     if {*route.consumers} & {*route.knowing}:
-        return "jobguard workers shows what keeps them busy; add workers, or see that the broker delivers"
+        return "jobguard workers shows what keeps them busy; add workers, or check that the broker delivers"
     return "celery -A proj jobguard doctor asks the workers for their queues and tasks"

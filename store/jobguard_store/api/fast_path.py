@@ -187,7 +187,9 @@ class FastProtocol(HttpToolsProtocol):
         super().connection_made(transport)
         self.flow = PipelineFlow(transport, self.pipeline)
         if len(self.connections) > self._connections_max:
-            log.warning("closing a connection: clients have all %d that are allowed", self._connections_max)
+            log.warning(
+                "closing a connection: the limit of %d client connections is reached", self._connections_max
+            )
             transport.abort()
         connection = transport.get_extra_info("socket")
         if connection is not None:  # plain calls set no timer, so the kernel has to notice clients that died

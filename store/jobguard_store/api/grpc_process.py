@@ -24,7 +24,7 @@ from jobguard_store.api.grpc_refusal import PREFACE, GrpcRefusal
 
 log = logging.getLogger("jobguard_store.api")
 
-NOT_INSTALLED = b"this node of the store needs a package to speak gRPC: pip install 'jobguard[grpc]'"
+NOT_INSTALLED = b"this node of the store needs an extra for gRPC: pip install '/path/to/jobguard[grpc]'"
 NOT_STARTED = b"this node of the store cannot start its gRPC process: see its log"
 
 GRPC_SOCKET = "grpc.sock"  # where the process serves the node

@@ -52,18 +52,22 @@ def _member(node: Node) -> Iterator[str]:
     yield _counter(
         "etcd_server_read_indexes_failed_total", load.reads_failed, "Linearizable reads without a leader."
     )
-    yield _counter("etcd_server_health_success", counts.healthy, "Answers of /health that were healthy.")
-    yield _counter("etcd_server_health_failures", counts.unhealthy, "Answers of /health that were not.")
+    yield _counter("etcd_server_health_success", counts.healthy, "Successful health checks.")
+    yield _counter("etcd_server_health_failures", counts.unhealthy, "Failed health checks.")
     yield _gauge("etcd_server_quota_backend_bytes", node.config.quota_backend_bytes, "The file's quota.")
     yield _gauge("jobguard_quota_used_bytes", status.quota_used, "Bytes that count against the quota.")
     yield _info(
-        "etcd_server_version", f'server_version="{ETCD_VERSION}"', "The etcd that this member is like."
+        "etcd_server_version",
+        f'server_version="{ETCD_VERSION}"',
+        "The etcd version that this member is compatible with.",
     )
     yield _info("jobguard_build_info", f'version="{BUILD}"', "The version of jobguard.")
     yield _info("etcd_server_id", f'server_id="{member:x}"', "The id of this member.")
     minor_version = ETCD_CLUSTER_VERSION.rpartition(".")[0]
     yield _info(
-        "etcd_cluster_version", f'cluster_version="{minor_version}"', "The etcd that the cluster is like."
+        "etcd_cluster_version",
+        f'cluster_version="{minor_version}"',
+        "The etcd version that the cluster is compatible with.",
     )
 
 
@@ -168,8 +172,8 @@ def _process(node: Node) -> Iterator[str]:
     cpu = used.ru_utime + used.ru_stime
     yield _counter("process_cpu_seconds_total", cpu, "User and system CPU time, in seconds.")
     files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    yield _gauge("process_max_fds", files_max, "Files that may be open.")
-    yield _gauge("os_fd_limit", files_max, "Files that may be open.")
+    yield _gauge("process_max_fds", files_max, "The maximum number of open files.")
+    yield _gauge("os_fd_limit", files_max, "The maximum number of open files.")
     if os.path.isdir("/proc/self/fd"):
         files = len(os.listdir("/proc/self/fd"))
         yield _gauge("process_open_fds", files, "Open files.")
@@ -177,7 +181,11 @@ def _process(node: Node) -> Iterator[str]:
         virtual, resident = (int(pages) * _PAGE_BYTES for pages in _read("/proc/self/statm").split()[:2])
         yield _gauge("process_resident_memory_bytes", resident, "Bytes in memory.")
         yield _gauge("process_virtual_memory_bytes", virtual, "Bytes of address space.")
-        yield _gauge("process_start_time_seconds", _start_time(), "When it began, in seconds since 1970.")
+        yield _gauge(
+            "process_start_time_seconds",
+            _start_time(),
+            "The start time of the process, in seconds since 1970.",
+        )
 
 
 def _start_time() -> float:

@@ -377,7 +377,7 @@ async def _protocol() -> Any:
         await asyncio.to_thread(asyncio.run, fast_path.try_out())
     except Exception as error:  # noqa: BLE001 - an unknown uvicorn may raise anything
         log.warning(
-            "uvicorn %s does not fit this jobguard (%s: %s). This node serves, but needs more CPU for each"
+            "uvicorn %s is not supported here (%s: %s). This node serves, but needs more CPU for each"
             " request and never closes incomplete ones: install a newer jobguard or an older uvicorn",
             uvicorn.__version__,
             type(error).__name__,

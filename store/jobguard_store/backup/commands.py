@@ -69,7 +69,10 @@ def skip_revisions_option(help: str) -> Callable[[Function], Function]:
     help="Where the store is, comma-separated; the first endpoint that answers is used.",
 )
 @click.option(
-    "--cacert", envvar="JOBGUARD_CACERT", show_envvar=True, help="The authority to trust with https."
+    "--cacert",
+    envvar="JOBGUARD_CACERT",
+    show_envvar=True,
+    help="The CA certificate to verify an https store with.",
 )
 @click.option("--cert", envvar="JOBGUARD_CERT", show_envvar=True, help="The client certificate.")
 @click.option("--key", envvar="JOBGUARD_KEY", show_envvar=True, help="Its key.")
@@ -109,7 +112,7 @@ def backup(
 
         account = None if username is None else Account(username, _password(password_file, password))
         size = download(urls, file, progress, TlsFiles(**given), account)
-    click.echo(f"{file}: {size} bytes, whole and durable.")
+    click.echo(f"{file}: {size} bytes, complete and synced to disk.")
 
 
 def _password(file: Path | None, given: str | None) -> str:
@@ -139,7 +142,7 @@ def _password(file: Path | None, given: str | None) -> str:
     show_default=True,
     help="The same token as when the members are started.",
 )
-@skip_revisions_option("More revisions than the old store can have made since the backup.")
+@skip_revisions_option("Must exceed the number of revisions since the backup.")
 @explained
 def restore(file: Path, skip_revisions: int, **flags: Any) -> None:
     """Create one member of a new cluster from the backup FILE.
@@ -165,17 +168,17 @@ def restore(file: Path, skip_revisions: int, **flags: Any) -> None:
     "--data-dir",
     required=True,
     type=click.Path(path_type=Path),
-    help="The folder of the member that is left.",
+    help="The data directory of the surviving member.",
 )
 @click.option("--force-new-cluster", is_flag=True, help="Make this member the only one of a new cluster.")
 @click.option(
     "--dry-run", is_flag=True, help="Only show what the member has and what may be lost. This is the default."
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@skip_revisions_option("More revisions than the other members can have been ahead.")
+@skip_revisions_option("Must exceed the number of revisions that other members were ahead.")
 @explained
 def recover(data_dir: Path, force_new_cluster: bool, dry_run: bool, yes: bool, skip_revisions: int) -> None:
-    """Make a new cluster from one member's data, when the quorum is lost for good.
+    """Make a new cluster from one member's data, when the quorum is permanently lost.
 
     The node must be stopped. Then add the other members with `jobguard cluster member add`, on empty data
     directories.
@@ -186,7 +189,7 @@ def recover(data_dir: Path, force_new_cluster: bool, dry_run: bool, yes: bool, s
         return
     if not yes:
         click.confirm(
-            "Are the other members stopped for good, and is this the most advanced one?", abort=True
+            "Are the other members permanently stopped, and is this the most up-to-date one?", abort=True
         )
     made = restoring.recover(data_dir, skip_revisions)
     click.echo(f"{data_dir} holds the only member of {described(made)}")

@@ -185,7 +185,7 @@ def _parts(answer: HTTPResponse) -> Iterator[tuple[bytes, int]]:
         try:
             message = wire.decode(line, _Line)
         except msgspec.DecodeError:
-            raise _Failed("it sent something that is no part of a backup") from None
+            raise _Failed("it sent something that is not part of a backup") from None
         if message.error is not None:
             raise _Failed(message.error.message)
         if message.result is not None:

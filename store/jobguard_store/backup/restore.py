@@ -125,7 +125,7 @@ def _copy(backup: Path, target: Path) -> bytes:
             copy.write(data)
         if left or source.read() != digest.digest():
             raise StartupError(
-                f"{backup} is not a whole backup, its checksum does not match: use another copy."
+                f"{backup} is incomplete or damaged, because its checksum does not match: use another copy."
             )
     return digest.digest()
 
@@ -208,9 +208,7 @@ def _opened(data_dir: Path) -> Iterator[tuple[Database, Loaded]]:
             data_dir.is_dir() and open_sqlite.generation(base, open_sqlite.newest_generation(base)).exists()
         )
     if not there:
-        raise StartupError(
-            f"{data_dir} holds no member: --data-dir must be the folder of the member that is left."
-        )
+        raise StartupError(f"{data_dir} holds no member: --data-dir must be that of the surviving member.")
     database = Database.open(base)
     try:
         with explained(base):

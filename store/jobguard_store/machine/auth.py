@@ -69,7 +69,7 @@ _ROOTS = frozenset((Compact, RaiseAlarm, LowerAlarm, *get_args(AuthCommand)))
 class Auth:
     """All users and roles. `revision` counts their changes from 1 on.
 
-    An `Auth` never changes. Each change makes a new one, so `is` tells whether anything changed.
+    An `Auth` never changes. Each change makes a new one, so `is` shows whether anything changed.
     """
 
     def __init__(

@@ -147,7 +147,7 @@ class Neighbours:
         self.members.configuration = configuration
         self.introduce()
         for member in gone:
-            # The leader tells it. If that message is lost, the member dials again now, and is refused.
+            # The leader notifies it. If that message is lost, the member dials again now, and is refused.
             self._loop.call_later(self._config.election_s, self.transport.close_inbound, member)
         if self.identity.member_id in gone:
             self._turns.in_background(self._leave())
@@ -171,7 +171,7 @@ class Neighbours:
                     # acknowledged.
                     await self._journal.remember(hello.sender, life_of(hello))
                 except DiskFull:
-                    return Unwelcome(reason="its disk is full, and could not tell us from another later")
+                    return Unwelcome(reason="its disk is full, so it cannot record this node's identity")
             if refusal is None:
                 self.members.met(hello)
             return refusal

@@ -42,7 +42,7 @@ class Promote:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """Remove a member for good. A leader that removes itself still leads until its removal is committed."""
+    """Remove a member permanently. A leader that removes itself leads until its removal is committed."""
 
     id: int
 

@@ -38,7 +38,7 @@ class WatchBatch:
 
 
 class Survey:
-    """Tells quickly which watchers are concerned by a revision with very many events.
+    """Finds quickly which watchers are concerned by a revision with very many events.
 
     Make it on a thread, because it sorts the keys of all events, and there may be a million.
     """

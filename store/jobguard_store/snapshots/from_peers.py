@@ -63,7 +63,9 @@ class SnapshotReceiver:
             await self._receive(delivery, reader, writer)
             answer = SnapshotTaken()
         except (EOFError, ConnectionError, TimeoutError, BadFrame) as error:
-            log.warning("a snapshot from member %x broke off: %s", sender, str(error) or type(error).__name__)
+            log.warning(
+                "a snapshot from member %x was interrupted: %s", sender, str(error) or type(error).__name__
+            )
         except ServerStopped:
             pass
         except (_NotAsAnnounced, Unfit, DiskFull, OSError) as error:

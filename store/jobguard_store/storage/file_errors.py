@@ -53,7 +53,7 @@ def explained(path: Path) -> Iterator[None]:
         raise _unusable(path, str(locked)) from locked
     except PermissionError as denied:
         raise DatabaseUnusable(
-            f"{denied.filename or path} may not be written to by this user: change its owner, or choose"
+            f"{denied.filename or path} is not writable by this user: change its owner, or choose"
             " another folder with --data-dir"
         ) from denied
     except (Unusable, OSError) as unusable:
@@ -112,4 +112,4 @@ def _explained(path: Path, error: sqlite3.Error | DBAPIError) -> DatabaseDamaged
 
 
 def _unusable(path: Path, what: str) -> DatabaseUnusable:
-    return DatabaseUnusable(f"{path} {_one_line(what)}: see to that, then start the node again")
+    return DatabaseUnusable(f"{path} {_one_line(what)}: fix that, then start the node again")

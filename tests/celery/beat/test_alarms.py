@@ -27,7 +27,7 @@ def test_an_event_survives_the_leader_while_its_receiver_is_away(bench: Bench) -
         with Client([bench.store.url], namespace=bench.namespace, timeout=30) as client:
             ended(client, done("digest", 60, Verdict.FAILED))
             until(lambda: client.prefix(bench.keys.prefix("events")).kvs, "the event is in the store")
-            until(lambda: "webhook accepts no alarms" in leader.log, "the receiver was missed")
+            until(lambda: "webhook is not accepting alarms" in leader.log, "the receiver was missed")
             leader.process.send_signal(signal.SIGKILL)
             successor = found.start(**how)
             until(lambda: successor.leads, "the other beat leads")

@@ -127,7 +127,7 @@ def test_a_backfill_with_another_count_than_was_shown_plans_nothing(stage: Stage
     ("start", "end", "text"),
     [
         (LONG_AGO, LONG_AGO, "its start before its end"),
-        (LONG_AGO, datetime(2199, 1, 1, tzinfo=UTC), "a window of the past"),
+        (LONG_AGO, datetime(2199, 1, 1, tzinfo=UTC), "a window in the past"),
         (LONG_AGO, LONG_AGO + 100 * HOUR, "more than 1000 runs"),
     ],
 )

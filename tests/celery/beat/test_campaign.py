@@ -212,7 +212,7 @@ def test_a_leader_that_finishes_no_turn_resigns_for_the_next_beat(
 
             fence = until(a_moment_later, "the other one leads")
             assert stuck.fence() is None
-            assert "has not finished a turn for" in caplog.text
+            assert "has not finished a tick for" in caplog.text
             for _ in range(3):  # while it works it leads
                 other.turn_finished()
                 clock.move(IDLE_LIMIT_S / 2)

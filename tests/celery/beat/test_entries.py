@@ -356,7 +356,9 @@ def test_an_object_that_is_no_schedule_is_refused(app: Celery) -> None:
 
     entry = ScheduleEntry(name="odd", task="t", schedule=5, app=app)
     entry.schedule = Odd()
-    with pytest.raises(ConfigurationError, match=r"'odd' has a schedule of type .*Odd, which is none of"):
+    with pytest.raises(
+        ConfigurationError, match=r"'odd' has a schedule of type .*Odd, which is not a Celery"
+    ):
         jobs(app, {"odd": entry}, Settings())
 
 

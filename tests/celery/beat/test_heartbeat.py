@@ -47,9 +47,7 @@ def test_a_url_that_does_not_answer_is_logged_without_its_secret_path(
     beat._call()
     beat._call()
     (record,) = caplog.records
-    assert (
-        record.getMessage() == "jobguard: the URL in jobguard_heartbeat was not reached: Connection refused"
-    )
+    assert record.getMessage() == "jobguard: the URL in jobguard_heartbeat is unreachable: Connection refused"
 
 
 def test_a_leader_that_stands_still_is_silent_and_its_successor_calls(

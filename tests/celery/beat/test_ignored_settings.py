@@ -78,9 +78,9 @@ def test_settings_without_effect_are_named(app: Celery, caplog: pytest.LogCaptur
         ),
         (
             {"task": "t", "schedule": 5, "enabled": False},
-            "say: jobguard schedules pause",
+            "run: jobguard schedules pause",
         ),
-        ("t", "beat entry 'digest' is no dict, such as {\"task\""),
+        ("t", "beat entry 'digest' is not a dict, such as {\"task\""),
     ],
 )
 def test_an_entry_that_celery_could_not_read_is_refused(entry: Any, text: str) -> None:

@@ -109,10 +109,10 @@ def test_code_and_operators_cannot_take_each_others_names(
     with pytest.raises(ScheduleExists, match="work already: it comes from the code"):
         schedules.add(operator, "work", NIGHTLY, actor=ANN)
     schedules.add(operator, "made", Definition(task="t", every_seconds=60), actor=ANN)
-    with pytest.raises(ScheduleExists, match="made already: it was made at run time by ann"):
+    with pytest.raises(ScheduleExists, match="made already: it was created at run time by ann"):
         schedules.add(operator, "made", NIGHTLY, actor=ANN)
     leader = stage.term(job("work"), job("made", every_s=10))
-    assert "made was made at run time by ann; the beat entry of that name is not planned" in caplog.text
+    assert "made was created at run time by ann; the beat entry of that name is not planned" in caplog.text
     assert leader.jobs["made"].times == job(every_s=60).times
 
 

@@ -121,12 +121,12 @@ def test_each_late_job_is_logged_once_and_so_is_the_end(
     for _ in range(3):
         standby.look_for_late_jobs()
     assert caplog.text.count("is not planned") == 10
-    assert caplog.text.count("and 3 more are behind") == 1
+    assert caplog.text.count("and 3 more are overdue") == 1
     stage.now = datetime.now(UTC)
     leader.plan_due()
     for _ in range(3):
         standby.look_for_late_jobs()
-    assert caplog.text.count("nothing is behind any more") == 1
+    assert caplog.text.count("nothing is overdue any more") == 1
 
 
 @pytest.mark.covers("B8")

@@ -549,7 +549,7 @@ def test_a_job_that_cannot_be_planned_stops_no_other_and_is_tried_again(
     leader.plan_due()
     leader.plan_due()
     assert stage.tried == ["work"]
-    assert caplog.text.count("jobguard: a is set aside for 30 s") == 1
+    assert caplog.text.count("jobguard: a is postponed for 30 s") == 1
     stage.at(120)
     leader.plan_due()
     assert stage.tried == ["work", "a", "work"]
@@ -590,7 +590,7 @@ def test_a_definition_that_the_store_rejects_stops_no_other(
     large = replace(job("a"), plain=PlainMessage([], {"text": "x" * 2_000_000}, {}))
     leader = stage.term(large, job("work"), job("z"))
     assert set(leader.jobs) == {"work", "z"}
-    assert "a is set aside for 30 s" in caplog.text
+    assert "a is postponed for 30 s" in caplog.text
     stage.at(60)
     leader.plan_due()
     assert stage.tried == ["work", "z"]
@@ -616,7 +616,7 @@ def test_a_run_whose_upkeep_fails_stops_no_other(
     for _ in range(3):
         upkeep.round()
     assert stage.sent == [("02:01:00", 1, 0)]
-    assert caplog.text.count("jobguard: a of 2026-11-24T02:01:00Z is set aside for 30 s") == 1
+    assert caplog.text.count("jobguard: a of 2026-11-24T02:01:00Z is postponed for 30 s") == 1
 
 
 @pytest.mark.covers("B4")

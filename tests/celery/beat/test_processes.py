@@ -163,7 +163,7 @@ def test_a_leader_that_was_frozen_plans_nothing_more(stage: Beats) -> None:
     until(lambda: follower.leads, "the other beat leads")
     stage.wait_for_messages(len(stage.messages()) + 1)
     leader.process.send_signal(signal.SIGCONT)
-    until(lambda: "does not lead any more" in leader.log, "the frozen one follows")
+    until(lambda: "is no longer the leader" in leader.log, "the frozen one follows")
     stage.wait_for_messages(len(stage.messages()) + 2)
     assert leader.process.poll() is None
     assert_every_second_once(stage)

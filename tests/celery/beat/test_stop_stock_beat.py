@@ -60,7 +60,7 @@ def watched(app: Celery, *in_force: str) -> StockBeat:
 def test_a_replaced_beat_ends_before_it_sends_again(app: Celery, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(SystemExit):
         watched(app, "digest", "report").tick()
-    assert "this beat ends, because h1 pid 7 leads and sends the same jobs" in caplog.text
+    assert "this beat exits, because h1 pid 7 leads and sends the same jobs" in caplog.text
     assert "celery.beat.Scheduler" in caplog.text
 
 
@@ -146,9 +146,9 @@ def test_a_replaced_beat_sends_nothing_however_often_it_is_started(bench: Bench)
         ours = on.start(**environment)
         assert old.process.wait(60) == 0
         assert ours.leads
-        assert "this beat ends, because" in old.log
+        assert "this beat exits, because" in old.log
         sent = unguarded()
         again = on.start(TEST_STOCK_BEAT="1", **environment)
         assert again.process.wait(60) == 0
-        assert "this beat ends, because" in again.log
+        assert "this beat exits, because" in again.log
         assert unguarded() == sent

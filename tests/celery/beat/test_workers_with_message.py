@@ -389,4 +389,4 @@ def test_a_broker_without_remote_control_is_named(bench: Bench, caplog: pytest.L
     with Celery("beats", broker="sqla+sqlite://", set_as_current=False) as app:
         assert not can_be_asked(app)
         assert answered(Fleet(app, bench.client, bench.keys)) is Workers.NONE
-    assert "this broker cannot carry a question to all workers" in caplog.text
+    assert "this broker cannot broadcast to workers" in caplog.text

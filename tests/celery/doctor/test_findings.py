@@ -216,7 +216,7 @@ def test_the_command_without_an_app_says_what_it_did_not_see(bench: Bench) -> No
             {"beat_scheduler": "tests.celery.beat.test_several_messages:PerTenant"},
             *("schedulers", "pass", "no other scheduler"),
         ),
-        ({"task_always_eager": True}, "eager", "fail", "past every guard"),
+        ({"task_always_eager": True}, "eager", "fail", "itself, unguarded"),
         ({"task_protocol": 1}, "protocol", "fail", "do not carry the headers"),
         ({"jobguard_jobs": {"digets": {}}}, "schedule", "fail", "did you mean 'digest'"),
         ({"broker_url": f"redis://127.0.0.1:{REFUSES}/0"}, "broker", "fail", "cannot be reached"),

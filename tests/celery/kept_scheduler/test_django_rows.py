@@ -227,7 +227,7 @@ def test_while_the_database_is_down_the_jobs_keep_running_also_under_the_next_le
     until(lambda: not shop.concern("unreadable"), "status is content")
     count = len(shop.bodies("work"))
     until(lambda: shop.django("row('work').get().total_run_count") == count, f"the row counts {count} runs")
-    assert "does not lead any more" not in second.log
+    assert "is no longer the leader" not in second.log
 
 
 def test_a_row_can_be_triggered_here_and_edited_only_there(project: Make) -> None:

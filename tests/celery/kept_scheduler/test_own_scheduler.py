@@ -50,7 +50,7 @@ def test_celerys_default_and_redbeat_are_replaced_and_others_are_kept() -> None:
 
 @pytest.mark.parametrize("kind", [OwnLoop, AddsToOwnLoop, type("Mine", (RedBeatScheduler,), {}), dict, print])
 def test_a_scheduler_whose_sending_cannot_be_stopped_is_refused(kind: type) -> None:
-    with pytest.raises(ConfigurationError, match="cannot be served"):
+    with pytest.raises(ConfigurationError, match="is not supported"):
         is_kept(kind)
 
 
@@ -63,7 +63,7 @@ def test_beat_and_doctor_say_that_a_scheduler_cannot_be_served(project: Make) ->
     assert "Traceback" not in beat.log
     assert not shop.journal("ticket")
     code, said = shop.command("doctor")
-    assert (code, "cannot be served" in said) == (1, True)
+    assert (code, "is not supported" in said) == (1, True)
 
 
 def test_its_table_its_tick_and_its_receivers_keep_working(project: Make) -> None:

@@ -280,7 +280,7 @@ def test_a_call_whose_key_was_released_by_hand_is_rejected(fleet: Fleet, custome
     if fleet.pool == "threads":  # cannot be stopped, and is refused at its end
         until(lambda: "cannot be stopped" in fleet.worker.log, "the worker says so")
         gate.touch()
-    with pytest.raises(jobguard.LockLost, match=r"was stopped|not its own"):
+    with pytest.raises(jobguard.LockLost, match=r"was stopped|no longer held"):
         running.get(PATIENCE_S)
 
 

@@ -71,7 +71,7 @@ def test_a_copy_that_comes_before_the_result_is_stored_calls_no_link_again(bench
     gate.touch()
     assert get(result) == "result"
     until(lambda: "this attempt ran already" in bench.workers[0].log, "the copy is dropped")
-    assert "giving the recorded outcome" not in bench.workers[0].log
+    assert "returning the recorded outcome" not in bench.workers[0].log
     assert bench.told() == ["result"]
 
 

@@ -188,7 +188,7 @@ def test_a_checkpoint_left_by_a_trimmed_run_is_not_resumed(bench: Bench, worker:
 def test_an_unfit_value_is_refused_with_what_to_do(bench: Bench, worker: Worker) -> None:
     occurrence = bench.plan("digest", "t")
     unfit: list[tuple[object, Any, str]] = [
-        (timedelta(), None, "must be JSON, such as an id or a text: Object of type timedelta"),
+        (timedelta(), None, "must be JSON, such as an id or a string: Object of type timedelta"),
         (float("nan"), None, "must be JSON"),
         ("\ud800", None, "must be JSON"),
         ("x" * 4095, None, "may have 4096 bytes as JSON, and this one has 4097: store a position"),

@@ -319,7 +319,7 @@ def test_a_schedule_that_cannot_be_asked_holds_up_no_other(
         stage.at(seconds)
         offline.send_due()
     assert stage.tried == ["work"]
-    assert caplog.text.count("odd is set aside") == 1
+    assert caplog.text.count("odd is postponed") == 1
 
 
 def test_what_was_sent_counts_as_published_unless_it_has_its_verdict_already(stage: Stage) -> None:

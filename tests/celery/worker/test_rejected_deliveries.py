@@ -121,7 +121,7 @@ def test_a_message_of_another_namespace_is_rejected(directory: WorkerDirectory) 
     told = decode(left, RejectedDelivery)
     assert (told.job, told.reason) == ("digest", "namespace")
     assert told.text.startswith(
-        "it is of namespace 'theirs', and this worker serves 'ours': set jobguard_namespace"
+        "it belongs to namespace 'theirs', and this worker serves 'ours': set jobguard_namespace"
     )
 
 

@@ -235,7 +235,7 @@ class Connection:
         network, chance = self.network, self.network.store.kernel.random
         self.reusable = False
         if deadline <= time.monotonic():
-            raise NotConnected(f"{self._url}: no time was left to ask")
+            raise NotConnected(f"{self._url}: timed out before the request was sent")
         time.sleep(network.latency())
         if not network.reaches() or chance.random() < network.loses_request:
             self._time_out(deadline)

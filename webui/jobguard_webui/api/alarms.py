@@ -21,19 +21,19 @@ Cause = Annotated[str, msgspec.Meta(description="The `cause` of an item in the `
 @bp.get("/alarms")
 @operation()
 def show() -> Alarms:
-    """Say which process sends alarms to which receiver, and when one last got through."""
+    """Show which process sends alarms to which receiver, and when one last got through."""
     return read(alarms)
 
 
 @bp.post("/problems/<id>/acknowledge")
 @operation()
 def acknowledge(id: Cause, why: Reason) -> observe.Concern:
-    """Say that you are working on a problem. Its alarm is not repeated, and its card shows the reason."""
+    """Acknowledge a problem. Its alarm is not repeated, and its card shows the reason."""
     return operations.acknowledge(store().client, id, actor=by_api(why.reason))
 
 
 @bp.post("/problems/<id>/unacknowledge")
 @operation()
 def unacknowledge(id: Cause, why: Reason) -> observe.Concern:
-    """Take back the acknowledgement of a problem."""
+    """Withdraw the acknowledgement of a problem."""
     return operations.unacknowledge(store().client, id, actor=by_api(why.reason))

@@ -52,17 +52,17 @@ RequestKey = Annotated[
     msgspec.Meta(
         min_length=1,
         max_length=255,
-        description="A text that you choose for each new request. If no answer comes, send the same request "
+        description="A unique string for each new request. If no answer comes, send the same request "
         "with the same key again: within a day, it starts nothing twice, and gets the same answer.",
     ),
 ]
 """The type of the parameter that gets the header Idempotency-Key."""
 Id = Annotated[str, msgspec.Meta(description="An id from a list.")]
-Limit = Annotated[int, msgspec.Meta(ge=1, le=500, description="How many items at most.")]
-Cursor = Annotated[str, msgspec.Meta(description="The `next_cursor` of the page before.")]
+Limit = Annotated[int, msgspec.Meta(ge=1, le=500, description="The maximum number of items.")]
+Cursor = Annotated[str, msgspec.Meta(description="The `next_cursor` of the previous page.")]
 JobName = Annotated[str, msgspec.Meta(description="Only of this job.")]
 Moment = Annotated[datetime, msgspec.Meta(tz=True)]
-Why = Annotated[str, msgspec.Meta(min_length=1, description="Why. The audit log keeps it.")]
+Why = Annotated[str, msgspec.Meta(min_length=1, description="The reason, for the audit log.")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -34,7 +34,7 @@ _HEADERS = {
     429: {"Retry-After": {"schema": {"type": "integer"}, "description": "Seconds."}},
 }
 _FRESHNESS = {
-    "description": "Confirmed by the store's leader, or what one node remembers.",
+    "description": "Confirmed by the store's leader, or possibly stale from one node.",
     "schema": {"enum": ["linearizable", "stale"]},
     "required": True,
 }

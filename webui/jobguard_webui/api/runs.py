@@ -55,16 +55,16 @@ class StartedAgain(msgspec.Struct, frozen=True, kw_only=True):
 @operation()
 def index(
     job: JobName | None = None,
-    containing: Annotated[str, msgspec.Meta(description="Only of jobs with this in their name.")]
+    containing: Annotated[str, msgspec.Meta(description="Only runs of jobs with this in their name.")]
     | None = None,
     verdict: Annotated[
         list[Verdict],
         msgspec.Meta(description="Only runs with this verdict or state, or with one of several."),
     ]
     | None = None,
-    since: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs that were due then or later.")]
+    since: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due at or after this time.")]
     | None = None,
-    until: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs that were due before.")]
+    until: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due before this time.")]
     | None = None,
     limit: Limit = 50,
     cursor: Cursor | None = None,
@@ -93,9 +93,9 @@ def preview_again(
     verdict: Annotated[list[BadVerdict], msgspec.Meta(description="Only runs with one of these verdicts.")]
     | None = None,
     error: Annotated[str, msgspec.Meta(description="Only runs with this in their error.")] = "",
-    since: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs that were due then or later.")]
+    since: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due at or after this time.")]
     | None = None,
-    until: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs that were due before.")]
+    until: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due before this time.")]
     | None = None,
 ) -> run_again.BadRuns:
     """List the runs that would start again. This starts nothing.
@@ -111,7 +111,7 @@ def preview_again(
 @bp.post("/again")
 @operation(status=201, raises=(NotConfirmed, KeyReused))
 def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAgain:
-    """Start the latest runs of several jobs again that went wrong.
+    """Rerun the latest runs of several jobs, where they did not succeed.
 
     `count` is the number of runs that `GET` has shown for the same filter.
     """
@@ -132,7 +132,7 @@ def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAg
     status=201, location=lambda started: url_for("api.runs.show", id=started.run_id), raises=(KeyReused,)
 )
 def start_again(id: Id, why: Reason, start_over: StartOver = False, key: RequestKey | None = None) -> Started:
-    """Start a run again that has ended. It keeps its planned time.
+    """Rerun a run that has ended. It keeps its planned time.
 
     If it was started again before, you get the run that repeats it.
     """

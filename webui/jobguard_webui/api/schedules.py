@@ -119,7 +119,7 @@ def index(limit: Limit = 50, cursor: Cursor | None = None) -> observe.Page[obser
     raises=(schedules.ScheduleExists,),
 )
 def add(new: NewSchedule) -> observe.Schedule:
-    """Make a schedule. The leading beat plans it within a second, and no deploy removes it."""
+    """Create a schedule. The leading beat plans it within a second, and no deploy removes it."""
     return schedules.add(store().client, new.job, new.definition(), actor=by_api(new.reason))
 
 
@@ -133,7 +133,7 @@ def show(id: Id) -> observe.Schedule:
 @bp.put("/schedules/<id>")
 @operation(etag=True, raises=(schedules.ScheduleChanged,))
 def change(id: Id, revision: Revision, wanted: ChangedSchedule) -> observe.Schedule:
-    """Replace a schedule that was made at run time. `If-Match` names the revision that you saw.
+    """Replace a schedule that was created at run time. `If-Match` names the revision that you saw.
 
     Secrets are masked when you read them. A mask that you send back leaves the secret as it is.
     """
@@ -144,7 +144,7 @@ def change(id: Id, revision: Revision, wanted: ChangedSchedule) -> observe.Sched
 @bp.delete("/schedules/<id>")
 @operation(raises=(schedules.ScheduleChanged,))
 def remove(id: Id, revision: Revision, why: Reason) -> Removed:
-    """Remove a schedule that was made at run time. `If-Match` names the revision that you saw.
+    """Remove a schedule that was created at run time. `If-Match` names the revision that you saw.
 
     Runs that are already planned still start.
     """
@@ -183,7 +183,7 @@ def fires(id: Id, count: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 5) -> Fir
 @bp.post("/schedules/<id>/pause")
 @operation(etag=True, raises=(schedules.PauseChanged,))
 def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> observe.Schedule:
-    """Pause a job. Runs that are due meanwhile are skipped for good.
+    """Pause a job. Runs that are due meanwhile are skipped, and not made up.
 
     This replaces another pause. With `If-Match`, it does not replace a pause that is newer than the schedule
     you saw.

@@ -41,7 +41,7 @@ def put() -> ResponseReturnValue:
     try:
         value = typed_value(text.replace("\r\n", "\n"))
         if isinstance(value, str) and text.startswith(("{", "[")) and _is_json(key):
-            why = "it is not valid JSON, as the value is now. If you want a text, put it in double quotes"
+            why = "it is not valid JSON, as the value is now. For a string, put it in double quotes"
             return _page(key, text, refused=f"Nothing was set, because {why}."), 422
         put_config(store().client, key, value, actor=by_form(), revision=revision)
     except (ValueChanged, observe.NotFound):
