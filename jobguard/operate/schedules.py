@@ -324,7 +324,7 @@ def _must_come(definition: Definition, now: datetime, *, may_end: bool = False) 
     """Raise ConfigurationError unless a run will be due. With `may_end`, an end date may come first."""
     times = definition.times()
     if isinstance(times, At) and times.moment <= now:
-        raise ConfigurationError(f"{times.text} is over already")
+        raise ConfigurationError(f"{times.text} is in the past")
     if until := times.window.until:
         if until <= now:
             raise ConfigurationError(f"until {utc_text(until)} is in the past: choose a later end date")

@@ -128,7 +128,7 @@ def test_an_incompatible_uvicorn_serves_with_its_own_protocol(
         inside.stop()
     said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert len(said) == 1
-    assert said[0].startswith(f"uvicorn {uvicorn.__version__} does not suit this jobguard")
+    assert said[0].startswith(f"uvicorn {uvicorn.__version__} is not supported here")
 
 
 def test_pipelined_calls_are_answered_in_order(store: Node) -> None:

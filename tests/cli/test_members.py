@@ -63,7 +63,7 @@ def settled(answer: Result) -> Result | None:
 
     In its first five seconds, etcd changes no members.
     """
-    if "in touch" in answer.stderr:
+    if "connected to the leader" in answer.stderr:
         return None
     assert answer.exit_code == 0, answer.stderr
     return answer

@@ -75,7 +75,7 @@ def replace_policy(definition: Definition) -> Definition:
         ({"cron": "30 2 * * *", "every_seconds": 5}, "exactly one of"),
         ({"every_seconds": 0}, "cannot be used"),
         ({"at": datetime(2199, 1, 1)}, "needs an offset"),
-        ({"at": datetime(2020, 1, 1, tzinfo=UTC)}, "over already"),
+        ({"at": datetime(2020, 1, 1, tzinfo=UTC)}, "is in the past"),
         ({"every_seconds": 5, "policy": {"overlapp": "skip"}}, "did you mean 'overlap'"),
         ({"every_seconds": 5, "policy": {"on_suspect": "stop"}}, "cannot be chosen at run time"),
         ({"every_seconds": 5, "args": [object()]}, "plain JSON"),
