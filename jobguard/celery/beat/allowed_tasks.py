@@ -37,6 +37,7 @@ class AllowedTasks:
     def __init__(self, patterns: Sequence[str] | None) -> None:
         self._patterns = patterns
         self._refused: dict[str, str] = {}
+        self._checked: tuple[Mapping[str, Job], Mapping[str, Job]] = {}, {}  # `jobs` and `code` at that time
         self._next_look = 0.0
 
     def refusal(self, job: Job, code: Mapping[str, Job]) -> str:
@@ -58,10 +59,16 @@ class AllowedTasks:
 
     def refused(self, jobs: Mapping[str, Job], code: Mapping[str, Job]) -> Mapping[str, str]:
         """Return the refusal of each job that has one, as of the last few seconds."""
-        if self._patterns is not None and time.monotonic() >= self._next_look:
-            self._next_look = time.monotonic() + _LOOK_S
-            self._refused = {name: why for name, job in jobs.items() if (why := self.refusal(job, code))}
-        return self._refused
+        if self._patterns is None or time.monotonic() < self._next_look:
+            return self._refused
+        self._next_look = time.monotonic() + _LOOK_S
+        (old_jobs, old_code), refused = self._checked, {}
+        for name, job in jobs.items():
+            is_unchanged = old_jobs.get(name) is job and old_code.get(name) is code.get(name)
+            if why := self._refused.get(name) if is_unchanged else self.refusal(job, code):
+                refused[name] = why
+        self._refused, self._checked = refused, (dict(jobs), dict(code))
+        return refused
 
     def _forbidden(self, task: Any, options: Any) -> Iterator[str]:
         if not isinstance(task, str) or not isinstance(options, dict):

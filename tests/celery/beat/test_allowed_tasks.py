@@ -4,6 +4,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -81,6 +82,20 @@ def test_only_this_beats_own_message_needs_no_permission() -> None:
     assert refusal(own) == refusal(stored("db.drop", CODE, ["tmp"]), job=own) == ""
     assert refusal(stored("db.drop", CODE, ["orders"]), job=own)
     assert refusal(stored("db.drop", CODE, ["tmp"]))
+
+
+def test_the_report_checks_only_what_has_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scheduler asks for it every few seconds, also with 100,000 jobs."""
+    monkeypatch.setattr("jobguard.celery.beat.allowed_tasks._LOOK_S", 0.0)
+    allowed, own = AllowedTasks(["mail.*"]), replace(stored("db.drop"), stored=None, plain=PlainMessage())
+    jobs = {"same": stored(), "bad": stored("db.wipe"), "changed": stored(), "job": stored("db.drop")}
+    assert list(allowed.refused(jobs, {"job": own})) == ["bad"]
+    checked = Mock(wraps=allowed.refusal)
+    monkeypatch.setattr(allowed, "refusal", checked)
+    jobs["changed"] = stored("db.drop")
+    assert list(allowed.refused(jobs, {})) == ["bad", "changed", "job"]
+    assert checked.call_count == 2
+    assert not allowed.refused({"same": jobs["same"]}, {})
 
 
 def test_the_setting_is_a_list_and_an_empty_one_allows_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
