@@ -40,6 +40,7 @@ _STAGES = (
     _Stage(routine_only=True, spared=10),
     _Stage(routine_only=True, spared=10, one_offs=(_SOON, _NEVER)),
     _Stage(routine_only=False, spared=10),
+    _Stage(routine_only=True, spared=1),
     _Stage(routine_only=False, spared=1, one_offs=(_SOON, _SOON)),
 )
 

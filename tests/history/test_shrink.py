@@ -212,3 +212,16 @@ def test_successes_of_removed_one_offs_go_before_those_of_planned_jobs(client: C
     shrunk(client, 0.8)
     assert len(left(client, "hourly")) == 40
     assert (left(client, "order 00"), left(client, "order 39")) == ([], [39])
+
+
+def test_with_many_short_histories_successes_still_go_first(client: Client) -> None:
+    planned(client, "order", once_at=0)
+    ended(client, "order", range(1), Verdict.FAILED)
+    for job in "abcde":
+        planned(client, job)
+        ended(client, job, range(1), Verdict.FAILED)
+        ended(client, job, range(1, 8))
+    shrunk(client, 0.7)
+    assert [left(client, job)[0] for job in "abcde"] == [0] * 5
+    assert "order" in names(client, "schedules")
+    assert len(names(client, "done")) <= 0.7 * 41
