@@ -52,6 +52,11 @@ class Notify:
             write(self._client, fence, *writes)
 
     def report_store(self, error: str) -> None:
-        message = self._writer.about_store(socket.gethostname(), error, datetime.now(UTC))
+        self._send_from_memory(self._writer.about_store(socket.gethostname(), error, datetime.now(UTC)))
+
+    def report_new_store(self) -> None:
+        self._send_from_memory(self._writer.about_new_store(datetime.now(UTC)))
+
+    def _send_from_memory(self, message: Message) -> None:
         for outbox in self.outboxes:
             outbox.unstored.append(message)

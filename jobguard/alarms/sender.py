@@ -2,7 +2,7 @@
 
 Each channel has its own election, in which every process with that setting takes part. So a beat that stands
 by, or the web UI, can report that no beat leads. While the store is down, there is no election. The process
-that was elected last then reports the outage from its memory.
+that was elected last then reports the outage from its memory, and also a store that comes back empty.
 
 Invariant: no turn of the scheduler and no request waits for this. It has its own threads.
 """
@@ -52,6 +52,9 @@ class Channel(Protocol):
     def report_store(self, error: str) -> None:
         """Report that the store cannot be used. With an empty `error`, report that it is back."""
 
+    def report_new_store(self) -> None:
+        """Report that another cluster answers now, so data may be missing."""
+
 
 class Sender:
     """A candidate for sending one channel's alarms. `role` is BEAT or WEB."""
@@ -64,6 +67,7 @@ class Sender:
         self._fence: Fence | None = None
         self._term: tuple[object, float] = (None, 0.0)  # of this sender and the leading beat, and its start
         self._was_elected_last = False
+        self._cluster_id = 0  # at the end of the last round
         self._failing_since: float | None = None
         self._has_reported_outage = False
         self._closed = Event()
@@ -104,6 +108,7 @@ class Sender:
 
     def round(self, timeout: float | None = None) -> None:
         """Wait for up to `timeout` seconds to be elected, and then write the news to the outboxes."""
+        was_sender, before = self._was_elected_last, self._cluster_id
         try:
             if self._is_elected(timeout):
                 self._write_news()
@@ -115,6 +120,9 @@ class Sender:
             if self._has_reported_outage:
                 self.channel.report_store("")
             self._failing_since, self._has_reported_outage = None, False
+        self._cluster_id = self._client.known_cluster_id
+        if was_sender and before not in (0, self._cluster_id):
+            self.channel.report_new_store()
 
     def _is_elected(self, timeout: float | None) -> bool:
         if not self._election.is_leader():

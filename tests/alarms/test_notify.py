@@ -1,9 +1,11 @@
 """People get one message for each cause, through real Apprise, a real SMTP server and a chat's webhook."""
 
 import logging
+import shutil
 import sys
 import threading
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from celery import Celery
@@ -21,7 +23,8 @@ from jobguard.settings import Settings
 from tests.alarms.desk import ANN, TOKEN, Desk, chat_texts, chat_url, titles, work
 from tests.harness.mailbox import Mailbox
 from tests.harness.receiver import Receiver
-from tests.harness.stores import eventually
+from tests.harness.stores import eventually, running
+from tests.processes.changes import data_dir
 
 TWELVE = [f"job-{number:02}" for number in range(12)]
 
@@ -141,6 +144,26 @@ def test_the_last_sender_reports_an_outage_of_the_store_and_its_end(
     down_text, back = titles(service)
     assert down_text.endswith("cannot use the store")
     assert back.startswith("Recovered:")
+
+
+def test_the_last_sender_reports_once_that_the_store_has_lost_its_data(
+    desk: Desk, service: Receiver, tmp_path: Path
+) -> None:
+    with running("jobguard", tmp_path) as store, Client(store.endpoints, timeout=30) as client:
+        elected, other = (desk.sender(client=client, notify=(chat_url(service),)) for _ in range(2))
+        (node,) = store.nodes
+        for is_emptied in (False, True):
+            work(elected, other)
+            assert not service.requests
+            node.kill()
+            if is_emptied:
+                shutil.rmtree(data_dir(node))
+            node.start()
+            store.wait_healthy()
+        work(other, elected, other, elected)
+        assert titles(service) == ["The store was emptied or restored"]
+        for each in (elected, other):
+            each.close()
 
 
 def test_an_acknowledged_alarm_is_not_repeated(
