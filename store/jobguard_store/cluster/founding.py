@@ -6,7 +6,7 @@ take it for the old one, and fencing tokens would start again under the same id.
 Each empty founder keeps asking the others for their member list. If one of them has a cluster, the asker
 takes its place there, or is refused. If all are empty, the first by name draws the id, and the others learn
 it from its next answer. A majority does the same after ALL_FOUNDERS_S, unless one of them has ever seen a
-cluster at these addresses: that cluster's last copy may just be down.
+cluster at these addresses: that cluster's last copy may just be down. With initial users, it always waits.
 
 Invariant: a founder exchanges no Raft message before the cluster's id is on its disk. So even if a split
 network lets two founders draw an id, at most one of the two clusters has a majority.
@@ -62,6 +62,8 @@ async def agree_on_id(config: NodeConfig, asked_by: Collection[str]) -> int:
 
 
 def _majority_may_found(config: NodeConfig, empty: Mapping[str, Roster], waited: float) -> bool:
+    if config.initial_users:  # it would serve nobody, because turning authentication on needs all founders
+        return False
     if has_seen_a_cluster(config) or any(each.has_seen_a_cluster for each in empty.values()):
         return False
     return waited >= ALL_FOUNDERS_S and 2 * (len(empty) + 1) > len(config.initial_cluster)
