@@ -18,9 +18,11 @@ from jobguard_store.errors import NoLeader
 HOUR = 3600
 
 
-def first_round(folder: Path, error: Exception | None = None, size_bytes: int = 0) -> wire.BackupStatus:
+def first_round(
+    folder: Path, error: Exception | None = None, size_bytes: int = 0, hours: int = 1, count: int = 2
+) -> wire.BackupStatus:
     """Start the schedule of member s1 of cluster c1, and return its status after its first look."""
-    config = NodeConfig(name="s1", backup_dir=folder, backup_interval_s=HOUR, backup_count=2)
+    config = NodeConfig(name="s1", backup_dir=folder, backup_interval_s=hours * HOUR, backup_count=count)
     schedule = BackupSchedule(config, lambda: 0xC1, lambda: size_bytes)
 
     async def parts() -> AsyncGenerator[BackupPart]:
@@ -61,6 +63,16 @@ def test_a_restart_makes_no_backup_before_one_is_due(tmp_path: Path) -> None:
     recent = earlier(tmp_path, "20200101T000000Z-s1-c1", HOUR / 2)
     assert (first_round(tmp_path).age_s or 0) >= HOUR / 2
     assert list(tmp_path.iterdir()) == [recent]
+
+
+@pytest.mark.parametrize(
+    ("made", "count", "due_after_h"), [(1, 14, 1), (2, 14, 2), (4, 14, 8), (5, 14, 12), (1, 1, 12)]
+)
+def test_the_first_backups_come_sooner(tmp_path: Path, made: int, count: int, due_after_h: int) -> None:
+    for age_h, is_due in ((due_after_h - 0.5, False), (due_after_h + 0.5, True)):
+        old = {earlier(tmp_path, f"2020010{day}T000000Z-s1-c1", age_h * HOUR) for day in range(made)}
+        first_round(tmp_path, hours=12, count=count)
+        assert bool(set(tmp_path.iterdir()) - old) == is_due
 
 
 def test_backups_from_the_future_neither_postpone_nor_replace_the_next_one(tmp_path: Path) -> None:

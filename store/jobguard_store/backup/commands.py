@@ -155,6 +155,11 @@ def restore(file: Path, skip_revisions: int, **flags: Any) -> None:
         del flags["initial_advertise_peer_urls"]
     made = restoring.restore(file, NodeConfig.from_flags(**flags), skip_revisions)
     click.echo(f"{flags['data_dir']} holds a member of {described(made)}")
+    if not made.keys:
+        click.echo(
+            f"Warning: {file} has no keys. It may be a new cluster's first backup: look for another one.",
+            err=True,
+        )
     if skip_revisions == REVISIONS_SKIPPED:
         click.echo(
             "If the store was restored or recovered since this backup was made, restore again with "

@@ -26,6 +26,7 @@ from jobguard_store.storage.open_sqlite import sync_folder
 log = logging.getLogger("jobguard_store.backups")
 
 LOOK_AGAIN_S = 60.0
+FIRST_PAUSE_S = 3600
 # The folder may be on the node's own disk, where a backup is written twice before it is complete. The third
 # copy and the margin leave the store room to grow.
 COPIES_OF_ROOM = 3
@@ -90,7 +91,7 @@ class BackupSchedule:
         # A backup from the future was made while the clock was wrong, and must not postpone the next one.
         made = await asyncio.to_thread(self._ours, folder)
         self._last = max((at for at in made.values() if at <= time.time() + LOOK_AGAIN_S), default=None)
-        if self._last is not None and time.time() - self._last < self._config.backup_interval_s:
+        if self._last is not None and time.time() - self._last < self._pause_s(len(made)):
             return
         unfinished = folder / f".{self._config.name}.part"
         try:
@@ -108,6 +109,12 @@ class BackupSchedule:
                 await asyncio.to_thread(unfinished.unlink)
         self._last = time.time()
         log.info("backed up to %s", target)
+
+    def _pause_s(self, made: int) -> float:
+        """A new cluster's first backup is empty. So the pauses start short, and double up to the interval."""
+        if made >= self._config.backup_count:
+            return self._config.backup_interval_s
+        return min(self._config.backup_interval_s, FIRST_PAUSE_S << (made - 1))
 
     def _make_room(self, folder: Path, size_bytes: int) -> None:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
