@@ -131,8 +131,13 @@ def check_store(client: Client) -> Iterator[Finding]:
     else:
         yield passed("endpoints", f"{len(nodes)} of {len(nodes)} endpoints answer")
     yield from run_check("endpoints", lambda: _check_urls(client))
-    yield from run_check("quorum", lambda: _check_quorum(client))
+    about_cluster = list(run_check("quorum", lambda: _check_quorum(client)))
+    yield from about_cluster
     yield from _check_clock(client)
+    is_down = any(each.status == "fail" for each in about_cluster)
+    if is_down and (unreadable := list(run_check("jobs", lambda: _try_to_read(client)))):
+        yield from unreadable  # each further check would wait for the same timeout
+        return
     yield from run_check("beats", lambda: _check_beats(client))
     yield from run_check("schedulers", lambda: _check_other_beats(client))
     yield from run_check("entries", lambda: _check_entries(client))
@@ -140,6 +145,11 @@ def check_store(client: Client) -> Iterator[Finding]:
     yield from run_check("webhook", lambda: _check_webhook(client))
     yield from run_check("notify", lambda: _check_notify(client))
     yield from run_check("dst", lambda: _check_clock_changes(client))
+
+
+def _try_to_read(client: Client) -> Iterator[Finding]:
+    client.get(client.key(""))
+    return iter(())
 
 
 def _connection_error(node: Client) -> str:
@@ -287,7 +297,7 @@ def _check_beats(client: Client) -> Iterator[Finding]:
         yield failed(
             "beats",
             "no beat leads: nothing is planned",
-            'start beats with beat_scheduler = "jobguard"; their log says why none stands for election',
+            "start beats with JOBGUARD_ENABLED=1; if some are running, their log says why none leads",
         )
     elif not leader.standing_by:
         yield warned(

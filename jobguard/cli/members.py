@@ -80,7 +80,11 @@ def print_start_command(added: wire.Member, words: list[str]) -> None:
     pairs = [f"{flag} {shlex.quote(value)}" for flag, value in zip(flags[::2], flags[1::2], strict=True)]
     click.echo(" \\\n  ".join((" ".join(program), *pairs)))
     if any(flag.endswith("cert-file") for flag in flags):
-        click.echo("Use its own certificate files, and add the other TLS flags of the members.", err=True)
+        click.echo(
+            "Use its own certificate files, and add the other TLS flags of the members. "
+            "If it has a config folder, ignore these flags and start it as usual with --config-dir.",
+            err=True,
+        )
 
 
 @command(member, reads=False, epilog="Example: jobguard cluster member promote s4")

@@ -134,6 +134,12 @@ def test_no_other_host_joins_a_store_that_only_its_own_host_reaches(store: Store
     assert done(store, "cluster member list") == before
 
 
+def test_a_node_with_a_config_folder_needs_no_other_flags(capsys: pytest.CaptureFixture[str]) -> None:
+    added = wire.Member(ID=int64(5), peerURLs=("https://10.0.0.4:2380",))
+    print_start_command(added, membership.start_command((added,), added, "s4"))
+    assert "start it as usual with --config-dir" in capsys.readouterr().err
+
+
 def test_the_printed_command_works_in_a_shell(capsys: pytest.CaptureFixture[str]) -> None:
     added = wire.Member(ID=int64(5), peerURLs=("http://10.0.0.4:2380",))
     started = wire.Member(ID=int64(1), name="s1", peerURLs=("http://a:1", "http://b:1"))

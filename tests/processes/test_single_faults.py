@@ -165,6 +165,15 @@ def test_a_node_is_replaced_by_one_command_and_its_usual_start(three: Cluster, b
         assert client.range("k").kvs[0].value == b"precious"
 
 
+def test_restoring_a_backup_without_keys_gives_a_warning(tmp_path: Path) -> None:
+    with running("jobguard", tmp_path) as store, Client(store.endpoints, timeout=30) as client:
+        for name, is_empty in (("first", True), ("second", False)):
+            assert told(store.endpoints, f"store backup {tmp_path / name}").exit_code == 0
+            restored = told([], f"store restore {tmp_path / name} --data-dir {tmp_path / name}.data")
+            assert (restored.exit_code, "has no keys" in restored.stderr) == (0, is_empty)
+            client.put("k", "precious")
+
+
 def test_a_cluster_that_comes_back_empty_has_another_id(three: Cluster) -> None:
     before = cluster_id(three.nodes[0])
     three.stop()
@@ -195,14 +204,33 @@ def test_two_empty_nodes_are_a_new_store_and_the_third_keeps_its_data(three: Clu
     assert " 1 keys" in kept
 
 
+def test_two_empty_nodes_with_initial_users_wait_for_the_third(three: Cluster, tmp_path: Path) -> None:
+    s1, s2, s3 = three.nodes
+    assert told([], f"cluster init 127.0.0.1 --out {tmp_path / 'cluster'}").exit_code == 0
+    s1.kill()
+    lose_data(s2, s3)
+    for node in (s2, s3):
+        node.command = [*node.command, "--initial-users-file", str(tmp_path / "cluster/admin/users.json")]
+        node.start()
+    eventually(lambda: "waiting for s1" in s2.said() or "without s1" in s2.said(), 60)
+    assert "founding a new, empty cluster" not in s2.said()
+    s1.start()
+    for node in (s2, s3):
+        assert node.process is not None
+        assert node.process.wait(60) == 1
+        node.process = None
+        assert "keep the data of the others" in node.tail()
+
+
 def test_the_only_node_with_data_is_the_way_back(three: Cluster) -> None:
     s1, s2, s3 = three.nodes
     lose_data(s2, s3)
     for node in (s2, s3):
         assert "keep the data of the others, and run `jobguard store recover`" in refusal(node)
     answer = says(three.endpoints, "status", "No leader: 1 of 3", JOBGUARD_TIMEOUT="1")
-    assert "jobguard store recover --force-new-cluster" in answer.stdout
+    assert "jobguard store recover --force-new-cluster --data-dir DIR" in answer.stdout
     assert answer.exit_code == 6
+    assert told(three.endpoints, "doctor", JOBGUARD_TIMEOUT="1").stdout.count("cannot be checked") == 1
 
     s1.kill()
     for node in (s2, s3):  # their supervisor keeps starting them, and they found nothing without s1

@@ -53,6 +53,10 @@ def test_the_thread_that_asks_a_hanging_member_ends_soon(monkeypatch: pytest.Mon
         ([LEADER, FOLLOWER, FOLLOWER, member("s4", "learner", lag=0)], ["s4 has caught up"]),
         ([LEADER, FOLLOWER, FOLLOWER, member("s4", "learner", lag=7)], []),
         ([LEADER, FOLLOWER, member("s3", "follower", trouble="memberID:7 alarm:NOSPACE ")], ["make room"]),
+        (
+            [LEADER, member("s2", "follower", trouble="memberID:7 alarm:NOSPACE "), GONE],
+            ["make room", "start s3 again", "if its data is lost"],
+        ),
     ],
 )
 def test_each_problem_of_the_cluster_has_advice(members: list[Member], begins: list[str]) -> None:

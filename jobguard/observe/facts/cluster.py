@@ -30,6 +30,10 @@ State = Literal["leader", "follower", "learner", "no leader", "unreachable", "un
 _DENIED = "shows its status only to root"
 _ELSEWHERE = "another member answers at"
 _EMPTY = "is new and empty, and waits for the other founders"
+_MAKE_ROOM = (
+    "make room, because nothing is written until then: jobguard cluster make-room deletes old "
+    "history. Or free the disk, or raise --quota-backend-bytes; the alarm clears by itself"
+)
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
@@ -356,22 +360,22 @@ def advice(members: Sequence[Member], strays: Sequence[str] = ()) -> Iterator[st
             'Then choose which data to keep, as in "The store is suddenly empty" in docs/operations.md'
         )
         return
+    is_full, has_leader = has_alarm(members, "NOSPACE"), any(each.state == "leader" for each in members)
+    if is_full and has_leader:  # then only this stops the jobs
+        yield _MAKE_ROOM
     if silent := [each.name for each in members if each.state == "unreachable" and each.name]:
         yield f"start {', '.join(silent)} again, or fix the network"
     with_data = [each for each in voters if each.state != "unreachable" and _EMPTY not in each.trouble]
     if 2 * len(with_data) <= len(voters):
         yield (
             "if most of them are permanently lost, or have lost their data, keep the data of the others, and "
-            "continue from one of these: jobguard store recover --force-new-cluster"
+            "stop one of these and run on its host: jobguard store recover --force-new-cluster --data-dir DIR"
         )
     elif silent:
         yield f"if its data is lost, first run: jobguard cluster member replace {silent[0]}"
     yield from _advice_on_hosts(members)
-    if has_alarm(members, "NOSPACE"):
-        yield (
-            "make room, because nothing is written until then: jobguard cluster make-room deletes old "
-            "history. Or free the disk, or raise --quota-backend-bytes; the alarm clears by itself"
-        )
+    if is_full and not has_leader:
+        yield _MAKE_ROOM
     if has_alarm(members, "CORRUPT"):
         yield "the data of one member differs: jobguard cluster member replace, for the one in the alarm"
     for name in [name_or_id(each) for each in members if each.state == "learner" and each.lag == 0]:
