@@ -475,8 +475,12 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             return Sent.NO
         return self._send(record, job, producer)
 
+    def _refusal(self, job: Job) -> str:
+        """Return why `jobguard_allowed_tasks` forbids sending this job, or an empty string."""
+        return self._allowed.refusal(job, self._own_jobs())
+
     def _send(self, record: Open, job: Job, producer: Any) -> Sent | OwnMessage:
-        if refusal := self._allowed.refusal(job, self._own_jobs()):
+        if refusal := self._refusal(job):
             return OwnMessage(refused=refusal)
         before = self._sent_unguarded.get(record.occurrence)
         if before:

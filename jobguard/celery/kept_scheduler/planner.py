@@ -123,7 +123,7 @@ class Planner(Scheduler):
         if job.source != self._source:
             return super()._send(record, job, producer)
         is_in_store_alone = job.stored is not None and not job.stored.portable  # such as a finished one-off
-        is_untrusted = bool(self._allowed.refusal(job, self._own_jobs()))  # so its own entry is sent instead
+        is_untrusted = bool(self._refusal(job))  # so its own entry is sent instead
         if self._main.source.sends_itself or is_in_store_alone or is_untrusted:
             return self._send_in_main_thread(record, job)
         sent = super()._send(record, job, producer)

@@ -161,6 +161,7 @@ def pool_process(answer: Rejected | BaseException) -> Any:
         client=SimpleNamespace(txn=give, store_replaced_at=0.0),
         send=give,
         pid=1,
+        report_file=None,
         directory=SimpleNamespace(leave_rejected=nothing),
         incarnation="a",
         recording=nullcontext,
