@@ -16,7 +16,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo quick test bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs up bench failover isolation scale viewers rows schedules clean help
+.PHONY: demo quick test bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots up bench failover isolation scale viewers rows schedules clean help
 
 help:
 	@echo "Try it"
@@ -27,6 +27,7 @@ help:
 	@echo "Change it"
 	@echo "  make check         check formatting, lint and types"
 	@echo "  make docs          write docs/api.md from the docstrings, and build the manual as a site in build/site"
+	@echo "  make screenshots   take the pictures in docs/images from the demo"
 	@echo "  make quick         run the tests that need no Debian package and no broker, within a minute"
 	@echo "  make test          run the tests (ARGS=tests/raft for a part)"
 	@echo "  make bounds        run the tests that depend on other packages, with the lowest and the newest allowed versions,"
@@ -127,6 +128,9 @@ docs: $(READY)
 	@cp -R *.md LICENSE docs examples build/manual && cp benchmarks/RESULTS.* build/manual/benchmarks
 	@$(BIN)/mkdocs build
 	@echo "The manual is in build/site. To search it, serve it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
+
+screenshots: $(READY)
+	@$(BIN)/python -m tests.manual.screenshots
 
 up: $(READY)
 	@mkdir -p .demo
