@@ -26,15 +26,16 @@ nav:
       - docs/checkpoints.md
       - docs/alarms.md
       - docs/task-options.md
-      - docs/run.md
-      - docs/other-schedulers.md
-      - docs/applications.md
-      - docs/locks.md
-      - docs/ten-servers.md
       - docs/testing.md
       - docs/web-ui.md
       - docs/operations.md
       - docs/security.md
+      - docs/applications.md
+  - Without Celery:
+      - docs/run.md
+      - docs/other-schedulers.md
+      - docs/ten-servers.md
+      - docs/locks.md
   - Reference:
       - docs/settings.md
       - docs/policies.md
@@ -43,6 +44,7 @@ nav:
       - docs/rest.md
       - docs/etcd-api.md
       - docs/messages.md
+      - docs/limits.md
       - docs/glossary.md
       - CHANGELOG.md
   - How it works:
