@@ -47,6 +47,38 @@ def test_every_link_leads_somewhere(page: Path) -> None:
     check_links(page)
 
 
+# Words that nobody would search for, and those to use instead.
+HOME_MADE = {
+    r"mend(s|ed|ing)?": "fix",
+    r"(is|are|was|were) away": "unreachable, down",
+    r"in(to)? force": "active",
+    r"(stands?|stood) (still|back)": "is paused, steps down",
+    r"(go|goes|going|went) on": "is running, continues",
+    r"for ever": "forever",
+    r"anew": "again, from scratch",
+    r"(is|are|was|were|be) told": "is notified, gets the error",
+    r"processor time": "CPU time",
+    r"(jobs?|beats?) (is|are) well": "healthy",
+}
+NOT_YET = {"performance.md", "0064-what-a-put-costs.md", "0065-what-a-guarded-task-costs.md"}
+
+
+def test_the_manual_uses_the_words_of_the_field() -> None:
+    found = [
+        f"{page.name}: '{match[0]}' should be: {better}"
+        for page in PAGES
+        if page.name not in NOT_YET
+        for words, better in HOME_MADE.items()
+        for match in re.finditer(rf"\b{words}\b", " ".join(page.read_text().split()), re.IGNORECASE)
+    ]
+    assert found == []
+
+
+def test_the_manual_installs_nothing_from_pypi_under_our_name() -> None:
+    """jobguard is not published there, so the name would install somebody else's package, or none."""
+    assert [page.name for page in PAGES if re.search(r"pip install [\"']?jobguard", page.read_text())] == []
+
+
 def test_every_page_is_in_the_readme() -> None:
     readme = (ROOT / "README.md").read_text()
     assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []

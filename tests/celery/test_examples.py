@@ -141,6 +141,8 @@ def test_what_the_pages_show_in_python_runs(
         "jobguard": jobguard,
         "mark_sent": text("insert into sent values ('digest')"),
         "write": lambda token: written.append(token),
+        "users_after": lambda last: [SimpleNamespace(id=n) for n in (1, 2, 3) if n > (last or 0)],
+        "send": lambda user, news_since: None,
     }
     written: list[int] = []
     for page in PAGES:
@@ -164,6 +166,10 @@ def test_what_the_pages_show_in_python_runs(
         scope["test_digest"](run)
         with pytest.raises(jobguard.LockLost):
             run.check()
+    with fake_run("newsletter") as run:
+        run.given(last_checkpoint=1)
+        scope["send_newsletter"].apply().get()
+        assert run.checkpoints == [2, 3]
     with engine.begin() as tx:
         assert tx.execute(text("select count(*) from sent")).scalar() == 2
     engine.dispose()
