@@ -55,7 +55,7 @@ Status = Literal["pass", "warn", "fail"]
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of one check. `check` is a name that never changes. `fix` says what to do, if anything."""
+    """The result of one check. `check` is its stable name. `fix` says what to do, if anything."""
 
     check: str
     status: Status

@@ -28,7 +28,7 @@ class BadCursor(JobguardError):
 
 
 class Page(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
-    """A part of a list.
+    """One page of a list.
 
     `next_cursor` asks for the next page, and is null on the last one. `stale` says that no leader has
     confirmed the answer.

@@ -59,7 +59,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BadRun(msgspec.Struct, frozen=True, kw_only=True):
-    """The latest run of a job, which ended badly."""
+    """The latest run of a job, which did not succeed."""
 
     run_id: str
     job: str

@@ -10,7 +10,7 @@ from celery import Celery
 from jobguard.celery.beat.entries import configured_jobs
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.about import About
-from jobguard.jobs.policy import STORED_POLICIES, policy_of
+from jobguard.jobs.policy import policy_of
 from jobguard.operate.acknowledge import acknowledge
 from tests.alarms.desk import ANN, Desk
 from tests.harness import releases
@@ -27,7 +27,7 @@ def test_a_job_of_the_code_stores_it_next_to_its_policy() -> None:
     assert stored.about == About(
         description="Mails the digest.", owner="Platform", runbook="https://wiki.example.org/", alert_after=3
     )
-    assert tuple(stored.policy) == STORED_POLICIES == ("on_lost", "overlap", "catch_up", "start_deadline")
+    assert tuple(stored.policy) == ("on_lost", "overlap", "catch_up", "start_deadline")
 
 
 @pytest.mark.parametrize(

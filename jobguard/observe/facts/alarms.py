@@ -15,7 +15,7 @@ from jobguard.runs.records.encoding import decode_known
 class AlarmReceiver(msgspec.Struct, frozen=True, kw_only=True):
     """The webhook, or a service of `jobguard_notify`, which is named after the scheme of its URL.
 
-    `sender` is the elected process. If the receiver accepts no alarms at present, `error` says why.
+    `sender` is the elected process. If the receiver is not accepting alarms, `error` says why.
     """
 
     name: str

@@ -29,7 +29,7 @@ class ConfigRefusal(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConfigEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """A value of the live configuration, with the revision that set it, and who refuses it."""
+    """A value of the live configuration, with the revision that set it, and who rejects it."""
 
     key: str
     value: Any

@@ -40,7 +40,7 @@ Liveness = Literal["alive", "suspect", "gone", "waiting", "unknown"]
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
-    """A process that holds a lock, or waits for it, and since when it does.
+    """A process that holds a lock, or waits for it, and since when.
 
     If it waited for less than a second before it held the lock, `since` still says when the wait began.
     """
@@ -98,7 +98,7 @@ class Lock(LeaseHolder, frozen=True, kw_only=True):
 
 
 class Leader(LeaseHolder, frozen=True, kw_only=True):
-    """The leader of an election, and the candidates that stand by."""
+    """The leader of an election, and the standby candidates."""
 
     election: str
     value: str = ""

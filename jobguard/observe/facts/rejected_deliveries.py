@@ -22,7 +22,7 @@ LATEST_MAX = 2000  # records read for one answer: the last ones of at least 125 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True):
     """A delivery that a worker has rejected. Host, pid and worker are of the process that rejected it.
 
-    `holder` is the process that has the run, or has run it. It is null if none is in the way.
+    `holder` is the process that has the run, or has run it. It is null if there is none.
     """
 
     job: str

@@ -99,12 +99,12 @@ class RunProgress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """A run of a job. `verdict` says how it ended, or where it stands until then.
+    """A run of a job. `verdict` says how it ended, or its state until then.
 
     `attempts` does not count retries. `why` explains the verdict in a sentence. `host`, `pid` and `worker`
     name the process that ran it, or that rejected it if it was skipped, missed, late or expired. `sent_at` is
-    when the message of the present attempt was sent last, and is known until the run ends. `blocked_by`
-    is the id of the run that was in progress instead of a skipped one, or null if that is not known. `queue`
+    when the message of the current attempt was last sent, and is known until the run ends. `blocked_by`
+    is the id of the run that was in progress when this one was skipped, or null if that is not known. `queue`
     is where its message went. It is known for a run that has not ended or was late.
 
     Only a single run has the fields from `history` on. `arguments` are those that it was sent with, like

@@ -22,7 +22,7 @@ class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
 class Concern(msgspec.Struct, frozen=True, kw_only=True):
     """What is wrong, and with what. `headline` says it in a few words, and `text` explains it.
 
-    `job` is empty if the cause concerns several jobs, or none. `jobs` names all that it concerns. `error` is
+    `job` is empty if the cause concerns several jobs, or none. `jobs` names all affected jobs. `error` is
     what the tasks of these jobs or the verdicts of their runs say. `lock_id` releases the run that is in the
     way. If `by_hosts`, hosts start these jobs themselves, so no beat can start them again. `started_by`
     and `route` are as in JobHealth. `fix` says what to do. The `paused_` fields are set if all of its jobs

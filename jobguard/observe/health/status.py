@@ -41,10 +41,10 @@ class Trouble(Concern, frozen=True, kw_only=True):
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether all is well. `summary` says it in a sentence.
+    """The overall health. `summary` describes it in a sentence.
 
     `state` is "down" if the store accepts no writes, and "trouble" if a job or anything urgent needs
-    attention. `attention` has all that is wrong, as on the first page.
+    attention. `attention` lists every problem, as on the first page.
     """
 
     state: Literal["well", "trouble", "down"]

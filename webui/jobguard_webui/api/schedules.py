@@ -98,7 +98,7 @@ class Backfill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Backfilled(msgspec.Struct, frozen=True, kw_only=True):
-    """The nominal times of the new runs."""
+    """The planned times of the new runs."""
 
     job: str
     planned: list[datetime]
