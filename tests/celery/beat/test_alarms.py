@@ -1,6 +1,9 @@
 """Real beats send alarms, also if the receiver was down, or if the beat that sent them died meanwhile."""
 
 import signal
+from datetime import UTC, datetime
+
+from msgspec.structs import replace
 
 from jobguard import Client
 from jobguard.runs.records.run import Verdict
@@ -33,7 +36,8 @@ def test_an_event_survives_the_leader_while_its_receiver_is_away(bench: Bench) -
             until(lambda: successor.leads, "the other beat leads")
             with service.listening():
                 until(lambda: service.requests, "the event")
-                ended(client, done("digest", 10))
+                # Only a run that succeeded after the alarm is a recovery.
+                ended(client, replace(done("digest", 10), finished=datetime.now(UTC)))
                 until(lambda: told(service.requests[-1])[1] == "recovered", "the recovery")
             events = dict.fromkeys((each.headers["webhook-id"], told(each)) for each in service.requests)
             assert [event for _, event in events] == [("digest", "failed"), ("digest", "recovered")]
