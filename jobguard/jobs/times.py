@@ -11,6 +11,7 @@ from calendar import monthrange
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta, tzinfo
+from functools import lru_cache
 from itertools import islice, takewhile
 from typing import TypeVar
 
@@ -25,6 +26,7 @@ _MICROSECOND = timedelta(microseconds=1)
 _LEAP_YEAR = 2024
 _DST_SHIFT_MAX = timedelta(hours=3)
 _KEEP = 60  # so many missed runs get a record each, and all before them share one
+_SHARED = 2048  # results that are kept, because thousands of jobs have the same few schedules
 _EACH, _EITHER = "each-", "+either-day"  # in the last word of a cron's fingerprint
 _BY_POSITION = re.compile(r"LW?|[0-6](L|#[1-5])")  # a day that is named by its position in the month
 
@@ -268,7 +270,17 @@ def next_look(times: Times, cursor: datetime) -> datetime | None:
 
     For a schedule that can only be asked whether it is due, the result may be the time to ask again.
     """
-    return times.look(cursor) if isinstance(times, Polled) else next(times.after(cursor), None)
+    return times.look(cursor) if isinstance(times, Polled) else _first_after(times, cursor)
+
+
+@lru_cache(maxsize=_SHARED)
+def _first_after(times: Every | FromMidnight | Cron | At, moment: datetime) -> datetime | None:
+    return next(times.after(moment), None)
+
+
+@lru_cache(maxsize=_SHARED)
+def _between(times: Every | FromMidnight | Cron | At, start: datetime, end: datetime) -> tuple[datetime, ...]:
+    return tuple(takewhile(lambda each: each <= end, times.after(start)))
 
 
 def cron(fields: str, zone: str = "UTC", dst: str = "once", *, either_day: bool = False) -> Cron:
@@ -319,6 +331,7 @@ def a_date_exists(days: Collection[int], months: Collection[int]) -> bool:
     return any(day <= monthrange(_LEAP_YEAR, month)[1] for month in months for day in days)
 
 
+@lru_cache(maxsize=_SHARED)
 def times_of(fingerprint: str) -> Times:
     """Return the times at which a job is due, from the `fingerprint` that the store keeps of its schedule.
 
@@ -360,6 +373,7 @@ def _days(field: str, whole: range) -> frozenset[int | str]:
     return frozenset(each if _BY_POSITION.fullmatch(str(each)) else int(each) for each in days)
 
 
+@lru_cache(maxsize=_SHARED)
 def _field(values: frozenset[int | str], whole: range) -> str:
     in_order = sorted(values, key=lambda each: (isinstance(each, str), each))
     return "*" if values >= frozenset(whole) else ",".join(map(str, in_order))
@@ -462,7 +476,7 @@ def _newest(times: Times, cursor: datetime, now: datetime, want: int) -> tuple[l
     step = timedelta(minutes=1)  # grows, so the search is fast even if the cursor is years ago
     while True:
         start = max(cursor, now - step)
-        found = list(takewhile(lambda each: each <= now, times.after(start)))
+        found = list(_between(times, start, now))
         if start == cursor or len(found) > want:
             return found, start == cursor
         step *= 4
@@ -472,7 +486,7 @@ def period_after(times: Times, nominal: datetime) -> timedelta:
     times = replace(times, window=ALWAYS)  # the last run before an end date has the period of all others
     if isinstance(times, Polled):
         return times.period(nominal) or timedelta.max
-    following = next(times.after(nominal), None)
+    following = _first_after(times, nominal)
     return following - nominal if following else timedelta.max
 
 
