@@ -72,7 +72,8 @@ logger = get_logger("jobguard.beat")
 
 _FOLLOW_S = 0.5
 _STALE_S = 0.2
-_UPKEEP_S = 0.5
+_UPKEEP_S, _UPKEEP_S_MAX = 0.5, 5.0
+_OPEN_RUNS_PER_S = 250
 _IDLE_S = 1.0
 _TROUBLE_S = 0.5
 _AWAY_S = 1.0
@@ -363,7 +364,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         upcoming = term.leader.plan_due()
         if time.monotonic() >= term.upkeep_at:
             term.upkeep.round(store_was_away=self._store_was_away())
-            term.upkeep_at = time.monotonic() + (_UPKEEP_S if term.upkeep.open_runs else _IDLE_S)
+            term.upkeep_at = time.monotonic() + _upkeep_pause_s(len(term.upkeep.open_runs))
             for name, duty in term.duties.items():
                 with isolated(name):
                     duty()
@@ -588,6 +589,11 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         elif self._trouble and not trouble:
             logger.info("jobguard: the store is reachable again")
         self._trouble = trouble
+
+
+def _upkeep_pause_s(open_runs: int) -> float:
+    """A round reads all open runs. After a large burst, frequent rounds would slow the workers down."""
+    return min(max(_UPKEEP_S, open_runs / _OPEN_RUNS_PER_S), _UPKEEP_S_MAX) if open_runs else _IDLE_S
 
 
 def _copied(options: dict[str, Any]) -> dict[str, Any]:

@@ -45,15 +45,22 @@ class HistoryTrimmer:
     _calls_from: bytes = b""
     _checkpoints_from: bytes = b""
     _next: float = 0.0
+    _others_next: float = 0.0
 
     def round(self) -> None:
         if time.monotonic() >= self._next:
             self._next = time.monotonic() + min(_ROUND_S, _ALL_S / max(len(self.leader.jobs), 1))
-            self.trim()
+            self._trim_verdicts()
+        if time.monotonic() >= self._others_next:
+            self._others_next = time.monotonic() + _ROUND_S
+            self._trim_others()
 
     def trim(self) -> None:
         """Delete the oldest verdicts of one job, and other old records. The next call takes another job."""
         self._trim_verdicts()
+        self._trim_others()
+
+    def _trim_others(self) -> None:
         self._trim_audit()
         self._trim_completed_calls()
         self._trim_checkpoints()
@@ -100,7 +107,7 @@ class HistoryTrimmer:
         if gone:
             leader.send(history_transactions.forget(leader.fence, gone))
         if len(gone) == _STEP:
-            self._next = 0.0
+            self._others_next = 0.0
 
     def _trim_checkpoints(self) -> None:
         """Delete the checkpoints of runs whose verdicts were trimmed, by this beat or by an older one."""
