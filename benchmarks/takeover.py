@@ -27,9 +27,7 @@ def takeover(session: Session) -> None:
     with ValkeyServer(port=port, data_dir=session.new_folder()), Redis.from_url(url) as broker:
         jobguard(session, url, broker)
         if find_spec("redbeat") is None:
-            session.say(
-                "redbeat is left out: `make bench` installs it, as does pip install 'jobguard[bench]'"
-            )
+            session.say("redbeat is left out: `make bench` installs it")
         else:
             redbeat(session, url)
 

@@ -49,9 +49,9 @@ def test_entries_stay_for_a_peer_that_catches_up_within_limits() -> None:
 def test_large_entries_are_forgotten_sooner() -> None:
     heavy = LogTrimming(1000, 0, [])
     size = 1 << 20
-    one_by_one(heavy, 1, 60, size)
-    assert heavy.take(60, ALL) is None
-    one_by_one(heavy, 61, 70, size)
+    one_by_one(heavy, 1, 30, size)
+    assert heavy.take(30, ALL) is None
+    one_by_one(heavy, 31, 70, size)
     kept = compaction_and_quota.LOG_WEIGHT_KEPT // (size + compaction_and_quota.ENTRY_WEIGHT)
     assert heavy.take(70, ALL) == 70 - kept - 1
 

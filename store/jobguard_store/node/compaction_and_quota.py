@@ -38,8 +38,8 @@ CROWDED_AT, FAST_WRITES, CROWDED_S_MAX = 0.5, 8 << 20, 60.0
 # In bytes, about: what an entry's own objects take besides its data.
 ENTRY_WEIGHT = 200
 # The log is held in memory. Above LOG_WEIGHT_MAX it is trimmed to LOG_WEIGHT_KEPT, even if few entries stay.
-LOG_WEIGHT_MAX = 64 << 20
-LOG_WEIGHT_KEPT = 32 << 20
+LOG_WEIGHT_MAX = 32 << 20
+LOG_WEIGHT_KEPT = 16 << 20
 # For a peer that is catching up, it may be longer. Otherwise the peer would need one snapshot after another.
 LOG_WEIGHT_FOR_PEERS_MAX = 128 << 20
 

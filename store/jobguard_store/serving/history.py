@@ -38,7 +38,7 @@ READERS = 2
 
 # In bytes, about. RECENT_WEIGHT is enough for every watch that a broken connection interrupts.
 EVENT_WEIGHT = 200
-RECENT_WEIGHT = 32 << 20
+RECENT_WEIGHT = 8 << 20
 
 
 @dataclass(frozen=True, slots=True)

@@ -169,7 +169,7 @@ def _prepare_writer(dbapi: sqlite3.Connection, path: Path) -> None:
     dbapi.execute(f"PRAGMA journal_size_limit = {WAL_KEPT}")
     # For index_by_key, since a temporary file would need a journal.
     dbapi.execute("PRAGMA temp_store = MEMORY")
-    dbapi.execute("PRAGMA cache_size = -65536")  # 64 MiB, because keys come in any order
+    dbapi.execute("PRAGMA cache_size = -16384")  # 16 MiB, because keys come in any order
 
 
 def reader_engine(path: Path) -> Engine:
