@@ -100,6 +100,7 @@ def mark_published(
         published_at=at,
         expires=seen.record.expires or expires,
         queue=queue,
+        send_error="",
     )
     return note(keys, fence, seen, noted)
 

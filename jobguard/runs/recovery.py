@@ -36,6 +36,7 @@ DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last mo
 LEASE_EXPIRED = "its lease expired, so its worker died or was cut off"
 NO_WORKER = "no worker started it before its start_deadline"
 NOT_PUBLISHED = "it could not be published"
+SEND_FAILED = "; sending failed with "
 _LOOK_AGAIN = timedelta(seconds=5)
 _RERUN_S = (0, 10, 60, 300, 600)  # the pause before each rerun
 RERUNS = 3  # of a resumable run that makes no progress, if `on_lost` names no number
@@ -175,8 +176,9 @@ def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: da
 
 def _late(record: Open, workers: Workers) -> Step:
     if record.published == 0 and not record.unguarded:
-        turn = "its turn did not come" if record.overlap == "wait" else NOT_PUBLISHED
-        return End(Verdict.LATE, f"{turn} before its start_deadline")
+        waited = record.overlap == "wait" and not record.send_error
+        turn = "its turn did not come" if waited else NOT_PUBLISHED
+        return End(Verdict.LATE, with_send_error(f"{turn} before its start_deadline", record))
     return _unstarted(record, workers, Verdict.LATE, NO_WORKER)
 
 
@@ -196,12 +198,12 @@ def _unstarted_for_long(record: Open, workers: Workers) -> Step:
 
 def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) -> Step:
     if record.unguarded or workers is Workers.MIXED:
-        return End(Verdict.UNCLAIMED, "no guarded worker claimed it; an unguarded one may have run it")
-    if workers is Workers.UNKNOWN:
+        verdict, reason = Verdict.UNCLAIMED, "no guarded worker claimed it; an unguarded one may have run it"
+    elif workers is Workers.UNKNOWN:
         return AskWorkers()
-    if workers is Workers.NONE:
-        return End(verdict, f"{reason}, as far as is known, because none answers")
-    return End(verdict, reason)
+    elif workers is Workers.NONE:
+        reason += ", as far as is known, because none answers"
+    return End(verdict, with_send_error(reason, record))
 
 
 def _resend(record: Open, workers: Workers, now: datetime, pace: Pace) -> Step:
@@ -232,9 +234,14 @@ def _resend(record: Open, workers: Workers, now: datetime, pace: Pace) -> Step:
     if workers is Workers.GUARDED or (workers is Workers.PERHAPS and now >= sent + pace.perhaps_held):
         if expired:
             # A worker would drop the next message too, and an open run may block its job for a day.
-            return End(Verdict.EXPIRED, "its message expired before a worker started it")
+            reason = "its message expired before a worker started it"
+            return End(Verdict.EXPIRED, with_send_error(reason, record))
         return Publish(first=False)
     return Wait(now + _LOOK_AGAIN)
+
+
+def with_send_error(text: str, record: Open) -> str:
+    return f"{text}{SEND_FAILED}{record.send_error}" if record.send_error else text
 
 
 def attempt_text(record: Open) -> str:

@@ -178,10 +178,12 @@ def next_attempt(record: Open, *, lost: int, not_before: datetime) -> Open:
         own_call=False,
         expires=record.expiry_lasting(not_before + RERUN_PATIENCE),
         task_id="",
+        send_error="",
     )
 
 
 def next_retry(record: Open, r: int, *, due: datetime, own_call: bool) -> Open:
+    record = msgspec.structs.replace(record, send_error="")  # the message has arrived after all
     return msgspec.structs.replace(
         record, r=r, retry_at=due, not_before=None, unguarded="", own_call=own_call or record.own_call
     )

@@ -129,6 +129,7 @@ class Leader:
     # again.
     sent_offline: Mapping[str, Collection[datetime]] = field(default_factory=dict)
     queues: Mapping[str, str] = field(default_factory=dict)  # by job, where its last message went
+    errors: Mapping[str, str] = field(default_factory=dict)  # by job, why its last message failed
     nonce: str = field(default_factory=lambda: secrets.token_hex(8))
     _agenda: _Agenda = field(default_factory=_Agenda)
     _attempted: set[MessageKey] = field(default_factory=set)  # messages that may be out
@@ -429,6 +430,8 @@ class Leader:
             self._attempted.add(message)
         if sent in (Sent.MAYBE, Sent.UNANSWERED):
             self._paused[message] = self.clock() + AFTER_FAILURE
+        if sent is Sent.MAYBE:
+            self._note_error(planned)
         if not isinstance(sent, OwnMessage):
             return planned if sent is Sent.YES else None
         if sent.refused:
@@ -440,6 +443,13 @@ class Leader:
         return Seen(
             msgspec.structs.replace(record, own_call=True, task_id=sent.task_id), planned.mod_revision
         )
+
+    def _note_error(self, planned: Seen[Open]) -> None:
+        """Store why a run's message has failed, so that operators need not search the log."""
+        error = self.errors.get(planned.record.job, "")
+        if error != planned.record.send_error and not planned.record.published:
+            noted = msgspec.structs.replace(planned.record, send_error=error)
+            self.send(beat_transactions.note(self.keys, self.fence, planned, noted))
 
     def _end(self, planned: Seen[Open], verdict: Verdict, *, reason: str, error: str = "") -> None:
         done = planned.record.ended(

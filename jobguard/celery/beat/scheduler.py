@@ -61,6 +61,7 @@ from jobguard.host.beat_pulse import Pulse
 from jobguard.host.boot_clock import boottime
 from jobguard.operate.audited import store_time
 from jobguard.runs.keys import Keys, Occurrence, task_id
+from jobguard.runs.masking import error_text
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CLEAN_UP, CODE
@@ -85,6 +86,7 @@ wait forever."""
 _EXIT_S = 3.0
 """A beat that was closed has ended within this time, unless its SystemExit was swallowed."""
 _REMEMBERED_MAX = 10_000
+_ERROR_MAX = 300
 
 
 @dataclass
@@ -145,6 +147,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._offline: OfflineSender | None = None
         self._sent_offline: dict[str, set[datetime]] = {}
         self._sent_queues = SentQueues()
+        self._send_errors: dict[str, str] = {}
         self._dispatch: _Dispatch | None = None
         # Runs that had unguarded messages, with `_Dispatch.broadcast`. The store may not know of them.
         self._sent_unguarded: dict[Occurrence, str] = {}
@@ -291,7 +294,9 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             source=self._source,
         )
         clock = self._ensure_campaign().clock
-        leader = Leader(definitions, self._publish, clock, self._sent_offline, self._sent_queues.by_job)
+        leader = Leader(
+            definitions, self._publish, clock, self._sent_offline, self._sent_queues.by_job, self._send_errors
+        )
         self._fleet = self._fleet or Fleet(self.app, client, self._keys)
         self._fleet.begin_term(fence)
         age = timedelta(days=settings.history_days)
@@ -465,6 +470,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
 
     def _publish(self, record: Open, job: Job) -> Sent | OwnMessage:
         """Publish a run's message as Celery's own beat would, and return what became of it."""
+        self._send_errors.pop(record.job, None)
         if record.eta is None:  # an operator started it, and the store does not have the message's options
             record = msgspec.structs.replace(record, eta=job.timing.start(record.nominal))
         try:
@@ -542,12 +548,14 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             ):
                 result = super().apply_async(entry, producer=producer, advance=False, **kwargs)
         except Exception as error:
-            dispatch.sent = self._after_failure(error)
+            dispatch.sent = self._after_failure(dispatch.record.job, error)
             raise
         dispatch.sent, dispatch.broadcast = Sent.YES, reasons[0] if reasons else ""
         return result
 
-    def _after_failure(self, error: Exception) -> Sent:
+    def _after_failure(self, job: str, error: Exception) -> Sent:
+        wrapped = error.__context__ if isinstance(error, celery.beat.SchedulingError) else None
+        self._send_errors[job] = error_text(wrapped or error)[:_ERROR_MAX]
         return Sent.UNANSWERED if _is_unanswered(error, self.connection.connection_errors) else Sent.MAYBE
 
     def _options(self, record: Open, options: dict[str, Any], *, is_run: bool = True) -> dict[str, Any]:

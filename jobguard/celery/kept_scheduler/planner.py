@@ -145,7 +145,7 @@ class Planner(Scheduler):
             return sending.result()
         except Exception as error:  # noqa: BLE001 - the scheduler may raise anything
             logger.error("jobguard: %s could not send %s: %s", self._source, job.name, error)
-            return self._after_failure(error)
+            return self._after_failure(job.name, error)
 
     def _send_through_scheduler(self, record: Open, job: Job, counter: RunCounter) -> Sent | OwnMessage:
         source = self._main.source

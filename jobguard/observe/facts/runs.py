@@ -35,6 +35,7 @@ from jobguard.runs.masking import masked
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
 from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.run import FINE, NOT_STARTED, Active, Attempt, Checkpoint, Done, Open, Verdict
+from jobguard.runs.recovery import with_send_error
 from jobguard.runs.state import Phase, RunState, states_of
 from jobguard.runs.transaction_parts import TOGETHER
 
@@ -408,12 +409,13 @@ def standing(record: Open, phase: Phase, holder: Active | None) -> str:
     if phase is Phase.RETRYING and record.retry_at:
         return f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
     if record.unguarded:
-        return f"No guarded worker has claimed {attempt}; {record.unguarded} may have run it."
+        unclaimed = f"No guarded worker has claimed {attempt}; {record.unguarded} may have run it"
+        return f"{with_send_error(unclaimed, record)}."
     if record.published:
         return f"Published as {attempt} and not yet started by any worker."
     again = f" after {record.lost} lost" if record.lost else ""
-    next_step = "the leading beat publishes it, and keeps trying until the run is late."
-    return f"Planned as {attempt}{again}; {next_step}"
+    next_step = "the leading beat publishes it, and keeps trying until the run is late"
+    return f"Planned as {attempt}{again}; {with_send_error(next_step, record)}."
 
 
 # --- ended --------------------------------------------------------------------------------------

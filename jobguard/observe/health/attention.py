@@ -22,7 +22,7 @@ from jobguard.observe.health.same_error import essence
 from jobguard.observe.health.store import store_concerns
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import CLEAN_UP
-from jobguard.runs.recovery import NOT_PUBLISHED
+from jobguard.runs.recovery import NOT_PUBLISHED, SEND_FAILED
 
 BEATS, SCHEDULE = "The beats", "The schedule"
 _NAME_MAX = 60
@@ -234,10 +234,10 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
         return "not started", *_in_the_way(job.route)
     if job.state == "hanging":
         return job.state, job.job
+    if job.state == "not published" or (job.state == Verdict.LATE and job.error.startswith(NOT_PUBLISHED)):
+        return "not published", essence(job.why.partition(SEND_FAILED)[2])
     if job.state in (*LATE, "slower"):
         return (job.state,)
-    if job.state == Verdict.LATE and job.error.startswith(NOT_PUBLISHED):
-        return ("not published",)
     error = job.error or job.why
     if job.state == Verdict.LOST:
         error = error.partition(" was lost")[2].partition(": ")[2] or error  # without the process that had it

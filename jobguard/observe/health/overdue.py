@@ -21,7 +21,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceJob
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
-from jobguard.runs.recovery import attempt_text
+from jobguard.runs.recovery import attempt_text, with_send_error
 from jobguard.runs.state import states_of
 
 PATIENCE = timedelta(seconds=30)
@@ -176,9 +176,8 @@ class Lateness:
             queue = f" to queue {record.queue!r}" if record.queue else ""
             return "not started", f"published {times + queue}, and no worker has started it"
         schedule = self.schedules.records.get(record.job)
-        if schedule and schedule.is_from_scheduler:
-            return "not published", f"the leading beat has not sent it through {schedule.source}"
-        return "not published", "the leading beat has not sent it"
+        through = f" through {schedule.source}" if schedule and schedule.is_from_scheduler else ""
+        return "not published", with_send_error(f"the leading beat has not sent it{through}", record)
 
 
 def _could_start(record: Open) -> datetime:

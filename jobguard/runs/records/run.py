@@ -40,6 +40,7 @@ class Open(Record, frozen=True, kw_only=True):
     task_id: str = ""  # of attempt n, if the project's own scheduler has chosen it
     queue: str = ""  # to which its message went, if that is known
     requested_at: datetime | None = None  # when an operator asked for it, which may be long after `nominal`
+    send_error: str = ""  # why the beat could not build or publish the message of attempt n, masked
 
     @property
     def occurrence(self) -> Occurrence:
