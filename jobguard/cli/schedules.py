@@ -26,7 +26,7 @@ from jobguard.jobs.preview import Fire
 from jobguard.jobs.time_zones import zone_name
 from jobguard.operate.definition import Definition
 from jobguard.operate.import_schedules import Move, import_schedules
-from jobguard.operate.schedules import with_masks
+from jobguard.operate.schedules import sent_back, with_masks
 from jobguard.settings import Settings
 
 
@@ -83,7 +83,9 @@ def add(call: Invocation, job: str, definition: Callable[[Definition], Definitio
 )
 def change(call: Invocation, job: str, definition: Callable[[Definition], Definition], reason: str) -> None:
     """Change a schedule that was created at run time. Options that you leave out keep their values."""
-    schedule = operations.change(call.client, job, definition, actor=by_cli(reason))
+    schedule = operations.change(
+        call.client, job, lambda before: sent_back(definition(before), before), actor=by_cli(reason)
+    )
     _answer_with_schedule(call, schedule)
 
 

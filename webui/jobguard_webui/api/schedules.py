@@ -1,6 +1,7 @@
 """`/schedules`, `/schedule-changes` and `/late`: the jobs, what was changed, and overdue runs."""
 
 from datetime import UTC, datetime
+from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -11,7 +12,7 @@ from jobguard import observe, schedules
 from jobguard.jobs.preview import Fire
 from jobguard.operate.definition import Definition
 from jobguard.operate.requests_once import KeyReused
-from jobguard.operate.schedules import with_masks
+from jobguard.operate.schedules import sent_back, with_masks
 from jobguard_webui.api.endpoint import (
     Cursor,
     Id,
@@ -135,9 +136,11 @@ def show(id: Id) -> observe.Schedule:
 def change(id: Id, revision: Revision, wanted: ChangedSchedule) -> observe.Schedule:
     """Replace a schedule that was created at run time. `If-Match` names the revision that you saw.
 
-    Secrets are masked when you read them. A mask that you send back leaves the secret as it is.
+    Secrets are masked when you read them. A mask that you send back leaves the secret as it is. A whole
+    `policy` that you send back keeps `spread` and `fail_chosen`. To forbid all reruns, set its `on_lost` to
+    `{"rerun": 0}`.
     """
-    job, definition = observe.job_of(id), wanted.definition()
+    job, definition = observe.job_of(id), partial(sent_back, wanted.definition())
     return schedules.change(store().client, job, definition, actor=by_api(wanted.reason), revision=revision)
 
 
