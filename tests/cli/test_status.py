@@ -11,7 +11,7 @@ from jobguard import Client, observe, schedules
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
 from jobguard_webui import create_app
-from tests.harness.sample_records import NOT_SOON, done, ended
+from tests.harness.sample_records import NOT_SOON, done, ended, worker
 
 Run = Callable[..., Result]
 
@@ -25,6 +25,7 @@ def beats(client: Client) -> int:
     for host in ("h1", "h2"):
         value = f'{{"host":"{host}","pid":1,"since":"2026-11-24T02:00:00Z"}}'
         client.put(client.key("elections", "beat", f"{lease:x}", host), value, lease)
+    worker(client, "prefork", lease=lease)
     return lease
 
 

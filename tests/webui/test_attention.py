@@ -16,7 +16,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Done, Open, Verdict
 from jobguard.runs.records.schedule import StoredSchedule, Unsent
-from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of
+from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of, worker
 
 ANN = Actor(by="ann", via="test", reason="asked for")
 YEARLY = schedules.Definition(task="t", cron=NOT_SOON)
@@ -31,6 +31,7 @@ def beats(client: Client, *hosts: str) -> None:
     for host in hosts:
         value = f'{{"host":"{host}","pid":1,"since":"2026-11-24T02:00:00Z"}}'
         client.put(client.key("elections", "beat", f"{lease:x}", host), value, lease)
+    worker(client, "prefork", lease=lease)
 
 
 def test_a_job_needs_attention_until_a_run_succeeds(client: Client) -> None:
@@ -72,6 +73,7 @@ def test_without_a_leading_beat_late_jobs_are_no_concerns_of_their_own(client: C
     assert schedule
     since = msgspec.structs.replace(decode(schedule.value, StoredSchedule), since=NOW - timedelta(hours=1))
     put(client, keys.schedule("frequent"), since)
+    worker(client, "prefork", lease=0)
     (concern,) = observe.overview(client).attention
     assert (concern.subject, concern.jobs) == ("The beats", ["frequent"])
     assert concern.text == "Scheduled runs wait until a beat starts. 1 job is due."

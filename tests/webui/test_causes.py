@@ -17,7 +17,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import BROADCAST, Active, Open, Verdict
 from jobguard.runs.records.schedule import Unsent
 from jobguard.runs.records.worker import Worker, task_digests
-from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED
+from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED, with_send_error
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, put
 
 ANN = Actor(by="ann", via="test", reason="asked for")
@@ -122,7 +122,7 @@ def worker(client: Client, name: str, queues: tuple[str, ...] | None, *tasks: st
 
 
 def trouble(client: Client) -> observe.Trouble:
-    (found,) = observe.status(client).attention
+    (found,) = (each for each in observe.status(client).attention if each.needs_attention)
     return found
 
 
@@ -130,6 +130,7 @@ def trouble(client: Client) -> observe.Trouble:
 def test_status_says_why_no_worker_starts_a_run(client: Client) -> None:
     waits(client)
     assert trouble(client).text.endswith("No worker with jobguard is connected to consume queue 'reports'.")
+    assert len(observe.status(client).attention) == 1, "no second concern says the same"
     worker(client, "w1", ("celery",), "t")
     assert trouble(client).text.endswith("No worker consumes queue 'reports'.")
     assert "-Q reports" in trouble(client).fix
@@ -204,3 +205,19 @@ def test_a_concern_says_who_paused_its_job(client: Client) -> None:
     ended(client, done("digest", 60, Verdict.FAILED))
     schedules.pause(client, "digest", actor=ANN)
     assert (trouble(client).paused_by, trouble(client).paused_why) == ("ann", "asked for")
+
+
+@pytest.mark.usefixtures("led")
+def test_runs_that_cannot_be_sent_have_one_cause_for_each_error(client: Client) -> None:
+    worker(client, "w1", ("celery",), "t")
+    schedules.add(client, "other", schedules.Definition(task="t", cron=NOT_SOON), actor=ANN)
+    record = waits(client, published=0, published_at=None, send_error="TypeError: no such argument")
+    waits(client, job="other", published=0, published_at=None, send_error="QueueNotFound: 'tools'")
+    before = {each.job: each for each in observe.status(client).attention}
+    assert "sending failed with TypeError: no such argument" in before["digest"].text
+    assert "sending failed with QueueNotFound: 'tools'" in before["other"].text
+    client.delete(Keys(client.namespace).open(record.occurrence))
+    reason = with_send_error(NOT_PUBLISHED, record)
+    ended(client, record.ended(Verdict.LATE, reason=reason, finished=NOW, nonce="n"))
+    after = {each.job: each for each in observe.status(client).attention}
+    assert (after["digest"].state, after["digest"].cause) == ("late", before["digest"].cause)

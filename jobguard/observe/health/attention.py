@@ -58,6 +58,8 @@ def attention(
     others: Iterable[OtherBeat] = (),
     schedulers: Schedulers | None = None,
     unreadable: Sequence[str] = (),
+    *,
+    has_workers: bool = True,
 ) -> list[Concern]:
     """Return what is wrong: first with the store, then what is urgent, then what can wait.
 
@@ -70,9 +72,10 @@ def attention(
     held_up = [each for each in jobs if each.state == blocked]
     rest = [each for each in jobs if each.troubled and each.state != blocked]
     beats = _beats(leaders, held_up) if led or need_beat(jobs) else ()
+    workers = () if has_workers else _no_workers(jobs)
     found = map(
         _identified,
-        (*beats, *_others(others), *_schedulers(sources, jobs, held_up), *_unreadable(unreadable)),
+        (*beats, *workers, *_others(others), *_schedulers(sources, jobs, held_up), *_unreadable(unreadable)),
     )
     return [*map(_identified, store_concerns(cluster)), *sorted((*found, *_jobs(rest)), key=_order)]
 
@@ -114,6 +117,21 @@ def _beats(leaders: Sequence[Leader], unplanned: Sequence[JobHealth]) -> Iterato
     elif not beat.standing_by:
         text = f"The beat on {beat.where} has no standby. Start a second beat on another host."
         yield Concern(urgent=False, subject=BEATS, state="alone", headline="Only one beat runs", text=text)
+
+
+def _no_workers(jobs: Sequence[JobHealth]) -> Iterator[Concern]:
+    """Warn before a run is late. Once one is, its own concern says that no worker is connected."""
+    needed = any(not (each.by_hosts or each.paused or each.job == CLEAN_UP) for each in jobs)
+    if needed and not any(each.route for each in jobs):
+        yield Concern(
+            urgent=False,
+            subject="The workers",
+            state="no worker",
+            headline="No worker is connected",
+            text="No worker with jobguard is connected. A Celery job that becomes due waits for one, unless "
+            "a worker without jobguard runs it unguarded.",
+            fix="start a worker with jobguard; if one is running, check that it can reach the store",
+        )
 
 
 def _others(others: Iterable[OtherBeat]) -> Iterator[Concern]:

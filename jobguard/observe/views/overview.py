@@ -127,6 +127,7 @@ class FirstPage:
             other_beats(client, stale=stale),
             schedulers(client, stale=stale),
             self._health.unreadable,
+            has_workers=snapshot.counts[-1] > 0,
         )
         concerns = with_acknowledgements(client, concerns, health, stale=stale)
         due = {each.job: each.due_next for each in health if each.troubled}

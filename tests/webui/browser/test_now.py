@@ -83,7 +83,7 @@ def test_it_fits_and_is_accessible_with_any_names(client: Client, tab: Page, the
     for width in (390, 820, 1024, 1440):
         tab.set_viewport_size({"width": width, "height": 900})
         tab.goto("/")
-        expect(tab.get_by_role("article")).to_have_count(4)
+        expect(tab.get_by_role("article")).to_have_count(5)  # one is about the missing worker
         assert overflow(tab) == [], width
         assert violations(tab) == [], width
         tab.get_by_role("link", name="Run all 13 again…").click()
