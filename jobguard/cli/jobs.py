@@ -1,5 +1,6 @@
 """`jobguard jobs`: list jobs with their state and last run, or show one job."""
 
+import re
 from shlex import quote
 
 import click
@@ -12,9 +13,10 @@ from jobguard.observe.health.job_health import JobHealth, job_health
 from jobguard.runs.keys import stamp
 
 _LAST_RUNS = 5
+_LONG = re.compile(r"(?<![\d.])(\d{4,}) s\b")
 _SHIFTED = " s later"
 _SHIFT_EXPLAINED = (
-    "'N s later' shifts an interval against the clock: 'every 60 s, 2 s later' is due at second 2 of each "
+    "'… later' shifts an interval against the clock: 'every 60 s, 2 s later' is due at second 2 of each "
     "minute. An interval from another scheduler keeps its old rhythm this way."
 )
 
@@ -49,7 +51,7 @@ def _print_jobs(page: observe.Page[observe.Schedule], health: dict[str, JobHealt
     rows = [
         (
             *(each.job, _state(health[each.job]), _last_run(health[each.job])),
-            *(_due_next(each), each.text, each.task, _origin(each), pause_text(each)),
+            *(_due_next(each), _times(each), each.task, _origin(each), pause_text(each)),
         )
         for each in page.items
         if each.job in health  # or it was removed between the two readings
@@ -71,7 +73,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
         "runbook": schedule.runbook,
         "alert after": f"{schedule.alert_after} bad runs" if schedule.alert_after > 1 else "",
         "task": schedule.task,
-        "times": schedule.text,
+        "times": _times(schedule),
         "due next": _due_next(schedule),
         "from": _origin(schedule),
         "policy": _policy(schedule),
@@ -108,6 +110,17 @@ def _policy(schedule: observe.Schedule) -> str:
         f"{name}={value}{' unless resumable' if value is Unchosen.FAIL else ''}"
         for name, value in policy.items()
     )
+
+
+def _times(schedule: observe.Schedule) -> str:
+    """Return the job's times, with long intervals in larger units: "every 30 d, 1 h 30 min later"."""
+
+    def in_units(found: re.Match[str]) -> str:
+        whole = int(found[1])
+        counts = {"d": whole // 86400, "h": whole // 3600 % 24, "min": whole // 60 % 60, "s": whole % 60}
+        return " ".join(f"{count} {unit}" for unit, count in counts.items() if count)
+
+    return _LONG.sub(in_units, schedule.text) if schedule.text.startswith("every ") else schedule.text
 
 
 def _due_next(schedule: observe.Schedule) -> str:

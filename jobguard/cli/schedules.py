@@ -24,6 +24,7 @@ from jobguard.cli.jobs import jobs, pause_text
 from jobguard.cli.schedule_options import definition_command, read_end, read_moment
 from jobguard.jobs.preview import Fire
 from jobguard.jobs.time_zones import zone_name
+from jobguard.observe.facts.routes import is_unknown
 from jobguard.operate.definition import Definition
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks
@@ -100,9 +101,10 @@ def _answer_with_schedule(call: Invocation, schedule: observe.Schedule) -> None:
     if schedule.ended:
         text = f"{schedule.job} has ended: no run is due before its end date {utc(schedule.until)}."
     call.answer(schedule, lambda: click.echo(text))
-    if project and not project.knows(schedule.task):
+    if not project.knows(schedule.task) if project else is_unknown(call.client, schedule.task):
+        who = "neither this app nor a worker that answers" if project else "no worker with jobguard"
         click.echo(
-            f"Warning: neither this app nor a worker that answers knows the task {schedule.task}. "
+            f"Warning: {who} knows the task {schedule.task}. "
             f"Is it misspelt? jobguard schedules change {schedule.job} --task NAME",
             err=True,
         )

@@ -3,12 +3,14 @@
 from jobguard import observe
 from jobguard.cli.command import Invocation, command, print_table, utc
 
+_QUEUES_MAX = 4
+
 
 @command(epilog="Example: jobguard workers -o json")
 def workers(call: Invocation) -> None:
     """List the guarded workers, and what each is running.
 
-    Workers without jobguard are not listed.
+    Workers without jobguard are not listed. `-o json` has all the queues of each worker.
     """
     page = observe.workers(call.client, stale=call.stale)
     rows = [
@@ -16,7 +18,7 @@ def workers(call: Invocation) -> None:
             each.worker,
             f"{each.host} pid {each.pid}",
             utc(each.since),
-            "unknown" if each.queues is None else ",".join(each.queues) or "none",
+            _queues(each.queues),
             f"{len(each.holds)} of {each.concurrency or 'any'}",
             ", ".join(lock.name for lock in each.holds) or "nothing",
         )
@@ -24,3 +26,10 @@ def workers(call: Invocation) -> None:
     ]
     heads = ("WORKER", "PROCESS", "CONNECTED SINCE", "QUEUES", "BUSY", "RUNS")
     call.answer(page, lambda: print_table(heads, rows, "No worker with jobguard is connected."))
+
+
+def _queues(names: list[str] | None) -> str:
+    if names is None:
+        return "unknown"
+    more = f" and {len(names) - _QUEUES_MAX} more" if len(names) > _QUEUES_MAX else ""
+    return ",".join(names[:_QUEUES_MAX]) + more or "none"

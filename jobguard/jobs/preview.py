@@ -77,8 +77,8 @@ def in_words(times: Times, text: str) -> str:
             seconds = period.total_seconds()
             unit, size = next((each for each in _UNITS.items() if seconds % each[1] == 0), ("second", 1))
             count = seconds / size
-            moved = f", {offset.total_seconds():g} s later" if offset else ""
-            return (f"Every {unit}" if count == 1 else f"Every {count:g} {unit}s") + moved
+            moved = f", {offset.total_seconds():.12g} s later" if offset else ""
+            return (f"Every {unit}" if count == 1 else f"Every {count:.12g} {unit}s") + moved
         case FromMidnight(period=period):
             return f"{in_words(Every(period), text)}, counted from midnight"
         case Cron():

@@ -17,6 +17,7 @@ from jobguard.operate.stop_run import run_to_stop, stop_run
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Attempt, Open, Verdict
+from jobguard.runs.records.worker import Worker, task_digests
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, put, run_of
 
 Run = Callable[..., Result]
@@ -140,3 +141,37 @@ def test_the_default_of_on_lost_is_not_shown_as_a_choice(client: Client, run: Ru
         schedules.add(client, job, schedules.Definition(task="t", cron=NOT_SOON, policy=policy), actor=ANN)
     assert "on_lost=fail unless resumable, " in run("jobs", "default").stdout
     assert "on_lost=fail, " in run("jobs", "chosen").stdout
+
+
+def test_long_intervals_are_shown_in_larger_units(client: Client, run: Run) -> None:
+    definition = schedules.Definition(task="t", every_seconds=2592000, offset_seconds=2034211)
+    stored = schedules.add(client, "tidy", definition, actor=ANN)
+    assert (stored.text, stored.words) == (
+        "every 2592000 s, 2034211 s later",
+        "Every 30 days, 2034211 s later",
+    )
+    for command in (["jobs"], ["jobs", "tidy"]):
+        assert "every 30 d, 23 d 13 h 3 min 31 s later" in run(*command).stdout
+
+
+def connect(client: Client, name: str, queues: tuple[str, ...] | None, *tasks: str) -> None:
+    entry = Worker(worker=name, host="h", pid=1, since=NOW, queues=queues, tasks=task_digests(tasks))
+    put(client, Keys(client.namespace).worker(name), entry)
+
+
+def test_a_worker_with_many_queues_has_a_short_row(client: Client, run: Run) -> None:
+    connect(client, "w1", tuple(f"q{number}" for number in range(40)))
+    assert " q0,q1,q2,q3 and 36 more " in run("workers").stdout
+
+
+def test_adding_a_job_warns_if_it_is_certain_that_no_worker_knows_its_task(client: Client, run: Run) -> None:
+    def warns(job: str, task: str) -> bool:
+        added = run("schedules", "add", job, "--task", task, "--every", "1h")
+        assert added.exit_code == 0
+        return f"no worker with jobguard knows the task {task}" in added.stderr
+
+    assert not warns("a", "typo")
+    connect(client, "w1", ("celery",), "t")
+    assert (warns("b", "typo"), warns("c", "t")) == (True, False)
+    connect(client, "old", None)
+    assert not warns("d", "typo")

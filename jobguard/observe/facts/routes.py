@@ -9,6 +9,9 @@ from typing import Literal
 
 import msgspec
 
+from jobguard.client import Client
+from jobguard.observe.consistent_reads import readable
+from jobguard.runs.keys import Keys
 from jobguard.runs.records.worker import Worker
 
 _NAMED_MAX = 3
@@ -43,6 +46,12 @@ def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
     )
     problem, text = _explained(found, len(workers))
     return msgspec.structs.replace(found, problem=problem, text=text)
+
+
+def is_unknown(client: Client, task: str) -> bool:
+    """Whether workers are connected, and it is certain that none of them knows the task."""
+    workers = readable(client.prefix(Keys(client.namespace).prefix("workers")).kvs, Worker)
+    return route(task, "", list(workers)).problem == "unknown task"
 
 
 def _explained(found: Route, workers: int) -> tuple[Problem, str]:
