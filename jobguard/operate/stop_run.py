@@ -6,7 +6,7 @@ from datetime import datetime
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
-from jobguard.observe.facts.runs import unended
+from jobguard.observe.facts.runs import occurrence_of, unended
 from jobguard.operate.audited import PATIENCE_S, Actor, commit
 from jobguard.operate.release_holders import HolderChanged, Then, release
 from jobguard.runs import claim_endings, once
@@ -51,6 +51,15 @@ def stop_run(client: Client, run: observe.Run, *, actor: Actor, then: Then = The
         if lock_id := run_to_stop(client, run.job, run.nominal_time).lock_id:
             raise HolderChanged(observe.lock(client, lock_id))
     return audit
+
+
+def stop_waiting(client: Client, id: str, *, actor: Actor) -> Audit:
+    """End a run that no process has started. Raises HolderChanged if one has, and NotFound if it is over."""
+    occurrence = occurrence_of(id)
+    run = run_to_stop(client, occurrence.job, occurrence.nominal)
+    if run.lock_id:
+        raise HolderChanged(observe.lock(client, run.lock_id))
+    return stop_run(client, run, actor=actor)
 
 
 def _reason(audit: Audit) -> str:

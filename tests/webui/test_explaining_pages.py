@@ -71,10 +71,23 @@ def test_a_card_says_who_paused_its_job(client: Client, pages: FlaskClient) -> N
 
 def test_a_card_warns_while_jobs_have_no_worker(client: Client, app: Flask, pages: FlaskClient) -> None:
     add(client, "digest")
-    assert "No worker is connected" in pages.get("/").text
+    for host in "ab":
+        client.put(client.key("elections", "beat", "1", host), '{"host":"h"}')
+    status = observe.status(client)
+    assert (status.state, status.summary) == ("well", "Nothing is urgent. One thing can wait.")
+    assert [(each.state, each.urgent) for each in status.attention] == [("no worker", False)]
+    assert pages.get("/").text.count("No worker is connected") == 1
     worker(client, "prefork", lease=client.grant(600).id)
     expire_all(app)
     assert "No worker is connected" not in pages.get("/").text
+
+
+def test_paused_jobs_and_jobs_of_hosts_need_no_worker(client: Client) -> None:
+    add(client, "digest")
+    schedules.pause(client, "digest", actor=ANN)
+    with client.once("backup", every="1d", zone="UTC"):
+        pass
+    assert "no worker" not in [each.state for each in observe.status(client).attention]
 
 
 def test_a_failure_is_marked_once_a_repeat_of_it_has_succeeded(client: Client, pages: FlaskClient) -> None:
@@ -188,3 +201,15 @@ def test_a_viewer_gets_no_action_buttons_from_the_shared_first_page(
     viewer = app.test_client()
     viewer.post("/sign-in", data={"token": people.add(client, "eve", "viewer", actor=ANN)}, headers=OURS)
     assert ["Run it again" in each.get("/").text for each in (pages, viewer, pages)] == [True, False, True]
+
+
+def test_the_form_for_a_waiting_run_does_not_stop_one_that_has_started(
+    client: Client, pages: FlaskClient, api: FlaskClient
+) -> None:
+    id = observe.run_id(run_of(client, "digest", lease=client.grant(600).id))
+    why = {"reason": "no such queue"}
+    page = pages.post(f"/runs/{id}/stop", data=why, headers=OURS, follow_redirects=True).text
+    assert "Nothing was stopped" in page
+    assert "Stop this run" not in page
+    assert api.post(f"/api/v1/runs/{id}/stop", json=why).status_code == 412
+    assert observe.run(client, id).verdict == "running"

@@ -145,6 +145,9 @@ def test_a_generated_client_works_for_every_operation(
         )
         assert paused.parsed.paused_until == NOW + timedelta(days=1)
         ask("schedules_resume", job.id, body=why)
-        ask("schedules_trigger", job.id, idempotency_key="a test")
+        started = ask("schedules_trigger", job.id, idempotency_key="a test").parsed
+        assert (
+            ask("runs_stop", started.run_id, body=models.Stop(reason="a test")).parsed.verdict == "released"
+        )
         ask("schedules_remove", job.id, body=why, if_match=seen)
     assert called == set(operations), "call each new operation above, too"

@@ -2,10 +2,11 @@
 
 from playwright.sync_api import Page, expect
 
-from jobguard import Client
-from jobguard.runs.records.run import Verdict
+from jobguard import Client, observe
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Open, Verdict
 from tests.harness.browser import overflow, violations
-from tests.harness.sample_records import done, ended, run_of
+from tests.harness.sample_records import NOW, done, ended, put, run_of
 
 WIDTHS = (390, 820, 1024, 1440)
 
@@ -41,3 +42,14 @@ def test_what_went_wrong_is_one_key_away(client: Client, tab: Page) -> None:
     expect(rows).to_have_text(["digest"])
     tab.get_by_role("link", name="Show all").press("Enter")
     expect(rows).to_have_text(["a", "digest", "export"])
+
+
+def test_a_waiting_run_is_stopped_on_its_page(client: Client, tab: Page) -> None:
+    waiting = Open(n=1, r=0, job="digest", nominal=NOW, task="t", send_error="TypeError: no such argument")
+    put(client, Keys(client.namespace).open(waiting.occurrence), waiting)
+    tab.goto(f"/runs/{observe.run_id(waiting.occurrence)}")
+    tab.get_by_text("Stop…").press("Enter")
+    assert (overflow(tab), violations(tab)) == ([], [])
+    tab.get_by_label("Reason").fill("wrong arguments")
+    tab.keyboard.press("Enter")
+    expect(tab.locator("#run")).to_contain_text("Ended by an operator while it was waiting")

@@ -164,6 +164,13 @@ def release(operator: Operator) -> None:
     operator.expect_audit("release", lock.name)
 
 
+@action("runs.stop")
+def stop_a_waiting_run(operator: Operator) -> None:
+    id = run_id(operator.world.plan().occurrence)
+    operator.submit(f"/runs/{id}", "runs.stop")
+    assert observe.run(operator.world.client, id).verdict == "released"
+
+
 @action("config.put")
 def set_a_value(operator: Operator) -> None:
     world = operator.world
@@ -199,6 +206,13 @@ def acknowledge_over_rest(operator: Operator) -> None:
 def release_over_rest(operator: Operator) -> None:
     path = f"/locks/{some_lock(operator).id}"
     operator.call("DELETE", path, seen(operator, path))
+
+
+@action("api.runs.stop")
+def stop_a_waiting_run_over_rest(operator: Operator) -> None:
+    id = run_id(operator.world.plan().occurrence)
+    operator.call("POST", f"/runs/{id}/stop")
+    assert observe.run(operator.world.client, id).verdict == "released"
 
 
 @action("api.runs.start_again")

@@ -9,9 +9,11 @@ from flask import Blueprint, g, url_for
 from jobguard import observe
 from jobguard.operate import ask_for_stack, run_again
 from jobguard.operate.backfill import NotConfirmed
+from jobguard.operate.release_holders import HolderChanged
 from jobguard.operate.requests_once import KeyReused, Once
+from jobguard.operate.stop_run import stop_waiting
 from jobguard.runs.keys import Occurrence
-from jobguard_webui.api.endpoint import Cursor, Id, JobName, Limit, RequestKey, operation
+from jobguard_webui.api.endpoint import Cursor, Id, JobName, Limit, RequestKey, Why, operation
 from jobguard_webui.api.schedules import Reason, Started
 from jobguard_webui.auth import by_api, own_key
 from jobguard_webui.freshness import read, store
@@ -49,6 +51,12 @@ class StartedAgain(msgspec.Struct, frozen=True, kw_only=True):
     """The new runs. The leading beat publishes them."""
 
     started: list[Started]
+
+
+class Stop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The reason for ending a run, which its verdict shows."""
+
+    reason: Why
 
 
 @bp.get("")
@@ -141,6 +149,17 @@ def start_again(id: Id, why: Reason, start_over: StartOver = False, key: Request
     return _started(
         run_again.repeat_of(store().client, found, actor=by_api(why.reason), start_over=start_over)
     )
+
+
+@bp.post("/<id>/stop")
+@operation(raises=(HolderChanged,))
+def stop(id: Id, asked: Stop) -> observe.Run:
+    """End a run that is still waiting, as `released`. A worker with jobguard no longer starts it.
+
+    A run that has started is left alone. To stop that one, release the lock that its `lock_id` names.
+    """
+    stop_waiting(store().client, id, actor=by_api(asked.reason))
+    return observe.run(store().client, id)
 
 
 def _started(run: Occurrence) -> Started:

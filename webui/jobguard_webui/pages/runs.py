@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
-from flask import Blueprint, current_app, g, redirect, render_template, request, url_for
+from flask import Blueprint, current_app, flash, g, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 from werkzeug.exceptions import BadRequest
 
@@ -10,6 +10,9 @@ from jobguard import observe
 from jobguard.jobs.time_zones import zone_called
 from jobguard.observe.views.repeats import successful_repeats
 from jobguard.operate import ask_for_stack
+from jobguard.operate.release_holders import HolderChanged
+from jobguard.operate.stop_run import stop_waiting
+from jobguard_webui.auth import actor, by_form
 from jobguard_webui.charts import steps
 from jobguard_webui.freshness import read, store
 from jobguard_webui.log_links import log_link
@@ -69,6 +72,17 @@ def stack(id: str) -> ResponseReturnValue:
     return _page(id, ask_for_stack.stack(store().client, id))
 
 
+@bp.post("/<id>/stop")
+def stop(id: str) -> ResponseReturnValue:
+    try:
+        stop_waiting(store().client, id, actor=by_form())
+    except HolderChanged:
+        flash("Nothing was stopped, because the run has started meanwhile.", "warn")
+    else:
+        flash("The run has ended.", "good")
+    return redirect(url_for("runs.show", id=id), code=303)
+
+
 def _page(id: str, stack: ask_for_stack.Stack | None = None) -> ResponseReturnValue:
     run = read(observe.run_in_full, id, output=g.visitor.may_change, health=jobs_health)
     history = sorted(run.history or [], key=lambda attempt: attempt.fencing_token)
@@ -78,6 +92,7 @@ def _page(id: str, stack: ask_for_stack.Stack | None = None) -> ResponseReturnVa
         run=run,
         failed=next((each for each in reversed(history) if each.traceback), None),
         stack=stack,
+        actor=actor(),
         latest=latest,
         logs=log_link(url, run, latest) if url and latest else "",
         schedule=_schedule(run.job),
