@@ -327,7 +327,8 @@ class Settings:
         if folder is not None:
             given["config_dir"] = "--config-dir", folder
         if "config_dir" in given:
-            given = _from_folder(_checked(*given["config_dir"], _folder, secret=False), given) | given
+            folder = _checked(*given["config_dir"], _folder, secret=False)
+            given = _from_folder(folder, [*given, *_set_by_urls(given)]) | given
         return cls._of(given)
 
     @classmethod
@@ -354,6 +355,14 @@ def _look_up(name: str, configured: Any) -> tuple[str, Any]:
     return (source.upper(), os.environ.get(source.upper())) if configured is None else (source, configured)
 
 
+def _set_by_urls(given: Mapping[str, tuple[str, Any]]) -> list[str]:
+    """Return which of the settings `username` and `password` are part of the endpoints in `given`."""
+    if "endpoints" not in given:
+        return []
+    login = _checked(*given["endpoints"], endpoints_and_login, secret=True)
+    return [name for name in ("username", "password") if getattr(login, name) is not None]
+
+
 def _from_folder(folder: str, given: Collection[str]) -> dict[str, tuple[str, Any]]:
     """Return the settings in a config folder, each with its source. `given` are set somewhere else."""
     # Celery reads `enabled` before any other setting, and a folder cannot name another folder.
@@ -363,7 +372,7 @@ def _from_folder(folder: str, given: Collection[str]) -> dict[str, tuple[str, An
     except config_dir.UnusableConfigDir as error:
         raise ConfigurationError(str(error)) from None
     passwords = {"password", "password_file"}  # a client takes only one of them
-    replaced = passwords if passwords.intersection(given) else set()
+    replaced = {*given, *(passwords if passwords.intersection(given) else ())}
     file = os.path.join(folder, config_dir.CLIENT_FILE)
     return {name: (f"{file}: {name}", value) for name, value in values.items() if name not in replaced}
 

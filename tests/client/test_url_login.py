@@ -19,12 +19,18 @@ from tests.harness.ports import REFUSING
 from tests.harness.stores import nodes
 
 
-def printed(endpoints: str, *arguments: str) -> tuple[int, str]:
-    environment = {"JOBGUARD_ENDPOINTS": endpoints, "JOBGUARD_TIMEOUT": "30"}
+def printed(endpoints: str, *arguments: str, **variables: str) -> tuple[int, str]:
+    environment = {"JOBGUARD_ENDPOINTS": endpoints, "JOBGUARD_TIMEOUT": "30", **variables}
     done = subprocess.run(
         [JOBGUARD, *arguments], env=environment, text=True, capture_output=True, check=False
     )
     return done.returncode, done.stdout + done.stderr
+
+
+def folder_of_app(folder: Path) -> str:
+    (folder / "password").write_text(PASSWORD)
+    (folder / "settings.toml").write_text('username = "app"\npassword_file = "password"\n')
+    return str(folder)
 
 
 def test_clients_and_backups_log_in_with_it(tmp_path: Path) -> None:
@@ -39,7 +45,10 @@ def test_clients_and_backups_log_in_with_it(tmp_path: Path) -> None:
             assert other.get(client.key("probe"))
             assert client.urls == other.urls == (node.url,)
         assert printed(app, "config", "set", "a", "1")[0] == 0
-        assert printed(root, "store", "backup", str(tmp_path / "one"))[0] == 0
+        folder = folder_of_app(tmp_path)
+        assert printed(root, "store", "backup", str(tmp_path / "one"), JOBGUARD_CONFIG_DIR=folder)[0] == 0
+        typed = ("store", "backup", str(tmp_path / "typed"), "--endpoints", root)
+        assert printed(node.url, *typed, JOBGUARD_USERNAME="app", JOBGUARD_PASSWORD=PASSWORD)[0] == 0
         code, text = printed(wrong, "store", "backup", str(tmp_path / "two"))
         assert (code, "SECRET" in text, node.url in text) == (1, False, True)
 
@@ -70,6 +79,17 @@ def test_errors_do_not_show_it(endpoints: str) -> None:
         with pytest.raises(ConfigurationError) as raised:
             use(endpoints)
         assert "SECRET" not in str(raised.value)
+
+
+def test_it_wins_over_the_user_of_a_config_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("JOBGUARD_CONFIG_DIR", folder_of_app(tmp_path))
+    for login, expected in (
+        ("root:one@", ("root", "one", None)),
+        ("", ("app", None, f"{tmp_path}/password")),
+    ):
+        monkeypatch.setenv("JOBGUARD_ENDPOINTS", f"http://{login}{REFUSING}")
+        found = Settings.from_environment()
+        assert (found.username, found.password, found.password_file) == expected
 
 
 def test_a_login_that_is_set_by_itself_wins_unless_the_url_is_on_the_command_line(

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
-from jobguard.url_login import split_login
+from jobguard.url_login import UrlLogin, split_login
 from jobguard_store import config as defaults
 from jobguard_store.addresses import parse_urls
 from jobguard_store.backup import restore as restoring
@@ -101,7 +102,6 @@ def backup(
         named = split_login(each.strip() for each in endpoints.split(",") if each.strip())
     except ValueError as error:
         raise StartupError(f"--endpoints: {error}.") from None
-    username, password = named.completing(username, os.environ.get("JOBGUARD_PASSWORD"), password_file)
     spelled = [each if "://" in each else f"{scheme}://{each}" for each in named.urls]
     urls = list(parse_urls("--endpoints", ",".join(spelled)))
     with click.progressbar(length=1, label=f"{file}", file=sys.stderr) as bar:
@@ -110,9 +110,24 @@ def backup(
             bar.length = bar.pos + received + remaining
             bar.update(received)
 
-        account = None if username is None else Account(username, _password(password_file, password))
+        account = _account(named, username, password_file)
         size = download(urls, file, progress, TlsFiles(**given), account)
     click.echo(f"{file}: {size} bytes, complete and synced to disk.")
+
+
+def _account(in_urls: UrlLogin, username: str | None, file: Path | None) -> Account | None:
+    """Choose the login. One in the URLs comes before a config folder's, and if typed, before any variable."""
+    source = click.get_current_context().get_parameter_source
+    password, weaker = os.environ.get("JOBGUARD_PASSWORD"), [ParameterSource.DEFAULT_MAP]
+    is_typed = source("endpoints") is ParameterSource.COMMANDLINE and in_urls.password is not None
+    if is_typed and source("username") is not ParameterSource.COMMANDLINE:
+        password, weaker = None, [*weaker, ParameterSource.ENVIRONMENT]
+    if in_urls.username is not None and source("username") in weaker:
+        username = None
+    if in_urls.password is not None and source("password_file") in weaker:
+        file = None
+    username, password = in_urls.completing(username, password, file)
+    return None if username is None else Account(username, _password(file, password))
 
 
 def _password(file: Path | None, given: str | None) -> str:
