@@ -17,6 +17,7 @@ from click.testing import CliRunner, Result
 from jobguard import Client
 from jobguard.cli import main
 from jobguard.errors import NotPermitted
+from jobguard.runs.keys import Keys
 from jobguard.settings import Settings
 from tests.harness.gateway import Gateway
 from tests.harness.ports import free_ports
@@ -200,9 +201,13 @@ def a_lost_disk_is_replaced(site: Site) -> None:
 
 def a_backup_is_restored_with_its_users(site: Site) -> None:
     site.succeeds("store", "backup", site.folder / "by-hand.jobguard", user="admin")
+    site.succeeds("schedules", "add", "yearly", "--task", "proj.hello", "--cron", "0 0 1 1 *")
+    site.succeeds("pause", "hello", "--reason", "for the move")
+    site.succeeds("config", "set", "limit", "42")
+    kept = what_operators_made(site)
+    backup = next_scheduled_backup(site, HOSTS[0])
     for host in (ADDED, *HOSTS):
         assert site.stop(host) == 0
-    (backup,) = site.backups(HOSTS[0])
     backup = backup.rename(site.folder / backup.name)
     (site.folder / "data").rename(site.folder / "old")
     for host in HOSTS[:2]:
@@ -211,4 +216,25 @@ def a_backup_is_restored_with_its_users(site: Site) -> None:
         site.start_node(host)
     site.logs(HOSTS[0], "ready:")
     site.rejects_strangers(HOSTS[0])
+    assert what_operators_made(site) == kept
+    assert "Ran on celery@" in site.succeeds("runs", "list")
     site.succeeds("config", "set", "restored", "true")
+
+
+def what_operators_made(site: Site) -> dict[bytes, bytes]:
+    with site.client("app") as app:
+        parts = ("schedules", "controls", "config", "done", "audit")
+        found = [app.prefix(Keys().prefix(part)).kvs for part in parts]
+    assert all(found)
+    return {kv.key: kv.value for kvs in found for kv in kvs}
+
+
+def next_scheduled_backup(site: Site, host: str) -> Path:
+    """Make the first backup, which is empty, two hours older. A node that starts sees that one is due."""
+    (first,) = site.backups(host)
+    os.utime(first, (first.stat().st_mtime - 7200,) * 2)
+    assert site.stop(host) == 0
+    site.start_node(host)
+    site.logs(host, "backed up to")
+    (second,) = {*site.backups(host)} - {first}
+    return second
