@@ -79,13 +79,18 @@ def transfer_leadership(call: Invocation, which: str) -> None:
 @command(
     cluster, name="make-room", reads=False, epilog="Example: jobguard cluster make-room --namespace shop"
 )
-def make_room_command(call: Invocation) -> None:
+@click.option(
+    "--include-uncounted",
+    is_flag=True,
+    help="As a last resort, also delete successes that the statistics have not counted yet.",
+)
+def make_room_command(call: Invocation, include_uncounted: bool) -> None:
     """Make a full store accept writes again.
 
     It deletes the namespace's history beyond its budget, old successes first. It also compacts and
     defragments a full etcd and clears its alarm, which needs root.
     """
-    room = make_room(call.client)
+    room = make_room(call.client, include_uncounted=include_uncounted)
     uncounted = (
         f" {room.unsummarised} were successes that no summary counted yet." if room.unsummarised else ""
     )

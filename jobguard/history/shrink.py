@@ -54,6 +54,7 @@ class Shrink:
     size: float
     unsummarised_too: bool = False  # routine verdicts may go although no summary counts them
     deleted: int = 0
+    unsummarised: int = 0  # of the deleted verdicts
     _keys: Keys = field(init=False)
 
     def __post_init__(self) -> None:
@@ -107,8 +108,10 @@ class Shrink:
         for part in self._dispensable(history.job, count, spared, routine_only) if count > keep else ():
             gone = part[: count - keep]
             count -= len(gone)
-            history_transactions.trim(self._keys, None, gone, forget_job=not count).send(self.client)
+            runs = [run for run, _ in gone]
+            history_transactions.trim(self._keys, None, runs, forget_job=not count).send(self.client)
             self.deleted += len(gone)
+            self.unsummarised += sum(is_unsummarised for _, is_unsummarised in gone)
             if count <= keep:
                 break
         left = history.bytes * count / history.verdicts
@@ -117,8 +120,11 @@ class Shrink:
 
     def _dispensable(
         self, job: str, count: int, spared: int, routine_only: bool
-    ) -> Iterator[list[Occurrence]]:
-        """Yield the runs that may go, the oldest first, in parts for one transaction each."""
+    ) -> Iterator[list[tuple[Occurrence, bool]]]:
+        """Yield the runs that may go, the oldest first, in parts for one transaction each.
+
+        Each run comes with whether its verdict is still missing from the summary.
+        """
         need = needed(self._keys, job).send(self.client)
 
         def may_go(kv: KeyValue, done: Done, is_last: bool) -> bool:
@@ -134,7 +140,7 @@ class Shrink:
         while unread > 0:
             page = self.client.range(start, prefix_end(prefix), limit=min(unread, TOGETHER))
             part = [
-                done.occurrence
+                (done.occurrence, kv.mod_revision > need.summarised)
                 for kv in page.kvs
                 for done in decode_known([kv.value], Done)
                 if may_go(kv, done, not page.more and kv is page.kvs[-1])

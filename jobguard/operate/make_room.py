@@ -12,6 +12,9 @@ from jobguard.runs.history_budget import budget
 
 _ALARM_GOES_S = 10.0  # after our store has last shrunk
 _ROOMY = 0.9  # of the quota
+_LAST_RESORT = (
+    ". Or add --include-uncounted, to also delete successes that the statistics have not counted yet"
+)
 
 
 class Room(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,13 +30,17 @@ class StillFull(JobguardError):
     """The store still rejects writes. The text says what else to do."""
 
 
-def make_room(client: Client) -> Room:
-    """Shrink the history step by step, until the store accepts writes. Raises StillFull."""
+def make_room(client: Client, *, include_uncounted: bool = False) -> Room:
+    """Shrink the history step by step, until the store accepts writes. Raises StillFull.
+
+    A full store accepts no summaries. With `include_uncounted`, the last resort is to delete successes that
+    no summary counts yet.
+    """
     space, deleted, unsummarised = _space(client), 0, 0
     is_full = bool(space_alarms(client))
-    # Until old revisions are gone, it is not known how much the other data takes. A full store accepts no
-    # summaries, so the last resort is to delete successes that they do not count.
-    for others_count, last_resort in ((False, False), (True, False), (True, True)) if space.quota else ():
+    # Until old revisions are gone, it is not known how much the other data takes.
+    steps = [(False, False), (True, False), *([(True, True)] if include_uncounted else [])]
+    for others_count, last_resort in steps if space.quota else ():
         summarise_if_possible(client)
         shrink = weighed(client)
         shrink.unsummarised_too = last_resort
@@ -41,7 +48,7 @@ def make_room(client: Client) -> Room:
         if shrink.size > limit:
             shrink.to(SHRUNK_TO * limit)
         deleted += shrink.deleted
-        unsummarised += shrink.deleted if last_resort else 0
+        unsummarised += shrink.unsummarised
         if is_full and (shrink.deleted or not others_count):
             is_full = not (_free_etcd(client) if space.is_etcd else _alarm_goes(client))
         space = _space(client)
@@ -51,7 +58,7 @@ def make_room(client: Client) -> Room:
         raise StillFull(
             f"The store is still full after {deleted} verdicts of the namespace {client.namespace} were "
             "deleted. Run this command in its other namespaces, free the nodes' disks, or raise "
-            "--quota-backend-bytes"
+            f"--quota-backend-bytes{'' if include_uncounted else _LAST_RESORT}"
         )
     return Room(deleted=deleted, unsummarised=unsummarised, used_bytes=space.used, quota_bytes=space.quota)
 

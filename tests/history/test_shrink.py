@@ -225,3 +225,14 @@ def test_with_many_short_histories_successes_still_go_first(client: Client) -> N
     assert [left(client, job)[0] for job in "abcde"] == [0] * 5
     assert "order" in names(client, "schedules")
     assert len(names(client, "done")) <= 0.7 * 41
+
+
+def test_the_last_resort_counts_only_the_verdicts_that_no_summary_has(client: Client) -> None:
+    planned(client, "job")
+    ended(client, "job", range(30))
+    catch_up(client)
+    ended(client, "job", range(30, 40))
+    shrink = weighed(client)
+    shrink.unsummarised_too = True
+    shrink.to(0)
+    assert (left(client, "job"), shrink.deleted, shrink.unsummarised) == ([39], 39, 9)

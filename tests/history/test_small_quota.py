@@ -157,7 +157,11 @@ def test_status_names_the_command_that_empties_a_full_store(kind: Kind, tmp_path
             refused = jobguard(node, "cluster", "make-room")
             assert (refused.returncode, "--username root" in refused.stderr) == (1, True), refused.stderr
             user = {"JOBGUARD_USERNAME": "root", "JOBGUARD_PASSWORD": ROOT_PASSWORD}
-        made = jobguard(node, "cluster", "make-room", **user)
+        verdicts = len(client.prefix(Keys().prefix("done")).kvs)
+        careful = jobguard(node, "cluster", "make-room", **user)
+        assert (careful.returncode, "--include-uncounted" in careful.stderr) == (1, True), careful.stderr
+        assert len(client.prefix(Keys().prefix("done")).kvs) == verdicts
+        made = jobguard(node, "cluster", "make-room", "--include-uncounted", **user)
         assert made.returncode == 0, made.stderr
         assert "were successes that no summary counted yet. The store accepts writes" in made.stdout
         client.put(client.key("probe"), "1")
