@@ -28,9 +28,11 @@ from jobguard.observe.duration_text import duration
 from jobguard.observe.facts import real_etcd
 from jobguard.observe.facts.alarms import alarms
 from jobguard.observe.facts.cluster import make_room
+from jobguard.observe.facts.emptied_store import EMPTIED
 from jobguard.observe.facts.open_store import open_ports
 from jobguard.observe.facts.schedulers import schedulers
 from jobguard.observe.facts.store_notices import RENEW
+from jobguard.observe.health.status import STORE_FIRST
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, decode_known
 from jobguard.runs.records.run import Active, Done
@@ -41,6 +43,7 @@ from jobguard.runs.webhook_events import JobEvent
 NO_BEAT_NEEDED = "no beat leads, and none is needed: hosts start all jobs themselves"
 CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is meant"
 
+_UNCHECKED = "cannot be checked"
 _PATIENCE_S = 2.0
 _RUNS_MAX = 2000
 _NAMED_MAX = 5
@@ -98,7 +101,7 @@ def run_check(check: str, look: Check) -> Iterator[Finding]:
         yield from look()
     except JobguardError as error:
         fix = kind_of(error).next_step or "see the other findings"
-        yield failed(check, f"cannot be checked: {error}", fix)
+        yield failed(check, f"{_UNCHECKED}: {error}", fix)
 
 
 def named(names: Iterable[str]) -> str:
@@ -138,7 +141,8 @@ def check_store(client: Client) -> Iterator[Finding]:
     if is_down and (unreadable := list(run_check("jobs", lambda: _try_to_read(client)))):
         yield from unreadable  # each further check would wait for the same timeout
         return
-    yield from run_check("beats", lambda: _check_beats(client))
+    no_writes = any(each.status == "fail" and not each.text.startswith(_UNCHECKED) for each in about_cluster)
+    yield from run_check("beats", lambda: _check_beats(client, store_is_down=no_writes))
     yield from run_check("schedulers", lambda: _check_other_beats(client))
     yield from run_check("entries", lambda: _check_entries(client))
     yield from run_check("jobs", lambda: _check_jobs(client))
@@ -288,11 +292,13 @@ def _check_clock(client: Client) -> Iterator[Finding]:
         yield passed("clock", "this host's clock agrees with the store's")
 
 
-def _check_beats(client: Client) -> Iterator[Finding]:
+def _check_beats(client: Client, *, store_is_down: bool) -> Iterator[Finding]:
     leader = next((each for each in observe.leaders(client).items if each.election == "beat"), None)
     keys = Keys(client.namespace)
     if leader is None and _has(client, keys.prefix("once")) and not _has(client, keys.prefix("schedules")):
         yield passed("beats", NO_BEAT_NEEDED)
+    elif store_is_down:
+        yield failed("beats", "no beat can plan a run", STORE_FIRST)
     elif leader is None:
         yield failed(
             "beats",
@@ -330,8 +336,9 @@ def _check_entries(client: Client) -> Iterator[Finding]:
 
 
 def _check_jobs(client: Client) -> Iterator[Finding]:
-    """Report what `jobguard status` says about jobs. Other checks cover the store and the beats."""
+    """Report what `jobguard status` says about jobs and lost data. Other checks cover the rest."""
     found = observe.status(client)
+    yield from (failed("data", each.text, each.fix) for each in found.attention if each.state == EMPTIED)
     problems = [each for each in found.attention if each.is_about_jobs and each.needs_attention]
     for each in problems[:_PROBLEMS_MAX]:
         names = f" ({named(each.jobs)})" if len(each.jobs) > 1 else ""

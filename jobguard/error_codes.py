@@ -3,12 +3,13 @@
 Invariant: programs rely on these names and numbers, so a released one never changes.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
 
 from jobguard.errors import (
+    MAKE_ROOM,
     ConfigurationError,
     JobguardError,
     NotAcquired,
@@ -18,6 +19,7 @@ from jobguard.errors import (
     Unavailable,
     WrongCluster,
 )
+from jobguard.etcd.space import is_full
 from jobguard.observe import BadCursor, NotFound
 from jobguard.operate.audited import changes_made
 from jobguard.operate.backfill import NotConfirmed
@@ -100,7 +102,8 @@ def whole_truth(error: JobguardError) -> JobguardError:
 
 
 def kind_of(error: JobguardError) -> ProblemKind:
-    return kind_of_family(type(error))
+    kind = kind_of_family(type(error))
+    return replace(kind, next_step=f"The store is full: {MAKE_ROOM}.") if is_full(error) else kind
 
 
 def kind_of_family(family: type[JobguardError]) -> ProblemKind:

@@ -26,6 +26,8 @@ __all__ = [
 
 START_OR_ASK = "start the store, or ask `jobguard doctor`"
 """The advice in log lines about a store that does not answer."""
+MAKE_ROOM = "run `jobguard cluster make-room`, or ask `jobguard cluster status` whether a disk is full"
+"""The advice for a store that rejects writes for lack of space."""
 
 
 class JobguardError(Exception):

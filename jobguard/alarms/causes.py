@@ -13,6 +13,7 @@ from hashlib import sha256
 from msgspec.structs import replace
 
 from jobguard.alarms.job_events import AGAIN, EVENTS, is_alarming
+from jobguard.observe.facts.emptied_store import EMPTIED
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.overdue import LATE
 from jobguard.observe.health.recovery import has_recovered
@@ -82,7 +83,7 @@ class Causes:
         before, self._gathering = self._gathering, {}
         alarming = list(_alarming(concerns, jobs))
         causes = {concern.cause for concern, _ in alarming}
-        system = [concern for concern, names in alarming if not names]
+        system = [concern for concern, names in alarming if not names and concern.state != EMPTIED]
         troubled = {name for _, names in alarming for name in names}
         ending = (_without_newcomers(each, troubled) for each in alarms.values())
         over = {
@@ -196,7 +197,8 @@ def _recoveries(over: Sequence[Alarm]) -> Iterator[Step]:
     """A job that hung and then failed has two alarms. One success ends both, with one message."""
     covered: set[str] = set()
     for alarm in sorted(over, key=lambda each: (len(each.jobs), each.at), reverse=True):
-        is_news = not alarm.jobs or not covered >= {*alarm.jobs}
+        # The warning about lost data ends although nothing has come back.
+        is_news = not covered >= {*alarm.jobs} if alarm.jobs else alarm.state != EMPTIED
         covered |= {*alarm.jobs}
         yield Step(close=[alarm.cause], report=Recovery(alarm) if is_news else None)
 

@@ -78,14 +78,6 @@ class Writer:
         ]
         return self._message("store", "failure", f"{host} cannot use the store", lines, now)
 
-    def about_new_store(self, now: datetime) -> Message:
-        lines = [
-            "A new cluster has replaced the old one. Run-time schedules, pauses and history may be missing.",
-            'What to do: unless you restored or recovered it, see "The store is suddenly empty" in '
-            "docs/operations.md",
-        ]
-        return self._message("store", "failure", "The store was emptied or restored", lines, now)
-
     def test(self, by: str, now: datetime) -> Message:
         lines = [f"This is a test from {plain(by)}. Alarms will arrive like this.", *self._link("Web UI")]
         return self._message("test", "info", "Test message", lines, now)

@@ -52,11 +52,6 @@ class Notify:
             write(self._client, fence, *writes)
 
     def report_store(self, error: str) -> None:
-        self._send_from_memory(self._writer.about_store(socket.gethostname(), error, datetime.now(UTC)))
-
-    def report_new_store(self) -> None:
-        self._send_from_memory(self._writer.about_new_store(datetime.now(UTC)))
-
-    def _send_from_memory(self, message: Message) -> None:
+        message = self._writer.about_store(socket.gethostname(), error, datetime.now(UTC))
         for outbox in self.outboxes:
             outbox.unstored.append(message)

@@ -2,7 +2,7 @@
 
 Each channel has its own election, in which every process with that setting takes part. So a beat that stands
 by, or the web UI, can report that no beat leads. While the store is down, there is no election. The process
-that was elected last then reports the outage from its memory, and also a store that comes back empty.
+that was elected last then reports the outage from its memory.
 
 Invariant: no turn of the scheduler and no request waits for this. It has its own threads.
 """
@@ -15,6 +15,7 @@ from functools import partial
 from threading import Event, Thread
 from typing import Any, Protocol
 
+from jobguard.alarms.note_emptied import EmptiedWatch
 from jobguard.alarms.notify import Notify
 from jobguard.alarms.outbox import Outbox
 from jobguard.alarms.webhook import Webhook
@@ -52,9 +53,6 @@ class Channel(Protocol):
     def report_store(self, error: str) -> None:
         """Report that the store cannot be used. With an empty `error`, report that it is back."""
 
-    def report_new_store(self) -> None:
-        """Report that another cluster answers now, so data may be missing."""
-
 
 class Sender:
     """A candidate for sending one channel's alarms. `role` is BEAT or WEB."""
@@ -67,7 +65,7 @@ class Sender:
         self._fence: Fence | None = None
         self._term: tuple[object, float] = (None, 0.0)  # of this sender and the leading beat, and its start
         self._was_elected_last = False
-        self._cluster_id = 0  # at the end of the last round
+        self._emptied = EmptiedWatch(client)
         self._failing_since: float | None = None
         self._has_reported_outage = False
         self._closed = Event()
@@ -108,8 +106,8 @@ class Sender:
 
     def round(self, timeout: float | None = None) -> None:
         """Wait for up to `timeout` seconds to be elected, and then write the news to the outboxes."""
-        was_sender, before = self._was_elected_last, self._cluster_id
         try:
+            self._emptied.check()  # there may be no beat to notice it
             if self._is_elected(timeout):
                 self._write_news()
         except NotHolder:
@@ -120,9 +118,6 @@ class Sender:
             if self._has_reported_outage:
                 self.channel.report_store("")
             self._failing_since, self._has_reported_outage = None, False
-        self._cluster_id = self._client.known_cluster_id
-        if was_sender and before not in (0, self._cluster_id):
-            self.channel.report_new_store()
 
     def _is_elected(self, timeout: float | None) -> bool:
         if not self._election.is_leader():

@@ -48,9 +48,6 @@ class Webhook:
     def report_store(self, error: str) -> None:
         """Do nothing, because each event is about a job."""
 
-    def report_new_store(self) -> None:
-        """Do nothing, for the same reason."""
-
     def post(self, event: JobEvent) -> None:
         """Raises NotTaken unless the receiver has accepted the event."""
         optional = {

@@ -63,7 +63,8 @@ def status(call: Invocation) -> None:
 def acknowledge(call: Invocation, problem: str, undo: bool, reason: str) -> None:
     """Acknowledge a problem that you are working on. Its alarm is then not repeated.
 
-    PROBLEM is the name of one of its jobs, or its `cause` in `jobguard status -o json`.
+    PROBLEM is the name of one of its jobs, or its `cause` in `jobguard status -o json`. `emptied`
+    dismisses the warning that the store has lost its data.
     """
     change = operations.unacknowledge if undo else operations.acknowledge
     concern = change(call.client, problem, actor=by_cli(reason))

@@ -10,6 +10,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.etcd.wire import RequestOp
+from jobguard.observe.facts.emptied_store import EMPTIED
 from jobguard.observe.health.acknowledged import LASTS
 from jobguard.observe.health.concern import Acknowledged
 from jobguard.operate.audited import Actor, commit
@@ -33,6 +34,8 @@ def acknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concer
     jobs = concern.jobs[:JOBS_KEPT] if concern.is_about_jobs else []
     said = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=jobs)
     writes = [put_op(keys.acknowledged(concern.cause), encode(said)), *_sweep(client, concerns, now)]
+    if concern.state == EMPTIED:  # nothing else would end it
+        writes = [delete_op(keys.emptied())]
     # `before` and `after` stay empty, because released builds read them as schedules for an unknown action.
     commit(client, actor.audit("acknowledge", concern.headline), (), writes)
     return replace(concern, acknowledged=Acknowledged(by=said.by, at=said.at, note=said.note))
@@ -48,7 +51,9 @@ def unacknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Conc
 
 
 def _find(concerns: Sequence[observe.Concern], problem: str) -> observe.Concern:
-    found = [each for each in concerns if problem == each.cause or problem in each.jobs]
+    found = [
+        each for each in concerns if problem in (each.cause, *each.jobs) or problem == each.state == EMPTIED
+    ]
     if not found:
         raise observe.NotFound(f"{problem!r} names no current problem, and no job that has one")
     return min(found, key=lambda each: each.job != problem)

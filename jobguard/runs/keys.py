@@ -99,6 +99,9 @@ class Keys:
     def identity(self) -> bytes:
         return self.key("identity")
 
+    def emptied(self) -> bytes:
+        return self.key("emptied")
+
     def cursor(self, job: str) -> bytes:
         return self.key("cursors", job)
 

@@ -161,7 +161,10 @@ def test_the_last_sender_reports_once_that_the_store_has_lost_its_data(
             node.start()
             store.wait_healthy()
         work(other, elected, other, elected)
-        assert titles(service) == ["The store was emptied or restored"]
+        assert titles(service) == ["The store has lost its data"]
+        acknowledge(client, "emptied", actor=ANN)
+        work(other, elected, other, elected)
+        assert len(service.requests) == 1, "nothing has recovered"
         for each in (elected, other):
             each.close()
 

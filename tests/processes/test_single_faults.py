@@ -1,7 +1,9 @@
 """One thing goes wrong with the store: the jobs keep running, or `status` names the cause and the fix."""
 
 import shutil
+import subprocess
 from collections.abc import Iterator, Sequence
+from datetime import timedelta
 from pathlib import Path
 from signal import SIGTERM
 
@@ -9,11 +11,18 @@ import pytest
 from click.testing import CliRunner, Result
 
 from jobguard import Client
+from jobguard.celery.beat import full_store_log
 from jobguard.celery.beat.campaign import Campaign
+from jobguard.celery.beat.leader_transactions import isolated
 from jobguard.cli import main
+from jobguard.observe.facts import emptied_store
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.schedule import Identity
 from jobguard.settings import Settings
 from tests.harness import accounts, debian, releases
 from tests.harness.certificates import Authority, Tls
+from tests.harness.commands import JOBGUARD
 from tests.harness.stores import CALM, Cluster, Kind, Node, eventually, make, running
 from tests.processes.changes import data_dir, flag
 from tests.processes.fillable import filled, make_fillable
@@ -183,6 +192,88 @@ def test_a_cluster_that_comes_back_empty_has_another_id(three: Cluster) -> None:
     start(*three.nodes)
     (after,) = {cluster_id(node) for node in three.nodes}
     assert after not in (0, before)
+
+
+def test_a_store_that_comes_back_empty_is_reported_but_not_one_that_is_brought_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with running("jobguard", tmp_path) as store:
+        (node,) = store.nodes
+        beat = Campaign(Settings(endpoints=tuple(store.endpoints), timeout=30))
+        fences: list[object] = []
+
+        def status_when_the_beat_leads_again() -> Result:
+            start(node)
+            eventually(lambda: beat.fence() not in (None, *fences), 60, "the beat leads")
+            fences.append(beat.fence())
+            return told(store.endpoints, "status", JOBGUARD_TIMEOUT="30")
+
+        try:
+            fences.append(eventually(beat.fence, 60, "the beat leads"))
+            with Client(store.endpoints, timeout=30) as client:
+                client.put(Keys().identity(), encode(Identity(id="first", since=client.store_time())))
+            node.kill()
+            old_data = data_dir(node).rename(tmp_path / "old")
+            status_when_the_beat_leads_again()
+            status = says(store.endpoints, "status", "lost its data")
+            assert (status.exit_code, status.stdout.splitlines()[0]) == (1, "The store has lost its data.")
+            assert "restore a backup" in status.stdout
+            assert "fail  data" in told(store.endpoints, "doctor").stdout
+            with monkeypatch.context() as tomorrow:
+                tomorrow.setattr(emptied_store, "SHOWN_FOR", timedelta())
+                assert "lost its data" not in told(store.endpoints, "status").stdout
+            assert told(store.endpoints, "acknowledge emptied").exit_code == 0
+            assert "lost its data" not in told(store.endpoints, "status").stdout
+
+            lose_data(node)
+            old_data.rename(data_dir(node))
+            assert "lost its data" not in status_when_the_beat_leads_again().stdout
+
+            with Client(store.endpoints, timeout=30) as client:
+                client.delete(Keys().identity())  # as in a namespace where only hosts start jobs
+            node.kill()
+            told([], f"store recover --data-dir {data_dir(node)} --force-new-cluster --yes")
+            assert "lost its data" not in status_when_the_beat_leads_again().stdout
+        finally:
+            beat.close()
+
+
+def test_a_full_store_is_named_in_one_sentence_with_its_fix(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(full_store_log, "_quiet_until", 0.0)
+    with running("jobguard", tmp_path) as store, Client(store.endpoints, timeout=30) as client:
+        leading = client.election("beat", 300)
+        leading.campaign()
+        with store.nodes[0].gateway() as gateway:
+            gateway.ok("/v3/maintenance/alarm", {"action": "ACTIVATE", "memberID": "7", "alarm": "NOSPACE"})
+        for job in ("a", "b", "c"):
+            with isolated(job):
+                client.put(job, "1")
+        second = Campaign(Settings(endpoints=tuple(store.endpoints), timeout=30))
+        try:
+            eventually(lambda: "the store is full" in second.trouble, 60, "the second beat says why it waits")
+        finally:
+            second.close()
+        (logged,) = [each for each in caplog.records if each.name == "jobguard.beat"]
+        assert ("make-room" in logged.getMessage(), logged.exc_info) == (True, None)
+
+        for line in ("cluster status", "status", "doctor"):
+            answer = says(store.endpoints, line, "jobguard cluster make-room").stdout
+            assert ("memberID" in answer, "second beat" in answer) == (False, False), answer
+        leading.resign()
+        for line in ("status", "doctor"):
+            answer = says(store.endpoints, line, "until the store accepts writes").stdout
+            assert "start a beat" not in answer
+        for line in ("run --once job --every 1h -- true", "config set a 1"):
+            done = subprocess.run(
+                [JOBGUARD, *line.split()],
+                env={"JOBGUARD_ENDPOINTS": store.endpoints[0], "JOBGUARD_TIMEOUT": "30"},
+                text=True,
+                capture_output=True,
+                check=False,
+            )
+            assert (done.returncode != 0, "jobguard cluster make-room" in done.stderr) == (True, True), done
 
 
 def test_two_empty_nodes_are_a_new_store_and_the_third_keeps_its_data(three: Cluster) -> None:

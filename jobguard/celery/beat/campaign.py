@@ -14,9 +14,12 @@ from threading import Event, Thread
 
 from celery.utils.log import get_logger
 
+from jobguard.alarms.note_emptied import EmptiedWatch
+from jobguard.celery.beat.full_store_log import FULL, log_full_store
 from jobguard.celery.beat.leader_transactions import LeadershipEnded
 from jobguard.client import Client
 from jobguard.errors import START_OR_ASK, JobguardError, NotHolder, Unavailable, WrongCluster
+from jobguard.etcd.space import is_full
 from jobguard.host.beat_pulse import STALLED_S
 from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.runs.transaction_parts import Fence
@@ -58,6 +61,7 @@ class Campaign:
         self._settings = settings
         self._client = Client.from_settings(settings)
         self._election = self._client.election("beat", settings.session_ttl)
+        self._emptied = EmptiedWatch(self._client)
         self._closed = Event()
         self._won = Event()
         self._thread = Thread(target=self._run, name="jobguard-campaign", daemon=True)
@@ -138,6 +142,7 @@ class Campaign:
             try:
                 if self._clock_agrees() and self._may_lead() and not self._closed.is_set():
                     self.met_another_cluster = False
+                    self._emptied.check()
                     self._report("")
                     self._election.ttl = self._ttl()
                     self.campaigning_since = time.monotonic()
@@ -146,8 +151,7 @@ class Campaign:
                         self._hold_leadership()
             except JobguardError as error:
                 self.met_another_cluster = isinstance(error, WrongCluster)
-                remedy = f"; {START_OR_ASK}" if isinstance(error, Unavailable) else ""
-                self._report(f"jobguard: this beat cannot stand for election: {error}{remedy}")
+                self._report_failure(error)
             except Exception:
                 # Without this thread, a beat would follow forever and never say why.
                 logger.exception("jobguard: the election campaign failed; trying again")
@@ -175,6 +179,8 @@ class Campaign:
             self._election.session.recover_after_elections()
         next_check = time.monotonic() + _EARLY_OWNER_CHECK_S
         while self.may_recover() and self._clock_agrees(ask_store=False) and not self._is_idle():
+            with suppress(JobguardError):  # the store may have been replaced during the election
+                self._emptied.check()
             if time.monotonic() >= next_check:
                 if self._has_another_owner():
                     break
@@ -229,6 +235,14 @@ class Campaign:
 
     def _clock_is_off(self) -> bool:
         return abs(self._client.clock_offset() or 0.0) > CLOCK_LIMIT_S
+
+    def _report_failure(self, error: JobguardError) -> None:
+        if is_full(error):
+            self.trouble = FULL
+            log_full_store()
+        else:
+            remedy = f"; {START_OR_ASK}" if isinstance(error, Unavailable) else ""
+            self._report(f"jobguard: this beat cannot stand for election: {error}{remedy}")
 
     def _report(self, trouble: str) -> None:
         if trouble != self.trouble:

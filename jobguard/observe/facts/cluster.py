@@ -30,6 +30,7 @@ State = Literal["leader", "follower", "learner", "no leader", "unreachable", "un
 _DENIED = "shows its status only to root"
 _ELSEWHERE = "another member answers at"
 _EMPTY = "is new and empty, and waits for the other founders"
+_FULL = "the store is full (alarm:NOSPACE)"
 _MAKE_ROOM = (
     "make room, because nothing is written until then: jobguard cluster make-room deletes old "
     "history. Or free the disk, or raise --quota-backend-bytes; the alarm clears by itself"
@@ -182,6 +183,8 @@ def _with_host(known: Member, answer: StatusResponse | str, usual_offset: float)
     if report.disk_full:  # for etcd's tools, the node also shows that as an alarm of its own
         own_alarm = f"memberID:{answer.member_id} alarm:NOSPACE"
         troubles = ["its disk is full", *(each for each in troubles if not each.startswith(own_alarm))]
+    # Each member repeats the alarms of all members.
+    troubles = list(dict.fromkeys(_FULL if "alarm:NOSPACE" in each else each for each in troubles))
     if offset is not None and abs(offset - usual_offset) > _CLOCK_ERROR_S:
         known = replace(known, clock_error_s=float(round(offset - usual_offset)))
         troubles.append(f"its clock is {offset_text(known.clock_error_s)} the majority's")

@@ -19,7 +19,7 @@ RENEW = "renew the certificate (jobguard cluster renew, if init made it), and re
 class Notice(msgspec.Struct, frozen=True, kw_only=True):
     """A problem that does not stop the store now. `headline` says it in a few words, and `fix` what to do."""
 
-    check: Literal["certificates", "backups"]
+    check: Literal["certificates", "backups", "emptied"]
     urgent: bool = False
     headline: str
     text: str

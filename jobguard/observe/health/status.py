@@ -18,6 +18,8 @@ from jobguard.observe.health.store import why_unreadable
 from jobguard.observe.views.overview import Overview, overview
 from jobguard.runs.recovery import NOT_PUBLISHED
 
+STORE_FIRST = "fix the store first: no beat can be elected until the store accepts writes"
+
 _BY_STATE = {
     "not planned": "jobguard doctor",
     "not published": "the leading beat's log has the error, and celery -A proj jobguard doctor checks the "
@@ -106,6 +108,8 @@ def _fix(concern: Concern, page: Overview) -> str:
         return f"{_fix_route(concern.route, of_one_job=bool(concern.job))}; {then}"
     if concern.state == "late" and concern.error.startswith(NOT_PUBLISHED):
         return f"{_BY_STATE['not published']}; then: jobguard runs again"
+    if concern.state == "no leader" and page.cluster.health == "down":
+        return STORE_FIRST
     if concern.state in _BY_STATE:
         return _BY_STATE[concern.state]
     if not concern.jobs or concern.state not in ("hanging", *ENDED):

@@ -10,10 +10,12 @@ from typing import Generic, TypeVar
 import msgspec
 
 from jobguard.client import Client
+from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.times import times_of, upcoming
 from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.alarms import Alarms, alarms
 from jobguard.observe.facts.cluster import Cluster, cluster
+from jobguard.observe.facts.emptied_store import emptied
 from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_locks, with_leases
 from jobguard.observe.facts.other_beats import other_beats
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
@@ -115,9 +117,13 @@ class FirstPage:
         kinds = ("elections", "locks", "active", "running", "once-hosts")
         asked = [under(keys.prefix(each)) for each in kinds]
         workers = msgspec.structs.replace(under(keys.prefix("workers")), count_only=True)
-        snapshot = read(client, [*asked, latest_refusals(keys, REFUSALS_READ), workers], stale=stale)
-        elections, *held, refused, _ = snapshot.ranges
+        asked += [RangeRequest(key=keys.emptied()), latest_refusals(keys, REFUSALS_READ), workers]
+        snapshot = read(client, asked, stale=stale)
+        elections, *held, loss, refused, _ = snapshot.ranges
         now = datetime.now(UTC)
+        store = msgspec.structs.replace(
+            store, notices=[*emptied(loss, snapshot.cluster, now), *store.notices]
+        )
         leaders = election_leaders(keys, elections)
         locks = held_locks(keys, *held)
         concerns = attention(
@@ -129,6 +135,8 @@ class FirstPage:
             self._health.unreadable,
             has_workers=snapshot.counts[-1] > 0,
         )
+        if store.health == "down":  # a standby may be running, but it cannot stand for election
+            concerns = [each for each in concerns if each.state != "alone"]
         concerns = with_acknowledgements(client, concerns, health, stale=stale)
         due = {each.job: each.due_next for each in health if each.troubled}
         past = self._past.get(

@@ -74,4 +74,12 @@ class Acknowledgement(Record, frozen=True, kw_only=True):
     jobs: list[str] = []
 
 
+class Emptied(Record, frozen=True, kw_only=True):
+    """This `cluster` has started empty in place of the `former` one, stored under the key emptied."""
+
+    at: datetime
+    cluster: str
+    former: str
+
+
 build_decoders(*structs_in(globals()))
