@@ -43,6 +43,9 @@ class WorkerEntry:
         entry = msgspec.structs.replace(entry, escaping=self._unclaimed_runs.tasks)
         if self._written == (lease, entry):
             return
+        if (lease, entry) == (self._written[0], msgspec.structs.replace(self._written[1], queues=())):
+            self._note_no_queues(lease, entry)
+            return
         if self._written[0] != lease:
             entry = msgspec.structs.replace(entry, since=datetime.now(UTC))
         keys, writes = self._shared.keys, []
@@ -53,6 +56,13 @@ class WorkerEntry:
         self._shared.client.txn_until_known(success=writes)
         self._read_identity()
         self._written = lease, entry
+
+    def _note_no_queues(self, lease: int, entry: Worker) -> None:
+        """Try once and briefly, because the worker may be stopping. If that fails, the next call tries."""
+        put = put_op(self._shared.keys.worker(entry.worker), encode(entry), lease)
+        with suppress(JobguardError):
+            self._shared.client.txn(success=(put,), timeout=_LEAVE_S)
+            self._written = lease, entry
 
     def _with_routes(self, entry: Worker) -> Worker:
         if self._celery is None:
