@@ -24,7 +24,7 @@ from benchmarks.takeover import in_line
 from jobguard import Client
 from jobguard.runs.keys import Keys
 from tests.harness.ports import free_ports
-from tests.harness.stores import Cluster, eventually
+from tests.harness.stores import Cluster, eventually, running
 
 WORK = "midnight"
 KILLED_IN_BURST = "takeover after kill -9, while many jobs are due"
@@ -159,7 +159,9 @@ def prepared(session: Session, subject: str, jobs: int, earliest: float) -> Iter
     with ExitStack() as stack:
         (port,) = free_ports(1)
         stack.enter_context(ValkeyServer(port=port, data_dir=session.new_folder()))
-        cluster = stack.enter_context(session.store("jobguard")) if subject == OURS else None
+        # Never a store of an earlier turn, whose jobs and leases would keep this beat from planning in time.
+        nodes = running("jobguard", session.new_folder(), 3, plan.flags)
+        cluster = stack.enter_context(nodes) if subject == OURS else None
         step = 60 if plan.by_crontab and subject != FLOOR else 1
         due = step * math.ceil(earliest / step)
         environment = {
