@@ -764,20 +764,23 @@ def paths_and_methods_have_their_answers(gateway: Gateway, base: int) -> Iterato
 
 def plain(answer: Answer) -> list[Any]:
     """Return a whole answer except its date."""
-    headers = {name: value for name, value in answer.headers.items() if name != "date"}
-    return [answer.status, sorted(headers.items()), answer.body.decode()]
+    return [answer.status, compared(answer.headers), answer.body.decode()]
+
+
+def compared(headers: Any, *others: str) -> list[tuple[str, str]]:
+    """Leave out the date, and what lets any web page call the store, which only etcd allows by default."""
+    left_out = ("date", "access-control-", *others)
+    return sorted((name, value) for name, value in headers.items() if not name.startswith(left_out))
 
 
 @probe
 def answers_carry_the_gateways_headers(gateway: Gateway, base: int) -> Iterator[Any]:
     for path, message in ((PUT, put("k")), (RANGE, range_("k")), (PUT, put("")), (LEASES, {})):
         answer = gateway.post(path, message)
-        yield sorted(
-            (name, value) for name, value in answer.headers.items() if name not in ("date", "content-length")
-        )
+        yield compared(answer.headers, "content-length")
     with gateway.stream(WATCH, create("k")) as stream:
         stream.result()
-        yield stream.status, sorted((name, value) for name, value in stream.headers.items() if name != "date")
+        yield stream.status, compared(stream.headers)
 
 
 # --- section 11: the cluster ----------------------------------------------------------------------------

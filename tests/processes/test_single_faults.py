@@ -139,7 +139,7 @@ def test_one_full_disk_is_called_so_and_stops_no_client(unstarted: Cluster, beat
         client.put("k", "s1 is asked first")
     eventually(beat.fence, what="a leading beat")
     for line in ("status", "cluster status", "doctor"):
-        answer = says(unstarted.endpoints, line, "go on, no other may fail. The disk of s1 is full.")
+        answer = says(unstarted.endpoints, line, "work, no other may fail. The disk of s1 is full.")
         assert "free some space on the disk of s1" in answer.stdout
         assert "quota" not in answer.stdout
         assert answer.exit_code == 0, answer.stdout

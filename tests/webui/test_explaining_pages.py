@@ -46,10 +46,11 @@ def test_a_hanging_run_hangs_on_every_page(client: Client, pages: FlaskClient) -
     add(client, "digest")
     ended(client, *(done("digest", 86400 * day) for day in (5, 4, 3)))
     keys, run = Keys(client.namespace), run_of(client, "digest", lease=client.grant(600).id)
+    began = datetime.now(UTC) - timedelta(hours=3)  # not NOW, which is as old as this process
     for key in (keys.active(run), keys.running(run)):
         kv = client.get(key)
         assert kv
-        put(client, key, replace(decode(kv.value, Active), since=NOW - timedelta(hours=3)), kv.lease)
+        put(client, key, replace(decode(kv.value, Active), since=began), kv.lease)
     (lock,) = observe.locks(client).items
     for path in ("/", path_of("digest"), "/schedules/", "/runs/", "/locks/", f"/locks/{lock.id}"):
         page = pages.get(path).text
