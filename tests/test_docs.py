@@ -79,6 +79,24 @@ def test_the_manual_installs_nothing_from_pypi_under_our_name() -> None:
     assert [page.name for page in PAGES if re.search(r"pip install [\"']?jobguard", page.read_text())] == []
 
 
+@pytest.mark.parametrize(
+    ("claim", "ours", "theirs", "column"),
+    [
+        ("After `kill -9`", "takeover after kill -9 | jobguard", "takeover after kill -9 | redbeat", 0),
+        ("from sending to result", "jobguard, guarded", "plain Celery", 1),
+        ("tasks per second", "jobguard, guarded", "plain Celery", 0),
+    ],
+)
+def test_the_readmes_figures_are_those_of_the_benchmark(
+    claim: str, ours: str, theirs: str, column: int
+) -> None:
+    results = (ROOT / "benchmarks" / "RESULTS.md").read_text()
+    cells = (results.partition(f"\n| {row} | ")[2].split(" | ")[column] for row in (ours, theirs))
+    figures = (ROOT / "README.md").read_text().partition("## Figures")[2].partition("\n## ")[0]
+    (line,) = (line for line in figures.splitlines() if claim in line)
+    assert re.findall(r" (\d[\d.,]*\d)", line) == [cell.split()[0] for cell in cells]
+
+
 def test_every_page_is_in_the_readme() -> None:
     readme = (ROOT / "README.md").read_text()
     assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []
