@@ -59,6 +59,7 @@ from jobguard.errors import ConfigurationError, OutcomeUnknown, Unavailable, Wro
 from jobguard.etcd.txn import get_op
 from jobguard.host.beat_pulse import Pulse
 from jobguard.host.boot_clock import boottime
+from jobguard.host.threads import green
 from jobguard.operate.audited import store_time
 from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.masking import error_text
@@ -152,6 +153,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         # Runs that had unguarded messages, with `_Dispatch.broadcast`. The store may not know of them.
         self._sent_unguarded: dict[Occurrence, str] = {}
         self._closing = False
+        self._greenlet = _greenlet()
         self._closed_at = 0.0
         self._trouble = ""
         self._unanswered_at = 0.0
@@ -209,6 +211,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         # (`__del__`), Python ignores the exception, and beat does not end. So raise it again.
         if self._closing and time.monotonic() - self._closed_at > _EXIT_S:
             raise SystemExit
+        self._greenlet = _greenlet()  # gevent may have patched the process since its start
         pause = self._guarded_turn()
         if self._campaign is not None and self._campaign.met_another_cluster:
             return pause  # no pulse, so health checks fail: two stores are behind the endpoints
@@ -450,9 +453,10 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         # handler. The signal may have interrupted a turn anywhere, so do not wait for that turn.
         if not self._closing:
             self._closing, self._closed_at = True, time.monotonic()
-        gevent = sys.modules.get("gevent")
-        if gevent is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub):
-            return  # gevent runs signal handlers where nothing may wait, so the second call does the rest
+        if _greenlet() is not self._greenlet:
+            # Under gevent, the handler runs in the hub, where nothing may wait, or in a background greenlet
+            # that may hold what closing waits for. The second call does the rest.
+            return
         if self._campaign is not None:
             self._campaign.close()
         if self._standby is not None:
@@ -620,6 +624,11 @@ def _is_unanswered(error: BaseException | None, connection_errors: tuple[type[Ex
             return True
         error = error.__cause__ or error.__context__
     return False
+
+
+def _greenlet() -> object:
+    """Return the current greenlet if gevent has turned threads into greenlets, and None otherwise."""
+    return sys.modules["gevent"].getcurrent() if green() else None
 
 
 def _now() -> datetime:
