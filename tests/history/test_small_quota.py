@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -26,6 +27,7 @@ from tests.harness.stores import PLUGINS_KINDS, Kind, Node, eventually, running
 from tests.harness.workers import Bench, until
 
 QUOTA = 2 << 20
+RUN_EVERY_S = 0.1
 FILLED_BY = {"jobguard": 760, "etcd-now": 640}
 """After so many runs of the first test, a store without the budget was full and stayed full."""
 
@@ -113,7 +115,10 @@ def test_jobs_keep_running_for_three_times_what_used_to_fill_the_store(
 def test_hosts_keep_the_budget_without_a_beat(
     kind: Kind, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two namespaces each print the whole quota, which takes half as much again in the store."""
+    """Two namespaces each print the whole quota, which takes half as much again in the store.
+
+    The runs are paced. The budget is checked once a second, and a fast machine would fill 2 MiB in a few.
+    """
     output = "a line of output\n" * 240
     runs = iter(range(QUOTA // len(output)))
     with small_store(kind, tmp_path) as (node, shop):
@@ -129,6 +134,7 @@ def test_hosts_keep_the_budget_without_a_beat(
                 turn = client.once("backup", every="1h", zone="UTC").take()
                 assert isinstance(turn, Turn)
                 turn.finish(output=output)
+            time.sleep(RUN_EVERY_S)
             return False
 
         with blog:
