@@ -2,6 +2,8 @@
 
 import asyncio
 import socket
+import time
+from email.utils import parsedate_to_datetime
 from urllib.parse import urlsplit
 
 import pytest
@@ -42,6 +44,22 @@ def test_answers_have_a_date_and_a_type(gateway: Gateway) -> None:
     assert headers["content-type"] == "application/json"
     assert headers["grpc-metadata-content-type"] == "application/grpc"
     assert headers["date"].endswith("GMT")
+
+
+def test_the_date_of_an_answer_is_never_older_than_its_request(inside: Inside) -> None:
+    """A timer that renewed the date was late on a busy node, and clients then took its clock to be behind."""
+    address = urlsplit(inside.url)
+    with socket.create_connection((address.hostname, address.port), timeout=30) as client:
+
+        async def ask_while_the_loop_is_blocked() -> int:
+            time.sleep(1.0)  # noqa: ASYNC251
+            asked = int(time.time())
+            client.sendall(b"GET /version HTTP/1.1\r\n\r\n")
+            return asked
+
+        asked = inside.run(ask_while_the_loop_is_blocked())
+        date = client.recv(4096).decode().partition("date: ")[2].partition("\r")[0]
+    assert parsedate_to_datetime(date).timestamp() >= asked
 
 
 def test_many_new_clients_are_accepted_in_a_few_rounds_of_the_event_loop(inside: Inside) -> None:

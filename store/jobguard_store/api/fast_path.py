@@ -409,7 +409,7 @@ class FastProtocol(HttpToolsProtocol):
     def head(self, start: dict[str, Any], keep_alive: bool, chunked: bool = False) -> bytes:
         """Encode the status line and headers of an answer. `start` is the ASGI message that has them."""
         default = self.server_state.default_headers
-        if self._common[0] is not default:  # uvicorn makes new ones with each change of the date
+        if self._common[0] is not default:  # there are new ones with each change of the date
             self._common = (default, _lines(default))
         last = b"\r\n" if keep_alive else b"connection: close\r\n\r\n"
         if chunked:

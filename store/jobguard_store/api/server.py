@@ -6,13 +6,17 @@ import logging
 import re
 import resource
 import socket
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from email.utils import formatdate
+from functools import lru_cache
 from posixpath import normpath
 from typing import Any, NamedTuple, NoReturn
 from urllib.parse import quote
 
 import uvicorn
+from uvicorn.server import ServerState
 
 from jobguard.etcd.tls import Certificates
 from jobguard_store.addresses import address, cannot_listen
@@ -298,12 +302,33 @@ class ClientPorts(NamedTuple):
             each.close()
 
 
+class _DatedState(ServerState):
+    """Gives each answer the present date, because clients compare their clocks to it.
+
+    Uvicorn renews the date with a timer. After a pause of the process, the first answers have an old one.
+    """
+
+    @property
+    def default_headers(self) -> list[tuple[bytes, bytes]]:
+        return _date_header(int(time.time()))
+
+    @default_headers.setter
+    def default_headers(self, _: object) -> None: ...
+
+
+@lru_cache(maxsize=1)
+def _date_header(second: int) -> list[tuple[bytes, bytes]]:
+    return [(b"date", formatdate(second, usegmt=True).encode())]
+
+
 class _Uvicorn(uvicorn.Server):
     """Uvicorn's server for plain HTTP, with our own listeners for TLS added."""
 
     def __init__(self, config: uvicorn.Config, ports: ClientPorts) -> None:
         super().__init__(config)
         self.listening = asyncio.Event()
+        self.stopping = asyncio.Event()
+        self.server_state = _DatedState()
         self._ports = ports
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -321,10 +346,8 @@ class _Uvicorn(uvicorn.Server):
         )
         return connection
 
-    async def on_tick(self, counter: int) -> bool:
-        # Uvicorn calls this every 0.1 s, and renews the Date header at every tenth call. With 0, it renews
-        # the header at every call, because clients compare their clocks to it.
-        return await super().on_tick(0)
+    async def main_loop(self) -> None:
+        await self.stopping.wait()  # uvicorn's own loop would wake an idle node ten times a second
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -332,7 +355,7 @@ class _Uvicorn(uvicorn.Server):
 
 
 class Server:
-    def __init__(self, api: Api, server: uvicorn.Server, running: asyncio.Task[None]) -> None:
+    def __init__(self, api: Api, server: _Uvicorn, running: asyncio.Task[None]) -> None:
         self._api = api
         self._server = server
         self._running = running
@@ -342,7 +365,7 @@ class Server:
         """End all streams, stop accepting connections, and give running calls a moment."""
         self._slow_checks.cancel()
         await self._api.end_streams()
-        self._server.should_exit = True
+        self._server.stopping.set()
         await self._running
         await self._api.grpc.stop()
 
