@@ -1,6 +1,6 @@
 """What 100,000 schedules that were added at run time cost: adding, one change, a takeover, pages and memory.
 
-    make schedules                          # about ten minutes
+    make schedules                          # about five minutes
     make schedules ARGS="--jobs 10000"
 
 Three nodes, two beats and the web UI share this machine. Each job is due once a day, and none during the run.
@@ -71,10 +71,12 @@ def measure(scene: Scene, jobs: int) -> Iterator[tuple[str, str]]:
         leader.kill()
         yield "after `kill -9`, the other beat sends after", f"{timed(sent):.1f} s"
         yield "`jobguard status`", f"{timed(partial(observe.status, client)):.1f} s"
-    with viewers.served(scene.cluster.endpoints) as url:
-        page = viewers.Tab(url, "/").refresh
-        yield "the first page, for the first viewer", f"{timed(page):.1f} s"
-        yield "and afterwards (median of 5)", f"{median(timed(page, after_s=2) for _ in range(5)):.2f} s"
+        with viewers.served(scene.cluster.endpoints) as url:
+            page = viewers.Tab(url, "/").refresh
+            yield "the first page, for the first viewer", f"{timed(page):.1f} s"
+            yield "and afterwards (median of 5)", f"{median(timed(page, after_s=2) for _ in range(5)):.2f} s"
+            schedules.remove(client, "customer 0", actor=ACTOR)
+            yield "and after a schedule was removed", f"{timed(page, after_s=2):.2f} s"
 
 
 def timed(work: Callable[[], object], after_s: float = 0.0) -> float:

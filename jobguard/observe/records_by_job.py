@@ -1,11 +1,13 @@
 """Read one record of each job again and again, at the cost of what has changed since the last time.
 
 Each reading asks only for the records that are newer than the last one, and how many records there are. If
-there are fewer than are known, some were deleted, and all are read again, page by page.
+there are fewer than are known, some were deleted. Counting the keys part by part then shows where.
 """
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -20,13 +22,15 @@ R = TypeVar("R", bound=Record)
 
 PAGE = 1000
 """How many records one answer has at most. More of them could take longer than the client waits."""
+_PARTS_MAX = 100  # etcd allows 128 operations in a transaction
 
 
 class RecordsByJob(Generic[R]):
     """The records under one prefix, such as schedules/<job>, as of the last reading."""
 
     def __init__(self, keys: Keys, prefix: str, kind: type[R]) -> None:
-        self._keys, self._all, self._kind = keys, under(keys.prefix(prefix)), kind
+        self._keys, self._prefix, self._kind = keys, prefix, kind
+        self._all = under(keys.prefix(prefix))
         self.forget()
 
     def forget(self) -> None:
@@ -34,6 +38,7 @@ class RecordsByJob(Generic[R]):
         self.revisions: dict[str, int] = {}
         self._known = (0, 0)  # the cluster, and the revision up to which all changes are known
         self._rest: RangeRequest | None = self._all  # what was never read
+        self._has_deleted = False
 
     def asked(self) -> RangeRequest:
         if self._rest is not None:
@@ -55,11 +60,32 @@ class RecordsByJob(Generic[R]):
             more = count > len(kvs)
             self._rest = msgspec.structs.replace(self._rest, key=kvs[-1].key + b"\0") if more else None
             return not more and self._known[1] == revision
-        if len(self.revisions) != count:
+        self._known = (cluster, revision)
+        if len(self.revisions) < count:
             self.forget()
             return False
-        self._known = (cluster, revision)
-        return True
+        self._has_deleted = len(self.revisions) > count
+        return not self._has_deleted
+
+    def drop_deleted(self, reading: Callable[[Sequence[RangeRequest]], ConsistentRead]) -> None:
+        """If `learn` has counted fewer records than are known, find out which are gone."""
+        if not self._has_deleted:
+            return
+        self._has_deleted = False
+        jobs = {self._keys.key(self._prefix, job): job for job in self.revisions}
+        known, size = sorted(jobs), max(PAGE, math.ceil(len(jobs) / _PARTS_MAX))
+        parts = [known[start : start + size] for start in range(0, len(known), size)]
+        counts = reading([_spanning(part, count_only=True) for part in parts]).counts
+        gone: set[bytes] = set()
+        for part in (part for part, count in zip(parts, counts, strict=True) if count != len(part)):
+            found = reading([_spanning(part, keys_only=True)])
+            if found.cluster == self._known[0] and found.revision >= self._known[1]:
+                gone |= {*part} - {kv.key for kv in found.ranges[0]}
+        for key in gone:
+            del self.revisions[jobs[key]]
+            self.records.pop(jobs[key], None)
+        if not gone:  # for example, because a new record has taken the place of each deleted one
+            self.forget()
 
     def _add(self, kv: KeyValue) -> None:
         job = self._keys.parts(kv.key)[1]
@@ -67,6 +93,10 @@ class RecordsByJob(Generic[R]):
         self.records.pop(job, None)
         with suppress(msgspec.DecodeError):
             self.records[job] = decode(kv.value, self._kind)
+
+
+def _spanning(keys: Sequence[bytes], *, count_only: bool = False, keys_only: bool = False) -> RangeRequest:
+    return RangeRequest(key=keys[0], range_end=keys[-1] + b"\0", count_only=count_only, keys_only=keys_only)
 
 
 def read_again(
@@ -78,3 +108,5 @@ def read_again(
         answers = zip(known, found.ranges, found.counts, strict=False)
         if all(each.learn(kvs, count, found.cluster, found.revision) for each, kvs, count in answers):
             return ConsistentRead(found.ranges[len(known) :], found.revision, cluster=found.cluster)
+        for each in known:
+            each.drop_deleted(partial(read, client, stale=stale))

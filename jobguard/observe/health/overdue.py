@@ -13,7 +13,7 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.spread import delay_of
-from jobguard.jobs.times import times_of
+from jobguard.jobs.times import next_look, times_of
 from jobguard.observe.consistent_reads import Page, under
 from jobguard.observe.facts.locks import election_leaders
 from jobguard.observe.records_by_job import RecordsByJob, read_again
@@ -148,7 +148,7 @@ class Lateness:
             times = times_of(definition.fingerprint)
         except ValueError:
             return None  # only the beat knows the times of this job
-        return next(times.after(max(cursor.nominal, definition.since) if cursor else definition.since), None)
+        return next_look(times, max(cursor.nominal, definition.since) if cursor else definition.since)
 
     def _unstarted(
         self, opened: Iterable[KeyValue], running: Iterable[KeyValue], now: datetime
