@@ -221,3 +221,14 @@ def test_runs_that_cannot_be_sent_have_one_cause_for_each_error(client: Client) 
     ended(client, record.ended(Verdict.LATE, reason=reason, finished=NOW, nonce="n"))
     after = {each.job: each for each in observe.status(client).attention}
     assert (after["digest"].state, after["digest"].cause) == ("late", before["digest"].cause)
+
+
+def test_more_jobs_than_were_tested_get_advice() -> None:
+    def advice(count: int) -> list[observe.Concern]:
+        jobs = [JobHealth(job="digest", state="well")] * count
+        return [each for each in attention(STORE, [], jobs) if each.state == "too large"]
+
+    assert advice(100_000) == []
+    (found,) = advice(100_001)
+    assert (found.headline, found.needs_attention) == ("The schedule has 100,001 jobs", False)
+    assert "several namespaces" in found.fix

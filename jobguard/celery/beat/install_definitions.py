@@ -10,6 +10,7 @@ import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -34,6 +35,7 @@ from jobguard.runs.transaction_parts import Fence, Led, Seen, Transaction, Writt
 logger = get_logger("jobguard.beat")
 
 StoredRecords = tuple[KeyValue | None, ...]  # of a job: definition, cursor, control, removed definition
+READ_TOGETHER = 32  # jobs, because etcd allows 128 operations in a transaction
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,12 +188,18 @@ class Definitions:
             f". If it is newer, set jobguard_schedule_version to {enough} or more" if older else "",
         )
 
+    def read_again(self, names: Sequence[str]) -> None:
+        """Read the records of up to READ_TOGETHER jobs from the store again, before `choose` gets each."""
+        parts = (self.keys.schedule, self.keys.cursor, self.keys.control, self.keys.removed)
+        answer = self.client.txn(success=[get_op(key(name)) for name in names for key in parts])
+        self._has_planned_rows |= self._is_ours_in_force  # at the latest in `begin`
+        found = (first(answer, position) for position in range(len(answer.responses)))
+        for name in names:
+            self._stored[name] = tuple(islice(found, len(parts)))
+
     def reload(self, name: str, now: datetime) -> None:
         """Read a job's records from the store again, and choose by which definition to plan it."""
-        parts = (self.keys.schedule, self.keys.cursor, self.keys.control, self.keys.removed)
-        answer = self.client.txn(success=[get_op(key(name)) for key in parts])
-        self._has_planned_rows |= self._is_ours_in_force  # at the latest in `begin`
-        self._stored[name] = tuple(first(answer, position) for position in range(len(parts)))
+        self.read_again([name])
         if installation := self.choose(name, now):
             self.install([installation])
 

@@ -27,7 +27,7 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.beat.backlog import joins_backlog, keeps_backlog
 from jobguard.celery.beat.entries import Job, occurrence_text
-from jobguard.celery.beat.install_definitions import Definitions, Installation
+from jobguard.celery.beat.install_definitions import READ_TOGETHER, Definitions, Installation
 from jobguard.celery.beat.leader_transactions import AFTER_FAILURE, LONG_AGO, Stale, isolated, send, send_all
 from jobguard.client import Client
 from jobguard.errors import ServerError
@@ -158,8 +158,18 @@ class Leader:
     def begin(self) -> None:
         """Continue where the last leader stopped, and install this beat's definitions if they are newer."""
         now, self._agenda = self.clock(), _Agenda()
+        self._choose_definitions(self.definitions.begin(), now)
+
+    def reload_jobs(self, *names: str) -> None:
+        """Plan these jobs by their new definitions. Thousands may have changed, for example in an import."""
+        for position in range(0, len(names), READ_TOGETHER):
+            part = names[position : position + READ_TOGETHER]
+            self.definitions.read_again(part)
+            self._choose_definitions(part, self.clock())
+
+    def _choose_definitions(self, names: Iterable[str], now: datetime) -> None:
         waiting: list[Installation] = []
-        for name in self.definitions.begin():
+        for name in names:
             with self._isolated(name):
                 if installation := self.definitions.choose(name, now):
                     waiting.append(installation)
@@ -181,11 +191,6 @@ class Leader:
             return
         for each in part:
             self._put_on_agenda(each.job.name)
-
-    def reload_job(self, name: str) -> None:
-        with self._isolated(name):
-            self.definitions.reload(name, self.clock())
-            self._put_on_agenda(name)
 
     # --- when to plan a job ---
 

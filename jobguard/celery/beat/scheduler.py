@@ -65,7 +65,7 @@ from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.masking import error_text
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Open
-from jobguard.runs.records.schedule import CLEAN_UP, CODE
+from jobguard.runs.records.schedule import CLEAN_UP, CODE, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 from jobguard.runs.recovery import PACE
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
@@ -401,6 +401,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._identity = term.leader.definitions.identity
         count = len(term.leader.jobs)
         logger.info("jobguard: this beat leads and plans %d %s", count, "job" if count == 1 else "jobs")
+        if count > JOBS_MAX:
+            logger.warning("jobguard: the schedule has %d jobs. %s: %s", count, TOO_MANY_JOBS, SPLIT_THE_JOBS)
         if term.leader.definitions.is_code_current and not term.leader.jobs.keys() - {CLEAN_UP}:
             logger.warning(
                 "jobguard: the schedule has no jobs; is this the right app, and the right scheduler?"
@@ -418,8 +420,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         if term.changes.missed_some() or any(kv.key == self._keys.deploy() for kv in new):
             term.begun = False
             return
-        for name in dict.fromkeys(self._keys.parts(kv.key)[1] for kv in new):
-            term.leader.reload_job(name)
+        term.leader.reload_jobs(*dict.fromkeys(self._keys.parts(kv.key)[1] for kv in new))
 
     def _ensure_campaign(self) -> Campaign:
         if self._campaign is None:

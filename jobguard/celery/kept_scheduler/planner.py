@@ -101,8 +101,8 @@ class Planner(Scheduler):
         if time.monotonic() >= following.tidy_at:
             following.tidy_at = time.monotonic() + _TIDY_S
             changed += definitions.finished_long_ago(term.leader.clock())
-        for name in sorted(changed) if term.begun else ():
-            term.leader.reload_job(name)
+        if term.begun:
+            term.leader.reload_jobs(*sorted(changed))
 
     def _begin(self, term: Term) -> None:
         following = self._following

@@ -21,7 +21,7 @@ from jobguard.observe.health.overdue import LATE
 from jobguard.observe.health.same_error import essence
 from jobguard.observe.health.store import store_concerns
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.records.schedule import CLEAN_UP
+from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 from jobguard.runs.recovery import NOT_PUBLISHED, SEND_FAILED
 
 BEATS, SCHEDULE = "The beats", "The schedule"
@@ -73,10 +73,8 @@ def attention(
     rest = [each for each in jobs if each.troubled and each.state != blocked]
     beats = _beats(leaders, held_up) if led or need_beat(jobs) else ()
     workers = () if has_workers else _no_workers(jobs)
-    found = map(
-        _identified,
-        (*beats, *workers, *_others(others), *_schedulers(sources, jobs, held_up), *_unreadable(unreadable)),
-    )
+    schedule = (*_schedulers(sources, jobs, held_up), *_unreadable(unreadable), *_too_many(jobs))
+    found = map(_identified, (*beats, *workers, *_others(others), *schedule))
     return [*map(_identified, store_concerns(cluster)), *sorted((*found, *_jobs(rest)), key=_order)]
 
 
@@ -197,6 +195,19 @@ def _unreadable(jobs: Sequence[str]) -> Iterator[Concern]:
             headline="Some records cannot be read",
             text=f"The state of {jobs[0]}{more} is unknown: a record is damaged, or from a newer version.",
             fix="upgrade jobguard here; if that does not help, see the leading beat's log",
+        )
+
+
+def _too_many(jobs: Sequence[JobHealth]) -> Iterator[Concern]:
+    if len(jobs) > JOBS_MAX:
+        yield Concern(
+            urgent=False,
+            subject=SCHEDULE,
+            state="too large",
+            cause="too large",
+            headline=f"The schedule has {len(jobs):,} jobs",
+            text=f"{TOO_MANY_JOBS}.",
+            fix=SPLIT_THE_JOBS,
         )
 
 

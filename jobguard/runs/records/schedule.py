@@ -21,6 +21,13 @@ DJANGO_CELERY_BEAT = "django-celery-beat"
 CLEAN_UP = "celery.backend_cleanup"
 """Celery's own entry, which every schedule has."""
 
+JOBS_MAX = 100_000
+"""How many jobs a namespace should have at most. A new leader must read them all within one tick."""
+TOO_MANY_JOBS = (
+    f"A namespace is tested with up to {JOBS_MAX:,} jobs. With far more, a beat may be unable to take over"
+)
+SPLIT_THE_JOBS = "split the jobs over several namespaces (docs/performance.md shows how)"
+
 _UNSENT_NAMED_MAX, _REASON_MAX = 20, 500
 
 MESSAGE_FIELDS = ("args", "kwargs", "options")

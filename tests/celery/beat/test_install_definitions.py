@@ -3,6 +3,7 @@
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery
@@ -166,8 +167,34 @@ def test_a_plan_by_an_outdated_definition_is_rejected(stage: Stage, operator: Cl
     leader.plan_due()
     assert stage.open("made") == stage.done("made") == []
     schedules.remove(operator, "made", actor=ANN)
-    leader.reload_job("made")
+    leader.reload_jobs("made")
     assert "made" not in leader.jobs
+
+
+def test_many_new_schedules_are_read_together(
+    stage: Stage, operator: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A leader that read them one by one fell behind an import, finished no tick, and resigned."""
+    leader, names = stage.term(job("work")), [f"customer {number}" for number in range(40)]
+    for name in names:
+        schedules.add(operator, name, Definition(task="t", every_seconds=60, args=[name]), actor=ANN)
+    monkeypatch.setattr(leader.client, "txn", txn := Mock(wraps=leader.client.txn))
+    leader.reload_jobs(*names)
+    assert txn.call_count == 2
+    assert [getattr(leader.jobs[name].stored, "args", None) for name in names] == [[name] for name in names]
+    seconds_later(stage, 60)
+    leader.plan_due()
+    assert all(stage.open(name) for name in names)
+
+
+def test_a_beat_warns_of_more_jobs_than_were_tested(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    text_after_lead(stage, monkeypatch, every_s=60)
+    assert "several namespaces" not in caplog.text
+    monkeypatch.setattr("jobguard.celery.beat.scheduler.JOBS_MAX", 0)
+    text_after_lead(stage, monkeypatch, every_s=60)
+    assert "several namespaces" in caplog.text
 
 
 def test_a_change_of_an_outdated_definition_is_rejected(operator: Client) -> None:
@@ -330,7 +357,7 @@ def test_a_leader_that_missed_a_rollback_installs_nothing(stage: Stage) -> None:
     with operators(stage) as operator:
         schedules.install(operator, 5, actor=ANN, force=True)
     with pytest.raises(Stale):
-        leader.reload_job("work")
+        leader.reload_jobs("work")
 
 
 def text_in_force(stage: Stage) -> str:

@@ -410,12 +410,12 @@ def test_a_run_started_by_hand_runs_though_its_job_is_removed_at_once(
     stage.now = datetime.now(UTC)
     with client:
         schedules.add(client, "made", schedules.Definition(task="t", cron="0 3 1 1 *"), actor=ANN)
-        leader.reload_job("made")
+        leader.reload_jobs("made")
         schedules.trigger(client, "made", actor=ANN)
         schedules.remove(client, "made", actor=ANN)
     if another_leads:
         leader = stage.term()
-    leader.reload_job("made")
+    leader.reload_jobs("made")
     stage.now = datetime.now(UTC) + timedelta(seconds=2)
     stage.upkeep(leader)
     assert stage.tried == ["made"]
