@@ -104,7 +104,11 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard_store", {"jobguard_webui", "celery", "flask", "urllib3"}, set()),
     ("jobguard_store", {"grpc"}, {"jobguard_store.grpc"}),  # it has a process of its own
     # The event loop's clock never jumps, and the wall's does. Durations for people need a finer one.
-    ("jobguard_store", {"time", "datetime"}, {"jobguard_store.counters", "jobguard_store.backup.schedule"}),
+    (
+        "jobguard_store",
+        {"time", "datetime"},
+        {"jobguard_store.counters", "jobguard_store.backup.schedule", "jobguard_store.api.date_header"},
+    ),
     ("jobguard_store.raft", CLOCKS_AND_IO | {"msgspec", "secrets", "uuid", "uvicorn"}, set()),
     ("jobguard_store.machine", CLOCKS_AND_IO | {"secrets", "uuid", "uvicorn", "jobguard"}, set()),
     ("jobguard_store.storage", {"asyncio", "uvicorn", "jobguard"}, set()),

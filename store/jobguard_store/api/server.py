@@ -6,21 +6,18 @@ import logging
 import re
 import resource
 import socket
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from email.utils import formatdate
-from functools import lru_cache
 from posixpath import normpath
 from typing import Any, NamedTuple, NoReturn
 from urllib.parse import quote
 
 import uvicorn
-from uvicorn.server import ServerState
 
 from jobguard.etcd.tls import Certificates
 from jobguard_store.addresses import address, cannot_listen
 from jobguard_store.api import health, metrics, origins
+from jobguard_store.api.date_header import DatedState
 from jobguard_store.api.error_codes import CANCELED, OK, GrpcCode, code_of
 from jobguard_store.api.grpc_process import GrpcProcess
 from jobguard_store.api.http_exchange import (
@@ -302,25 +299,6 @@ class ClientPorts(NamedTuple):
             each.close()
 
 
-class _DatedState(ServerState):
-    """Gives each answer the present date, because clients compare their clocks to it.
-
-    Uvicorn renews the date with a timer. After a pause of the process, the first answers have an old one.
-    """
-
-    @property
-    def default_headers(self) -> list[tuple[bytes, bytes]]:
-        return _date_header(int(time.time()))
-
-    @default_headers.setter
-    def default_headers(self, _: object) -> None: ...
-
-
-@lru_cache(maxsize=1)
-def _date_header(second: int) -> list[tuple[bytes, bytes]]:
-    return [(b"date", formatdate(second, usegmt=True).encode())]
-
-
 class _Uvicorn(uvicorn.Server):
     """Uvicorn's server for plain HTTP, with our own listeners for TLS added."""
 
@@ -328,7 +306,7 @@ class _Uvicorn(uvicorn.Server):
         super().__init__(config)
         self.listening = asyncio.Event()
         self.stopping = asyncio.Event()
-        self.server_state = _DatedState()
+        self.server_state = DatedState()
         self._ports = ports
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
