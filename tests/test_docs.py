@@ -60,14 +60,12 @@ HOME_MADE = {
     r"processor time": "CPU time",
     r"(jobs?|beats?) (is|are) well": "healthy",
 }
-NOT_YET = {"performance.md", "0064-what-a-put-costs.md", "0065-what-a-guarded-task-costs.md"}
 
 
 def test_the_manual_uses_the_words_of_the_field() -> None:
     found = [
         f"{page.name}: '{match[0]}' should be: {better}"
         for page in PAGES
-        if page.name not in NOT_YET
         for words, better in HOME_MADE.items()
         for match in re.finditer(rf"\b{words}\b", " ".join(page.read_text().split()), re.IGNORECASE)
     ]
