@@ -48,22 +48,15 @@ class HistoryTrimmer:
     _others_next: float = 0.0
 
     def round(self) -> None:
+        """Every few seconds, delete the oldest verdicts of the next job, and other old records."""
         if time.monotonic() >= self._next:
             self._next = time.monotonic() + min(_ROUND_S, _ALL_S / max(len(self.leader.jobs), 1))
             self._trim_verdicts()
         if time.monotonic() >= self._others_next:
             self._others_next = time.monotonic() + _ROUND_S
-            self._trim_others()
-
-    def trim(self) -> None:
-        """Delete the oldest verdicts of one job, and other old records. The next call takes another job."""
-        self._trim_verdicts()
-        self._trim_others()
-
-    def _trim_others(self) -> None:
-        self._trim_audit()
-        self._trim_completed_calls()
-        self._trim_checkpoints()
+            self._trim_audit()
+            self._trim_completed_calls()
+            self._trim_checkpoints()
 
     def _trim_verdicts(self) -> None:
         leader, keys = self.leader, self.leader.keys

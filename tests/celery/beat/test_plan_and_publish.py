@@ -1112,9 +1112,14 @@ def left(stage: Stage, job: str = "work") -> list[int]:
 
 
 def trimmed(stage: Stage, **kept: Any) -> None:
-    trimmer = HistoryTrimmer(stage.term(), HistoryLimits(**kept))
-    for _ in range(8):
-        trimmer.trim()
+    trim_without_pauses(HistoryTrimmer(stage.term(), HistoryLimits(**kept)))
+
+
+def trim_without_pauses(trimmer: HistoryTrimmer) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("jobguard.celery.beat.trim_history._ROUND_S", 0.0)
+        for _ in range(8):
+            trimmer.round()
 
 
 def test_the_history_is_cut_to_a_bounded_length(stage: Stage) -> None:
@@ -1139,9 +1144,7 @@ def test_old_verdicts_are_deleted_but_for_the_last_one_of_a_planned_job(stage: S
     ended(stage, [80, 90], "quarterly")
     ended(stage, [100], "backfilled", finished=START)  # an old window, run just now
     planned = stage.term(job(), job("quarterly"), job("backfilled"))
-    trimmer = HistoryTrimmer(planned, HistoryLimits(age=timedelta(minutes=60)))
-    for _ in range(8):
-        trimmer.trim()
+    trim_without_pauses(HistoryTrimmer(planned, HistoryLimits(age=timedelta(minutes=60))))
     assert [left(stage, each) for each in ("work", "quarterly", "backfilled")] == [[5], [80], [100]]
 
 
@@ -1172,7 +1175,7 @@ def test_a_history_that_is_gone_since_it_was_found_is_left_alone(
         return found
 
     monkeypatch.setattr(Client, "range", lose_it)
-    trimmer.trim()
+    trimmer.round()
     assert left(stage) == []
 
 

@@ -110,10 +110,10 @@ def test_a_checkpoint_goes_when_the_verdict_has_gone(stage: Stage) -> None:
     leader, key = begin(stage), stage.keys.checkpoint(RUN)
     for _ in range(4):  # it is open, and then lost
         die_at(stage, leader, 1)
-        HistoryTrimmer(leader).trim()
+        HistoryTrimmer(leader).round()
         assert stage.client.get(key)
     stage.client.delete(stage.keys.done(RUN))
-    HistoryTrimmer(leader).trim()
+    HistoryTrimmer(leader).round()
     assert not stage.client.get(key)
 
 
