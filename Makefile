@@ -47,7 +47,7 @@ help:
 	@echo "  SECONDS=600 lets sim, fuzz, chaos and chaos-celery run longer than a minute"
 	@echo ""
 	@echo "Measure it"
-	@echo "  make bench         compare with other schedulers, etcd and other locks; writes benchmarks/RESULTS.md in about 40 minutes"
+	@echo "  make bench         compare with other schedulers, etcd and other locks; writes benchmarks/RESULTS.md in about 50 minutes"
 	@echo "                     (ARGS=\"--only put --rounds 3\" for a part, which writes nothing)"
 	@echo "                     (the store also runs on Python 3.14, if there is a python3.14)"
 	@echo "  make failover      how long clients cannot write when the leader dies, hangs, is cut off or stops"

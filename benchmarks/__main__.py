@@ -1,6 +1,6 @@
 """Compare jobguard with other schedulers, etcd, other locks and plain Celery, in one run.
 
-    make bench                                 # all, into RESULTS.md and RESULTS.svg: about 40 minutes
+    make bench                                 # all, into RESULTS.md and RESULTS.svg: about 50 minutes
     make bench ARGS="--only put --rounds 3"    # a part, to look at: nothing is written
     make bench ARGS=--quick                    # seconds; whether it still runs
 

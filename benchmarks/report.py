@@ -80,7 +80,8 @@ def markdown(plan: Plan, results: Results, machine: Sequence[tuple[str, str]]) -
             "# Benchmark results",
             "",
             "Written by `make bench`. Everything runs on [one machine](#machine), and takes turns with its "
-            "peers. Only the ratios mean anything on another machine.",
+            "peers. Only the ratios mean anything on another machine. On a shared virtual machine, even "
+            "turns of the same build can differ several times over, most of all with few connections.",
             "",
             "![when the last of many jobs begins, and the store's rates compared with etcd's](RESULTS.svg)",
             "",

@@ -78,18 +78,17 @@ def test_the_manual_installs_nothing_from_pypi_under_our_name() -> None:
 
 
 @pytest.mark.parametrize(
-    ("claim", "ours", "theirs", "column"),
+    ("claim", "subjects", "column"),
     [
-        ("After `kill -9`", "takeover after kill -9 | jobguard", "takeover after kill -9 | redbeat", 0),
-        ("from sending to result", "jobguard, guarded", "plain Celery", 1),
-        ("tasks per second", "jobguard, guarded", "plain Celery", 0),
+        ("After `kill -9`", [f"takeover after kill -9 | {each}" for each in ("jobguard", "redbeat")], 0),
+        ("from sending to result", ["jobguard, guarded", "plain Celery"], 1),
+        ("tasks per second", ["jobguard, guarded", "plain Celery"], 0),
+        ("a thousand jobs", [f"1,000 | {each}" for each in ("jobguard", "Celery's own beat", "redbeat")], 0),
     ],
 )
-def test_the_readmes_figures_are_those_of_the_benchmark(
-    claim: str, ours: str, theirs: str, column: int
-) -> None:
+def test_the_readmes_figures_are_those_of_the_benchmark(claim: str, subjects: list[str], column: int) -> None:
     results = (ROOT / "benchmarks" / "RESULTS.md").read_text()
-    cells = (results.partition(f"\n| {row} | ")[2].split(" | ")[column] for row in (ours, theirs))
+    cells = (results.partition(f"\n| {row} | ")[2].split(" | ")[column] for row in subjects)
     figures = (ROOT / "README.md").read_text().partition("## Figures")[2].partition("\n## ")[0]
     (line,) = (line for line in figures.splitlines() if claim in line)
     assert re.findall(r" (\d[\d.,]*\d)", line) == [cell.split()[0] for cell in cells]
