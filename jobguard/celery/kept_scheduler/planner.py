@@ -102,7 +102,7 @@ class Planner(Scheduler):
             following.tidy_at = time.monotonic() + _TIDY_S
             changed += definitions.finished_long_ago(term.leader.clock())
         if term.begun:
-            term.leader.reload_jobs(*sorted(changed))
+            term.leader.reload_jobs(*sorted(set(changed)))
 
     def _begin(self, term: Term) -> None:
         following = self._following
