@@ -42,7 +42,7 @@ REQUESTS = Section(
         *("put", "put to a follower", "linearizable range", "serializable range"),
         *("compare and swap", "lease keepalive"),
     ),
-    "The CPU time is that of all three nodes for one request.",
+    "CPU time is per request, summed over the three nodes.",
 )
 WATCH = Section(
     "Watch",
@@ -62,14 +62,13 @@ GROWTH = (
     Section("Leases", "leases", ("keepalive of leases",), "Keepalives over 64 connections."),
     Section("Nodes", "nodes", ("put on nodes",), "Puts over 64 connections to the leader."),
 )
-LOCK = Listing("Lock and unlock from Python", "lock + unlock", "One client, a lock that nobody else wants.")
+LOCK = Listing("Lock and unlock from Python", "lock + unlock", "One client takes an uncontended lock.")
 TASK = Listing(
     "Celery tasks",
     "Celery task",
-    "Tasks that do nothing, in a prefork worker of two children, results kept: how many of those that wait "
-    "are done per second, and how long one takes from being sent until its result is there. The broker and "
-    "the store's three nodes are there in each case. The CPU time for each task is that of the "
-    "worker's pool processes, of its main process, and of the three nodes.",
+    "A prefork worker with two processes runs empty tasks, and stores their results. The table shows how "
+    "many queued tasks it finishes per second, and how long a single task takes from sending to result. The "
+    "broker and the three nodes run in every case. The last three columns are CPU time per task.",
 )
 TAKEOVERS = ("takeover after kill -9", KILLED_IN_BURST, "takeover after SIGTERM")
 

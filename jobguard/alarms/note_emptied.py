@@ -1,6 +1,7 @@
-"""Write into a store that has come back empty that it has lost its data.
+"""Record in the store that it has lost its data, if it has come back empty.
 
-Such a store looks like one that was just set up. Only a process that has also used the old one can tell.
+An emptied store looks like a new installation. Only a process that also used the old store can notice the
+loss.
 """
 
 from datetime import datetime

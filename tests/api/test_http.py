@@ -52,7 +52,7 @@ def test_the_date_of_an_answer_is_never_older_than_its_request(inside: Inside) -
     with socket.create_connection((address.hostname, address.port), timeout=30) as client:
 
         async def ask_while_the_loop_is_blocked() -> int:
-            time.sleep(1.0)  # noqa: ASYNC251
+            time.sleep(1.0)  # noqa: ASYNC251 - the second must change while no timer can run
             asked = int(time.time())
             client.sendall(b"GET /version HTTP/1.1\r\n\r\n")
             return asked

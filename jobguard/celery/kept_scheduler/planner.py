@@ -31,7 +31,7 @@ logger = get_logger("jobguard.beat")
 
 _FIRST_READING_S = 3.0
 _SENDING_S = 5.0
-_ONE_BY_ONE_MAX = 100  # if more jobs have changed, reading the whole stored schedule is faster
+_RELOADED_MAX = 100  # if more jobs have changed, the beat reads the whole stored schedule again
 _TIDY_S = 600.0
 
 
@@ -95,7 +95,7 @@ class Planner(Scheduler):
         if snapshot is not following.snapshot:
             old, new, is_current = definitions.code, snapshot.reading.jobs, snapshot.term == following.term
             changed = [name for name in old.keys() | new.keys() if old.get(name) is not new.get(name)]
-            if is_current != definitions.is_code_current or len(changed) > _ONE_BY_ONE_MAX:
+            if is_current != definitions.is_code_current or len(changed) > _RELOADED_MAX:
                 term.begun = False
             following.snapshot, definitions.code, definitions.is_code_current = snapshot, new, is_current
         if time.monotonic() >= following.tidy_at:
