@@ -96,7 +96,7 @@ def test_a_beat_whose_workers_our_leader_does_not_reach_runs_on(
     bench.client.put(election, '{"host": "h1", "pid": 7}')
     theirs = Identity(id="x", since=datetime(2026, 12, 23, tzinfo=UTC), app="stock", broker="redis://live/0")
     bench.client.put(bench.keys.identity(), encode(theirs))
-    beat = StockBeat(celery.beat.Scheduler(app), Settings())
+    beat = StockBeat(celery.beat.Scheduler(app), Settings(namespace=bench.namespace))
     with Client([bench.store.url], namespace=bench.namespace, timeout=30) as client:
         found = leading_schedule(client)
         assert found == LeadingSchedule("h1 pid 7", {}, "redis://live/0")
