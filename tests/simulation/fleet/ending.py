@@ -269,6 +269,7 @@ def check_ending(world: "World") -> Counter[str]:
         run.unguarded |= run.planned < world.history.remembers_unguarded_until
         run.ran_unguarded = {(n, r) for each, n, r in world.ledger.ran_unguarded if each == occurrence}
         run.without_store = occurrence in world.ledger.without_store
+        run.expires_early_s = world.faults.furthest_clock_s(at=run.decided)
         run.may_die_first = at_its_report or run.job.task in with_key
         run.may_wait_first = run.job.task in with_key or any(begin < stood_still for begin, _ in run.claims)
         if run.job.task in with_key and world.faults.seen["lose_answers"]:  # it gives its key up first

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+_WRONG_CLOCK_S = 40
+
 
 class Faults:
     """Strikes again and again. Everything that it breaks is repaired after some time.
@@ -32,6 +34,7 @@ class Faults:
         self.world, self.until = world, until
         self.random, self.kernel = world.kernel.random, world.kernel
         self.seen: Counter[str] = Counter()
+        self._clocks_set: list[tuple[float, float]] = []  # when, and how far ahead
         self.steps = Steps(self.random, until)
         operators = self.operators = Operators(world)
         deploys = world.deploys
@@ -145,12 +148,17 @@ class Faults:
         """How early a beat may plan a run. With a clock that is further ahead, it does not lead."""
         return CLOCK_LIMIT_S + 2 if self.seen["set_clock"] else 0.0
 
+    def furthest_clock_s(self, at: float) -> float:
+        """Return how far the clock of any host can have been ahead at this time. A worker has no limit."""
+        return max([0.0, *(ahead for since, ahead in self._clocks_set if 0 <= at - since <= _WRONG_CLOCK_S)])
+
     def set_clock(self) -> None:
         """Let a host's clock jump, as when it is set by hand, or by NTP after the host was suspended."""
         host = self._some_host()
         host.clock_ahead_s = self.random.choice((-1, 1)) * self.random.choice((0.5, 3, 9, 12, 60))
         logger.info("--- the clock of %s is %+.1f s ahead", host.name, host.clock_ahead_s)
-        self._after(40, lambda: setattr(host, "clock_ahead_s", 0.0))
+        self._clocks_set.append((self.kernel.now, host.clock_ahead_s))
+        self._after(_WRONG_CLOCK_S, lambda: setattr(host, "clock_ahead_s", 0.0))
 
     # --- the store ---
 

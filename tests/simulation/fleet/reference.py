@@ -49,6 +49,7 @@ class PlannedRun:
     may_die_first: bool = False  # its process may have died between its last report and the body
     may_wait_first: bool = False  # after its claim: for a key, or because a process stood still
     recording_s: float = MOMENT  # what its process may need from the end of a body to its record
+    expires_early_s: float = 0.0  # Celery expires a message by the worker's clock
     ran_unguarded: set[tuple[int, int]] = field(default_factory=set)  # attempts and retries, by such a worker
     returned_unclaimed: bool = False  # in a retry whose header such a worker has lost, and which had its key
     without_store: bool = False  # it has run without a claim, by the policy `no_quorum`
@@ -265,7 +266,7 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             return unstarted and run.ended > latest - slack
         case "expired":  # a later attempt's message, or one that a beat sent without the store
             expires = min(run.nominal, run.planned) + run.job.options.get("expires", DAY)
-            return (not is_last or how == "handed back") and run.ended > expires - slack
+            return (not is_last or how == "handed back") and run.ended > expires - slack - run.expires_early_s
         case "skipped":
             return has_no_key or (unstarted and (run.paused or _was_in_the_way(run, others, slack)))
         case "released":
