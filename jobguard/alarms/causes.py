@@ -5,7 +5,7 @@ the message names them all. Jobs that join later add no message, but they must r
 outlasts that of the reported jobs, it is a new cause.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from hashlib import sha256
@@ -78,8 +78,12 @@ class Causes:
         now: datetime,
         *,
         settled: bool = True,
+        unended: Container[str] = (),
     ) -> list[Step]:
-        """Return what to do, given the `alarms` that are open. Unless `settled`, late jobs are left out."""
+        """Return what to do, given the `alarms` that are open. Unless `settled`, late jobs are left out.
+
+        `unended` has the ids of the runs that have not ended.
+        """
         before, self._gathering = self._gathering, {}
         alarming = list(_alarming(concerns, jobs))
         causes = {concern.cause for concern, _ in alarming}
@@ -89,7 +93,8 @@ class Causes:
         over = {
             each.cause: each
             for each in ending
-            if (each.jobs or each.cause not in causes) and _is_over(each, jobs, system, settled)
+            if _have_recovered(each, jobs, unended)
+            or (not each.jobs and each.cause not in causes and _is_over(each, system, settled))
         }
         lingering = [each for cause, each in alarms.items() if cause not in causes and cause not in over]
         steps = list(_recoveries([*over.values()]))
@@ -180,13 +185,17 @@ def _without_newcomers(alarm: Alarm, troubled: set[str]) -> Alarm:
     return replace(alarm, jobs=jobs)
 
 
-def _is_over(alarm: Alarm, jobs: Mapping[str, JobHealth], system: Sequence[Trouble], settled: bool) -> bool:
-    """Whether the jobs of an alarm have recovered, or a problem of the system has not merely been hidden."""
-    if alarm.jobs:
-        return all(
-            name not in jobs or has_recovered(jobs[name], run_id=seen.run_id, since=seen.since, at=seen.at)
-            for name, seen in alarm.jobs.items()
-        )
+def _have_recovered(alarm: Alarm, jobs: Mapping[str, JobHealth], unended: Container[str]) -> bool:
+    """Whether an alarm is about jobs, and each of them has recovered or was removed."""
+    return bool(alarm.jobs) and all(
+        name not in jobs
+        or has_recovered(jobs[name], unended, run_id=seen.run_id, since=seen.since, at=seen.at)
+        for name, seen in alarm.jobs.items()
+    )
+
+
+def _is_over(alarm: Alarm, system: Sequence[Trouble], settled: bool) -> bool:
+    """Whether a problem of the system has ended, and has not merely been hidden."""
     if any(each.subject == alarm.subject and (each.urgent or each.state == alarm.state) for each in system):
         return False  # it has only changed, perhaps for the worse
     # Only a beat that has led for a moment knows what is wrong with the schedule.

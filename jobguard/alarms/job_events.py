@@ -3,7 +3,7 @@
 Whether a job is unhealthy is decided in `health.job_health`, as for the first page.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from hashlib import sha256
 
@@ -49,17 +49,18 @@ def news(
     *,
     late_jobs: bool = True,
     acknowledged: Collection[str] = (),
+    unended: Container[str] = (),
 ) -> Iterator[JobEvent]:
     """Yield the events that are new since `told`, which has the last event of each unhealthy job.
 
     Without `late_jobs`, nothing is said about jobs that are late at the moment. The event of a job that
-    is `acknowledged` is not repeated.
+    is `acknowledged` is not repeated. `unended` has the ids of the runs that have not ended.
     """
     gone = dict(told)
     for job in jobs:
         last = gone.pop(job.job, None)
         if job.state not in EVENTS:
-            if last and has_recovered(job, run_id=last.run_id, since=last.since, at=last.at):
+            if last and has_recovered(job, unended, run_id=last.run_id, since=last.since, at=last.at):
                 yield _event(RECOVERED, job, last, now, "A run has succeeded.")
             continue
         if last and _is_old_news(job, last):
@@ -75,12 +76,20 @@ def news(
 
 
 def _is_old_news(job: JobHealth, last: JobEvent) -> bool:
-    """Whether a verdict shows again only because the late run of the `last` event has started.
+    """Whether a verdict shows again only because the run of the `last` event is no longer late or hanging.
 
     That run may be older than the verdict's, as when it is caught up.
     """
-    was_hidden = job.running > 0 and job.state == job.last_verdict and job.last_run == last.hidden_run
+    was_hidden = job.state == job.last_verdict and job.last_run == last.hidden_run
     return was_hidden or is_old_news(job, run_id=last.run_id, since=last.since)
+
+
+def _hidden_run(job: JobHealth, last: JobEvent | None) -> datetime | None:
+    """Return the job's last ended run, if a late or hanging one hides a verdict that was reported already."""
+    if job.state in ENDED or last is None:
+        return None
+    was_reported = last.state == job.last_verdict or last.hidden_run == job.last_run
+    return job.last_run if was_reported else None
 
 
 def _event(event: str, job: JobHealth, last: JobEvent | None, now: datetime, why: str) -> JobEvent:
@@ -96,5 +105,5 @@ def _event(event: str, job: JobHealth, last: JobEvent | None, now: datetime, why
         since=job.since,
         run_id=job.run_id,
         about=job.about,
-        hidden_run=None if job.state in ENDED else job.last_run,
+        hidden_run=_hidden_run(job, last),
     )

@@ -42,7 +42,10 @@ class Notify:
             self._causes, self._fence = Causes(), fence
         read_again(self._client, [self._open], [])
         concerns, jobs = status_of(view).attention, {each.job: each for each in view.health}
-        for step in self._causes.steps(concerns, jobs, self._open.records, view.at, settled=settled):
+        alarms = self._open.records
+        for step in self._causes.steps(
+            concerns, jobs, alarms, view.at, settled=settled, unended=view.unended
+        ):
             writes = [put_op(self._keys.alarm(step.keep.cause), encode(step.keep))] if step.keep else []
             for cause in step.close:
                 writes += [delete_op(self._keys.alarm(cause)), delete_op(self._keys.acknowledged(cause))]

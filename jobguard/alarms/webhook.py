@@ -41,7 +41,10 @@ class Webhook:
     def write_news(self, view: Overview, fence: Fence, *, settled: bool) -> None:
         read_again(self._client, [self._told], [])
         muted = {job for each in view.attention if each.acknowledged for job in each.jobs}
-        events = list(news(view.health, self._told.records, view.at, late_jobs=settled, acknowledged=muted))
+        told = self._told.records
+        events = list(
+            news(view.health, told, view.at, late_jobs=settled, acknowledged=muted, unended=view.unended)
+        )
         for position in range(0, len(events), TOGETHER):
             write(self._client, fence, *webhook_events.tell(self._keys, events[position:][:TOGETHER]))
 

@@ -29,7 +29,7 @@ class JobEvent(Record, frozen=True, kw_only=True):
     since: datetime | None = None
     run_id: str = ""
     about: About = NOTHING
-    hidden_run: datetime | None = None  # the job's last ended run, while a late or hanging one is shown
+    hidden_run: datetime | None = None  # a run that was reported, while a late or hanging one is shown
 
     @property
     def subject(self) -> str:

@@ -7,8 +7,10 @@ from msgspec.structs import replace
 
 from jobguard.alarms.causes import Causes, Problem, Recovery
 from jobguard.jobs.about import About
+from jobguard.observe import run_id
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.status import Trouble
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm
 
 NIGHT = datetime(2026, 12, 24, 2, 30, tzinfo=UTC)
@@ -38,14 +40,14 @@ class Person:
         self.causes = Causes()
         self.alarms: dict[str, Alarm] = {}
 
-    def gets(self, second: float, *facts: JobHealth | Trouble, settled: bool = True) -> list[str]:
+    def gets(self, second: float, *facts: JobHealth | Trouble, **how: Any) -> list[str]:
         jobs = {each.job: each for each in facts if isinstance(each, JobHealth)}
         cards = {each.cause: each for each in facts if isinstance(each, Trouble)}
         for job in (each for each in jobs.values() if each.troubled):
             card = cards.get(job.error, system(job.error, job.state, job.job))
             cards[job.error] = replace(card, jobs=[*card.jobs, job.job])
         found = []
-        for step in self.causes.steps([*cards.values()], jobs, self.alarms, at(second), settled=settled):
+        for step in self.causes.steps([*cards.values()], jobs, self.alarms, at(second), **how):
             self.alarms = {cause: each for cause, each in self.alarms.items() if cause not in step.close}
             self.alarms |= {step.keep.cause: step.keep} if step.keep else {}
             match step.report:
@@ -71,6 +73,13 @@ def test_a_cause_that_keeps_growing_is_reported_after_a_minute() -> None:
     person, jobs = Person(), [bad(f"job-{number}") for number in range(1000)]
     assert [second for second in range(0, 200, 5) if person.gets(second, *jobs[: 1 + 5 * second])] == [60]
     assert len(person.alarms["database"].jobs) == JOBS_KEPT
+
+
+def test_a_job_has_not_recovered_while_its_late_run_waits_for_another_one() -> None:
+    person, late = Person(), run_id(Occurrence("a", at(0)))
+    assert person.learns(0, bad("a", cause="queue", state="not started", run_id=late)) == ["queue 1"]
+    assert person.gets(100, well("a", 90), unended={late}) == []
+    assert person.gets(200, well("a", 90)) == ["recovered queue 1"]
 
 
 def test_a_job_that_joins_later_adds_no_message_but_must_recover_too() -> None:

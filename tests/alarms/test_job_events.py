@@ -149,3 +149,23 @@ def test_a_verdict_is_not_sent_again_when_an_older_late_run_starts() -> None:
     assert receiver.hears(job("missed", NIGHT)) == [("digest", "missed")]
     assert receiver.hears(job("not started", NIGHT - timedelta(days=1))) == [("digest", "late")]
     assert receiver.hears(job("missed", NIGHT, running=1)) == []
+    assert receiver.hears(job("missed", NIGHT)) == [], "nor when that run has ended or was skipped"
+
+
+def test_a_verdict_that_an_older_late_run_has_hidden_from_the_start_is_sent_once() -> None:
+    receiver = Receiver()
+    failure = {"last_run": planned(5), "last_verdict": "failed"}
+    assert receiver.hears(digest("not started", "0", **failure), minute=6) == [("digest", "late")]
+    assert receiver.hears(after("failed", 5, "failed"), minute=7) == [("digest", "failed")]
+    assert receiver.hears(digest("not started", "1", **failure), minute=8) == [("digest", "late")]
+    assert receiver.hears(digest("hanging", "1", **failure), minute=9) == [("digest", "hanging")]
+    assert receiver.hears(after("failed", 5, "failed"), minute=10) == []
+
+
+def test_a_job_has_not_recovered_while_its_late_run_waits_for_another_one() -> None:
+    """A backfill does not count as late while another run is in its way."""
+    receiver, late = Receiver(), digest("not started", "0")
+    assert receiver.hears(late, minute=6) == [("digest", "late")]
+    assert receiver.hears(after("ran", 7, running=1), minute=8, unended={late.run_id}) == []
+    assert receiver.hears(late, minute=9, unended={late.run_id}) == []
+    assert receiver.hears(after("ran", 8), minute=10) == [("digest", "recovered")]

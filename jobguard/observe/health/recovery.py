@@ -1,11 +1,12 @@
 """Decide whether a job has recovered from the problem of its last alarm.
 
 A job also looks healthy while its late run has only just started, after an operator has stopped its hanging
-run, and while it is paused. None of that is a recovery.
+run, while its late run waits for another one, and while it is paused. None of that is a recovery.
 
 Invariant: recovered means that a run has succeeded.
 """
 
+from collections.abc import Container
 from datetime import datetime
 
 from jobguard.observe.facts.runs import occurrence_of
@@ -13,12 +14,17 @@ from jobguard.observe.health.job_health import JobHealth
 from jobguard.runs.keys import REPEATS
 
 
-def has_recovered(job: JobHealth, *, run_id: str, since: datetime | None, at: datetime) -> bool:
-    """Whether the job has no problem now, and a run has succeeded since the alarm.
+def has_recovered(
+    job: JobHealth, unended: Container[str], *, run_id: str, since: datetime | None, at: datetime
+) -> bool:
+    """Whether the job has no problem now, the alarm's run has ended, and a run has succeeded since the alarm.
 
-    `run_id` and `since` are what the job's health had when the alarm was raised, and `at` is that time.
+    `unended` has the ids of the runs that have not ended. `run_id` and `since` are what the job's health had
+    when the alarm was raised, and `at` is that time.
     """
     if (job.troubled and job.state != "slower") or not job.last_succeeded:
+        return False
+    if run_id in unended:
         return False
     assert job.last_run
     # Planned times need no clocks that agree. But a run that was due between the alarm's run and the alarm

@@ -73,6 +73,10 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     def needs_beat(self) -> bool:
         return need_beat(self.health)
 
+    @property
+    def unended(self) -> set[str]:
+        return {run.id for run in self.going}
+
     def jobs_of(self, concern: Concern) -> list[JobHealth]:
         return [self.troubled[job] for job in concern.jobs if job in self.troubled]
 

@@ -76,7 +76,8 @@ class Observer:
         reported = {job for each in concerns if each.urgent for job in each.jobs}
         planned = {each.job: each.state for each in jobs}
         problems = {run.job: (run, what) for run, what in self._problems() if run.job in planned}
-        for event in news(jobs, self._open, self._reader.store_time()):
+        unended = {run.id for run in self._health.runs}
+        for event in news(jobs, self._open, self._reader.store_time(), unended=unended):
             self._check_event(event, is_planned=event.job in planned)
         for job, (run, what) in problems.items():
             if job not in reported or job not in self._open:
