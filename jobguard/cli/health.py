@@ -44,9 +44,8 @@ def health(call: Invocation) -> None:
     """Show whether this host's beat leads or follows, and how long ago its last tick was.
 
     The exit code is 0 if the beat is healthy, and 6 if the store has no quorum. It is 1 if the beat hangs,
-    does not run, or refuses to lead because another project has its namespace. Restart the beat only for exit
-    code
-    1.
+    does not run, or refuses to lead because another project has its namespace. A restart does not help while
+    the store has no quorum.
     """
     found = _health_of_local_beats(call.client)
     call.answer(found, lambda: click.echo(found.summary))

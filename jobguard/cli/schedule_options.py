@@ -163,7 +163,12 @@ DEFINITION = (
     click.option(
         "--options", callback=_read_json(dict), metavar=JSON, help='Celery\'s options: {"queue": "mail"}'
     ),
-    click.option("--policy", callback=_read_json(dict), metavar=JSON, help='Such as {"overlap": "allow"}'),
+    click.option(
+        "--policy",
+        callback=_read_json(dict),
+        metavar=JSON,
+        help='The whole policy: {"overlap": "allow"}. What it leaves out gets its default.',
+    ),
     *ABOUT,
     REASON,
 )

@@ -25,6 +25,7 @@ from jobguard.cli.schedule_options import definition_command, read_end, read_mom
 from jobguard.jobs.preview import Fire
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.routes import is_unknown
+from jobguard.observe.facts.runs import UNENDED
 from jobguard.operate.definition import Definition
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks
@@ -120,6 +121,17 @@ def remove(call: Invocation, job: str, reason: str) -> None:
     """
     removed = with_masks(operations.remove(call.client, job, actor=by_cli(reason)))
     call.answer({"job": job, "removed": removed}, lambda: click.echo(f"{job} is no longer planned."))
+    _warn_of_open_runs(call, job)
+
+
+def _warn_of_open_runs(call: Invocation, job: str) -> None:
+    """Say that the runs that were due before a pause or a removal are not affected by it."""
+    if count := len(observe.runs(call.client, job=job, verdict=UNENDED).items):
+        runs, which = ("1 run is", "it") if count == 1 else (f"{count} runs are", "one")
+        click.echo(
+            f"Warning: {runs} still waiting or running. To stop {which}: jobguard runs stop {quote(job)}",
+            err=True,
+        )
 
 
 @command(
@@ -232,13 +244,14 @@ def take_over(call: Invocation, app: str, reason: str) -> None:
     help="When the pause ends: 2h, 3d, or a time with its offset, such as 2026-12-01T06:00Z.",
 )
 def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> None:
-    """Pause a job. Runs that are due meanwhile are skipped, and not made up. No deploy ends the pause."""
+    """Pause a job. Runs that are due meanwhile are skipped, and not caught up. No deploy ends the pause."""
     before = observe.schedule(call.client, job)
     operations.pause(call.client, job, actor=by_cli(reason), until=until)
     ends = f"until {utc(until)}" if until else "until it is resumed"
     call.answer(lambda: observe.schedule(call.client, job), lambda: click.echo(f"{job} is paused {ends}."))
     if before.paused:
         click.echo(f"This replaces the pause {pause_text(before)}", err=True)
+    _warn_of_open_runs(call, job)
 
 
 @command(schedules, reads=False, epilog="Example: jobguard schedules resume digest")

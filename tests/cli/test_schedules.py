@@ -138,6 +138,21 @@ def test_a_second_pause_says_which_one_it_replaces(run: Run) -> None:
     assert ": mail moves" in answer.stderr
 
 
+def test_a_pause_and_a_removal_warn_of_runs_that_they_do_not_stop(run: Run) -> None:
+    run("schedules", "add", "a typo", "--task", "t", "--every", "5m")
+    run("schedules", "trigger", "a typo")
+    paused = run("schedules", "pause", "a typo", "--reason", "wrong task")
+    assert (
+        paused.stderr
+        == "Warning: 1 run is still waiting or running. To stop it: jobguard runs stop 'a typo'\n"
+    )
+    run("schedules", "trigger", "a typo")
+    removed = run("schedules", "remove", "a typo")
+    assert (removed.exit_code, removed.stdout) == (0, "a typo is no longer planned.\n")
+    assert removed.stderr.startswith("Warning: 2 runs are still waiting or running. To stop one: ")
+    assert run("runs", "stop", "a typo", "--reason", "removed", "--yes").exit_code == 0
+
+
 def test_starting_a_job_warns_of_a_run_that_goes_on(client: Client, run: Run) -> None:
     run_of(client, "poll", lease=client.grant(600).id)
     answer = run("schedules", "trigger", "poll", "-o", "json")

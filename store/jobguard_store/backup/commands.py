@@ -200,8 +200,8 @@ def restore(file: Path, skip_revisions: int, **flags: Any) -> None:
 def recover(data_dir: Path, force_new_cluster: bool, dry_run: bool, yes: bool, skip_revisions: int) -> None:
     """Make a new cluster from one member's data, when the quorum is permanently lost.
 
-    The node must be stopped. Then add the other members with `jobguard cluster member add`, on empty data
-    directories.
+    The node must be stopped. Then add the other members on empty data directories, with `jobguard cluster
+    add-host` or `jobguard cluster member add`.
     """
     show(examine(data_dir))
     if dry_run or not force_new_cluster:

@@ -186,7 +186,7 @@ def fires(id: Id, count: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 5) -> Fir
 @bp.post("/schedules/<id>/pause")
 @operation(etag=True, raises=(schedules.PauseChanged,))
 def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> observe.Schedule:
-    """Pause a job. Runs that are due meanwhile are skipped, and not made up.
+    """Pause a job. Runs that are due meanwhile are skipped, and not caught up.
 
     This replaces another pause. With `If-Match`, it does not replace a pause that is newer than the schedule
     you saw.
