@@ -43,6 +43,13 @@ def pause_text(schedule: observe.Schedule) -> str:
     return f"by {schedule.paused_by}{until}: {schedule.paused_why}"
 
 
+def delay_text(schedule: observe.Schedule) -> str:
+    """Say how long `spread` holds back each run of the job; empty if it has no such policy."""
+    if not schedule.spread:
+        return ""
+    return f"{duration(schedule.delay_seconds)} after each planned time (spread={schedule.spread:g})"
+
+
 def _health(call: Invocation) -> dict[str, JobHealth]:
     return {each.job: each for each in job_health(call.client, stale=call.stale).items}
 
@@ -75,6 +82,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
         "task": schedule.task,
         "times": _times(schedule),
         "due next": _due_next(schedule),
+        "delay": delay_text(schedule),
         "from": _origin(schedule),
         "policy": _policy(schedule),
         "last success": utc(health.succeeded_at),

@@ -43,6 +43,7 @@ def print_details(run: observe.Run) -> None:
     facts = {
         "Hanging": run.hanging and f"{run.hanging} `jobguard runs stack` shows where.",
         "Started by": run.started_by and f"{run.started_by}{because}",
+        "Repeated": run.repeated,
         "Arguments": " ".join(each for each in (run.arguments, run.arguments_note) if each),
         "Result": run.result,
     }

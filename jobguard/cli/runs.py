@@ -25,7 +25,7 @@ from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.health.job_health import job_health
 from jobguard.operate.release_holders import Then, effect_on_process
-from jobguard.operate.run_again import BadRuns, Wanted, bad_runs, repeat_of, run_all_again
+from jobguard.operate.run_again import BadRuns, Wanted, bad_runs, next_repeat, run_all_again
 from jobguard.operate.stop_run import run_to_stop, stop_run
 from jobguard.runs.keys import Occurrence, stamp
 
@@ -177,17 +177,17 @@ def again(
     """Rerun runs that did not succeed.
 
     With JOB, its latest run starts again, or the run that was due at DUE. Without JOB, this covers every job
-    whose latest run did not succeed. They are only listed until you --confirm their number.
+    whose latest run did not succeed, 200 at a time. They are only listed until you --confirm their number.
 
-    A run keeps its planned time, so a task that works on that time does the same work. A resumable run
-    continues at its last checkpoint. Any other run repeats the work that it has done already.
+    A repeat has the run's planned time plus a microsecond, so a task that works on that time does the same
+    work. A resumable run continues at its last checkpoint. Any other run starts from scratch.
     """
     wanted = Wanted(verdict=list(verdict), **filters)
     if job:
         if confirm or wanted != Wanted():
             raise click.UsageError("the filter options cannot be combined with JOB")
         which = run_id(Occurrence(job, due)) if due else _latest_bad_run(call, job)
-        started = repeat_of(call.client, which, actor=by_cli(reason), start_over=start_over)
+        started = next_repeat(call.client, which, actor=by_cli(reason), start_over=start_over)
         answer = {"job": job, "nominal_time": started.nominal, "run_id": run_id(started)}
         last = observe.run(call.client, run_id(started)).progress
         resumes = f" It resumes where it stopped, {last.text}." if last and last.resumable else ""

@@ -20,7 +20,7 @@ from jobguard.cli.command import (
     utc,
 )
 from jobguard.cli.import_crontab import print_converted
-from jobguard.cli.jobs import jobs, pause_text
+from jobguard.cli.jobs import delay_text, jobs, pause_text
 from jobguard.cli.schedule_options import definition_command, read_end, read_moment
 from jobguard.jobs.preview import Fire
 from jobguard.jobs.time_zones import zone_name
@@ -50,6 +50,8 @@ def preview(call: Invocation, job: str, count: int) -> None:
     """
     fires = observe.upcoming_fires(call.client, job, count, stale=call.stale)
     call.answer({"job": job, "fires": fires}, lambda: _print_fires(fires))
+    if delay := delay_text(observe.schedule(call.client, job, stale=call.stale)):
+        click.echo(f"It starts {delay}.", err=True)
 
 
 @command(schedules, epilog="Example: jobguard schedules late")
@@ -99,6 +101,8 @@ def _answer_with_schedule(call: Invocation, schedule: observe.Schedule) -> None:
     if project and local and local.utcoffset():
         in_zone = f" ({local:%a %H:%M} in {zone_name(project.zone())})"
     text = f"{schedule.job} is planned {schedule.text}, next {utc(due)}{in_zone}."
+    if delay := delay_text(schedule):
+        text += f" It starts {delay}."
     if schedule.ended:
         text = f"{schedule.job} has ended: no run is due before its end date {utc(schedule.until)}."
     call.answer(schedule, lambda: click.echo(text))

@@ -8,6 +8,7 @@ run's checkpoint, unless the operator chooses to start over.
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
+from shlex import quote
 from typing import Annotated
 
 import msgspec
@@ -19,11 +20,12 @@ from jobguard.observe.consistent_reads import NotFound, read
 from jobguard.observe.facts.runs import WENT_WRONG, RunProgress, occurrence_of
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.health.job_health import HealthCheck, JobHealth
+from jobguard.observe.views.repeats import latest_repeat
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.backfill import NotConfirmed
 from jobguard.operate.manual_run import started_by_hand
 from jobguard.operate.requests_once import Once
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import decode_known, encode
 from jobguard.runs.records.run import Checkpoint, Done, Verdict
 from jobguard.runs.transaction_parts import TOGETHER
@@ -133,6 +135,20 @@ def run_all_again(
         with suppress(NotFound):  # the job was removed meanwhile
             started.append(repeat_of(client, run_id, actor=actor, start_over=start_over))
     return started
+
+
+def next_repeat(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:
+    """Start a run again, also if its repeats have gone wrong too. Return a repeat that has not ended.
+
+    Raises NotFound if the run is not known, or if its last repeat has succeeded.
+    """
+    last = latest_repeat(client, occurrence_of(run_id))
+    if last and not last.ended:
+        return occurrence_of(last.id)
+    if last and last.verdict == Verdict.RAN:
+        again = f"jobguard runs again {quote(last.job)} {stamp(last.nominal_time)}"
+        raise NotFound(f"this run was already repeated, and succeeded; to start it once more: {again}")
+    return repeat_of(client, last.id if last else run_id, actor=actor, start_over=start_over)
 
 
 def repeat_of(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:

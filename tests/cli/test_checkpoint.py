@@ -5,7 +5,7 @@ from click.testing import CliRunner
 from jobguard import Client, observe, schedules
 from jobguard.cli import checkpoint, main
 from jobguard.once import Turn
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import Keys, stamp
 from jobguard.runs.records.run import Checkpoint, Verdict
 from tests.cli.conftest import Run
 from tests.cli.test_run_once import NIGHTLY, end_of, on_our_store
@@ -61,4 +61,6 @@ def test_a_failed_run_resumes_unless_it_is_to_start_over(client: Client, run: Ru
         )
     assert run("runs", "show", "a").stdout.count("Progress: at 7") == 1
     assert run("runs", "again", "a").stdout.endswith(" It resumes where it stopped, at 7.\n")
+    (resumed,) = observe.runs(client, job="a", verdict="waiting").items
+    assert "Started by: " in run("runs", "show", "a", stamp(resumed.nominal_time)).stdout
     assert run("runs", "again", "b", "--start-over").stdout.endswith(".000001Z.\n")

@@ -124,6 +124,26 @@ def test_a_run_is_shown_with_its_attempts(client: Client, run: Run) -> None:
     assert missing.stderr == "Error: no run of digest is known for 2020-01-01T00:00:00Z.\n"
 
 
+def test_a_run_starts_again_until_a_repeat_has_succeeded(client: Client, run: Run) -> None:
+    """After a repair that did not help, the operator repeats the same command."""
+    schedules.add(
+        client, "a", schedules.Definition(task="t", cron=NOT_SOON), actor=Actor(by="ann", via="test")
+    )
+    ended(client, first := done("a", 60, Verdict.FAILED))
+    for count, verdict in ((1, Verdict.FAILED), (2, Verdict.SKIPPED), (3, Verdict.RAN)):
+        repeat = Occurrence("a", first.nominal + timedelta(microseconds=count))
+        answer = run("runs", "again", "a", first.occurrence.stamp)
+        assert answer.stdout == f"a runs again, as the run of {repeat.stamp}.\n"
+        assert client.delete(Keys(client.namespace).open(repeat)).deleted == 1
+        ended(client, msgspec.structs.replace(first, nominal=repeat.nominal, verdict=verdict))
+        shown = run("runs", "show", "a", first.occurrence.stamp).stdout
+        assert f"Repeated: as the run of {repeat.stamp}: {verdict}\n" in shown
+    done_already = run("runs", "again", "a", first.occurrence.stamp)
+    assert (done_already.exit_code, done_already.stdout) == (3, "")
+    assert f"to start it once more: jobguard runs again a {repeat.stamp}" in done_already.stderr
+    assert run("runs", "again", "a", repeat.stamp).exit_code == 0
+
+
 def test_runs_that_ended_badly_start_again_after_a_preview(client: Client, run: Run) -> None:
     actor = Actor(by="ann", via="test")
     for job in ("a", "b", "c", "well"):

@@ -246,6 +246,16 @@ def test_times_are_read_in_several_forms(run: Run, words: tuple[str, ...], text:
         assert answer.stdout.startswith(f"new is planned {text}, next "), answer.stderr
 
 
+def test_the_delay_of_a_spread_job_is_shown_with_its_times(run: Run) -> None:
+    delay = "5 min 40 s after each planned time (spread=600)"
+    made = run(
+        "schedules", "add", "x-spreadbig", "--task", "t", "--every", "1h", "--policy", '{"spread": 600}'
+    )
+    assert made.stdout.endswith(f" It starts {delay}.\n")
+    assert f"delay:         {delay}\n" in run("jobs", "x-spreadbig").stdout
+    assert run("schedules", "preview", "x-spreadbig").stderr == f"It starts {delay}.\n"
+
+
 def known_task() -> None:
     """The app has the task."""
 

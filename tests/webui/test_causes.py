@@ -59,6 +59,15 @@ def test_rows_addresses_and_times_do_not(one: str, other: str) -> None:
     assert essence(one) == essence(other)
 
 
+def test_a_customer_number_is_no_status_code() -> None:
+    def failed(number: int, error: str) -> JobHealth:
+        return JobHealth(job=f"customer-{number}", state="failed", error=error.format(number))
+
+    jobs = [failed(number, "customer {}: refused") for number in (7, 404, 500)]
+    jobs += [failed(number, "HTTP 503 for customer {}") for number in (8, 503)]
+    assert [len(each.jobs) for each in attention(STORE, [], jobs) if each.is_about_jobs] == [3, 2]
+
+
 def command(job: str, code: int, printed: str = "") -> JobHealth:
     error = f"the command ended with exit code {code}"
     return JobHealth(

@@ -82,6 +82,17 @@ def test_a_late_run_says_why_in_a_sentence(client: Client) -> None:
     assert (one(client).state, one(client).why) == ("not published", "The leading beat has not sent it.")
 
 
+def test_runs_that_a_dead_beat_may_have_sent_are_not_called_unsendable(client: Client) -> None:
+    for job in ("digest", "other"):
+        schedules.add(client, job, NIGHTLY, actor=ANN)
+        run = Open(n=1, r=0, job=job, nominal=occurrence(job, 300).nominal, task="t", planner="gone")
+        put(client, Keys(client.namespace).open(run.occurrence), run)
+    (found,) = (each for each in observe.status(client).attention if each.state == "not published")
+    assert found.headline == "2 jobs are due, and may not have been sent"
+    assert found.text == "No beat has confirmed that it was sent."
+    assert found.fix.startswith("after a takeover, ")
+
+
 def test_a_new_job_hangs_once_its_next_run_is_due(client: Client) -> None:
     schedules.add(client, "digest", schedules.Definition(task="t", every_seconds=1e9), actor=ANN)
     hang(client, 0.9)

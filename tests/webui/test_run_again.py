@@ -133,6 +133,9 @@ def test_a_program_starts_one_run_again(client: Client, api: FlaskClient) -> Non
     assert len(opened(client)) == 1
     assert again(api, answer.json["run_id"]).status_code == 404  # it has not ended
     assert again(api, run_id(occurrence("gone", 60))).status_code == 404
+    assert answer.json["warning"] == ""
+    api.post(f"/api/v1/runs/{answer.json['run_id']}/stop", json={"reason": "too early"})
+    assert again(api, failed).json["warning"].startswith("The repeat has already ended as released.")
 
 
 def test_a_program_starts_many_runs_again_as_the_preview_has_shown(client: Client, api: FlaskClient) -> None:

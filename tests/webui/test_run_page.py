@@ -78,6 +78,9 @@ def test_a_run_names_the_operator_who_started_it(client: Client, pages: FlaskCli
     backfill.backfill(client, "digest", now - timedelta(days=1), now, count=1, actor=by("joe"))
     (filled,) = (each for each in observe.runs(client).items if each.trigger == "backfill")
     started["joe"] = Occurrence("digest", filled.nominal_time)
+    for number in range(600):  # more than one page of the audit log
+        later = by("a program").audit("add", f"schedule {number}")
+        put(client, Keys(client.namespace).audit(later.at, str(number)), later)
     for name, run in started.items():
         page = pages.get(f"/runs/{observe.run_id(run)}").text
         assert [each for each in started if f"{each} wants it" in page] == [name]

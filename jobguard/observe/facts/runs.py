@@ -110,10 +110,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     Only a single run has the fields from `history` on. `arguments` are those that it was sent with, like
     JSON. If they were not recorded, they are the job's, or null if that has changed since, and
-    `arguments_note` says so. `started_by` and `started_because` come from the audit log. `hanging` says why
-    the run counts as hanging, if it does. `result` is what the body returned, and `log` has its last log
-    lines if it did not succeed. Both are null for viewers, and without the setting `jobguard_record_output`.
-    Secrets are masked, and long texts are cut.
+    `arguments_note` says so. `started_by` and `started_because` come from the audit log. `repeated` says what
+    became of its last repeat, if an operator has started one. `hanging` says why the run counts as hanging,
+    if it does. `result` is what the body returned, and `log` has its last log lines if it did not succeed.
+    Both are null for viewers, and without the setting `jobguard_record_output`. Secrets are masked, and long
+    texts are cut.
     """
 
     id: str
@@ -150,6 +151,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     arguments_note: str | msgspec.UnsetType = msgspec.UNSET
     started_by: str | msgspec.UnsetType = msgspec.UNSET
     started_because: str | msgspec.UnsetType = msgspec.UNSET
+    repeated: str | msgspec.UnsetType = msgspec.UNSET
     result: str | msgspec.UnsetType | None = msgspec.UNSET
     log: str | msgspec.UnsetType | None = msgspec.UNSET
 

@@ -254,6 +254,8 @@ def _jobs(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
 def _have_done(job: JobHealth) -> str:
     if job.by_hosts and job.state == "not started":
         return "{} are due, and no host starts them"
+    if job.state == "not published" and SEND_FAILED not in job.why:
+        return "{} are due, and may not have been sent"
     return _HAVE_DONE.get(job.state, "{} need attention")
 
 
@@ -272,8 +274,8 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
         error = error.partition(" was lost")[2].partition(": ")[2] or error  # without the process that had it
     if job.state == Verdict.FAILED and error.startswith("the command "):
         # Unrelated commands end with the same exit code, so only their output can show a common cause.
-        return job.state, error, essence(job.printed) or job.job
-    return job.state, essence(error)
+        return job.state, error, essence(job.printed, job.job) or job.job
+    return job.state, essence(error, job.job)
 
 
 def _in_the_way(route: Route) -> tuple[str, ...]:

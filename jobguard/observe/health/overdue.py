@@ -36,6 +36,8 @@ HOSTS_PATIENCE = timedelta(minutes=2)
 LATE = ("not planned", "not published", "not started")
 """How a late run can stand."""
 
+UNCONFIRMED = "no beat has confirmed that it was sent"
+
 _BY_HAND = ("manual", "backfill")
 
 
@@ -177,6 +179,8 @@ class Lateness:
             return "not started", f"published {times + queue}, and no worker has started it"
         schedule = self.schedules.records.get(record.job)
         through = f" through {schedule.source}" if schedule and schedule.is_from_scheduler else ""
+        if record.planner and not record.send_error:  # that beat may have died just after sending it
+            return "not published", UNCONFIRMED + through
         return "not published", with_send_error(f"the leading beat has not sent it{through}", record)
 
 

@@ -25,13 +25,20 @@ _PARTS = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
+_IN_NAME = re.compile(rf"(?<!\d)(?:{_STATUS})(?!\d)")
+
+
+def essence(error: str, job: str = "") -> str:
+    """Return the first line of an error, without the parts that vary from one occurrence to the next.
+
+    A number from the name of the `job` is no status code, as in the errors of a job called "customer-404".
+    """
+    return _essence(error, frozenset(_IN_NAME.findall(job)))
 
 
 @lru_cache(maxsize=8192)  # each look at the jobs asks about the same errors
-def essence(error: str) -> str:
-    """Return the first line of an error, without the parts that vary from one occurrence to the next."""
-    return _PARTS.sub(_unless_code, error.partition("\n")[0])
+def _essence(error: str, ids: frozenset[str]) -> str:
+    def unless_code(part: re.Match[str]) -> str:
+        return "#" if part[0] in ids else part["code"] or part["status"] or "#"
 
-
-def _unless_code(part: re.Match[str]) -> str:
-    return part["code"] or part["status"] or "#"
+    return _PARTS.sub(unless_code, error.partition("\n")[0])

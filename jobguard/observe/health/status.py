@@ -14,6 +14,7 @@ from jobguard.errors import Unavailable, WrongCluster
 from jobguard.observe.facts.routes import Route
 from jobguard.observe.facts.runs import ABANDONED, occurrence_of
 from jobguard.observe.health.concern import ENDED, Concern
+from jobguard.observe.health.overdue import UNCONFIRMED
 from jobguard.observe.health.store import why_unreadable
 from jobguard.observe.views.overview import Overview, overview
 from jobguard.runs.recovery import NOT_PUBLISHED
@@ -108,6 +109,8 @@ def _fix(concern: Concern, page: Overview) -> str:
         return f"{_fix_route(concern.route, of_one_job=bool(concern.job))}; {then}"
     if concern.state == "late" and concern.error.startswith(NOT_PUBLISHED):
         return f"{_BY_STATE['not published']}; then: jobguard runs again"
+    if UNCONFIRMED in concern.text.lower():
+        return "after a takeover, the new leading beat resends them once the queue is empty; else see its log"
     if concern.state == "no leader" and page.cluster.health == "down":
         return STORE_FIRST
     if concern.state in _BY_STATE:

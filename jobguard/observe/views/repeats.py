@@ -1,20 +1,31 @@
-"""Find the repeat that has succeeded for a run that went wrong."""
+"""Find the repeats of a run: the runs that an operator has started for the same planned time.
+
+Each repeat is due one microsecond after the one before.
+"""
 
 from collections.abc import Sequence
 from datetime import timedelta
 
 from jobguard.client import Client
-from jobguard.etcd.wire import RangeRequest, int64
+from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.consistent_reads import read
-from jobguard.observe.facts.runs import WENT_WRONG, Run, as_run
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.observe.facts.runs import WENT_WRONG, Run, as_run, unended
+from jobguard.runs.keys import REPEATS, Keys, Occurrence
 from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.transaction_parts import TOGETHER
 
 _MICROSECOND = timedelta(microseconds=1)
-_REPEATS_MAX = 20
-"""Each repeat of a run is due one microsecond after the one before."""
+
+
+def latest_repeat(client: Client, run: Occurrence, *, stale: bool = False) -> Run | None:
+    """Return the last repeat of a run, whether it has ended or not. None if the run was not repeated."""
+    keys = Keys(client.namespace)
+    going, _ = unended(client, keys, run.job, stale)  # first, so that one that ends meanwhile is not missed
+    (kvs,) = read(client, [_repeats(keys, run)], stale=stale).ranges
+    found = [*map(as_run, decode_known((kv.value for kv in kvs), Done)), *going]
+    repeats = (each for each in found if run.nominal < each.nominal_time < run.nominal + REPEATS)
+    return max(repeats, key=lambda each: each.nominal_time, default=None)
 
 
 def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = False) -> dict[str, Run]:
@@ -23,16 +34,14 @@ def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = Fal
     found = {}
     for position in range(0, len(wrong), TOGETHER):
         part = wrong[position : position + TOGETHER]
-        ranges = read(client, [_repeats(keys, run) for run in part], stale=stale).ranges
-        for run, kvs in zip(part, ranges, strict=True):
+        asked = [_repeats(keys, Occurrence(run.job, run.nominal_time)) for run in part]
+        for run, kvs in zip(part, read(client, asked, stale=stale).ranges, strict=True):
             for done in decode_known((kv.value for kv in kvs), Done):
-                if done.verdict is Verdict.RAN:
+                if done.verdict is Verdict.RAN and done.nominal > run.nominal_time:
                     found[run.id] = as_run(done)
     return found
 
 
-def _repeats(keys: Keys, run: Run) -> RangeRequest:
-    first, end = (
-        keys.done(Occurrence(run.job, run.nominal_time + count * _MICROSECOND)) for count in (1, _REPEATS_MAX)
-    )
-    return RangeRequest(key=first, range_end=end, limit=int64(_REPEATS_MAX))
+def _repeats(keys: Keys, run: Occurrence) -> RangeRequest:
+    first, end = (keys.done(Occurrence(run.job, run.nominal + later)) for later in (_MICROSECOND, REPEATS))
+    return RangeRequest(key=first, range_end=end)

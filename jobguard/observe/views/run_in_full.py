@@ -11,14 +11,15 @@ from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.observe.consistent_reads import Page, read, under
 from jobguard.observe.facts.runs import Run, occurrence_of, run
 from jobguard.observe.health.job_health import SHORTEST_HANG, JobHealth, job_health
-from jobguard.runs.keys import Keys, Occurrence, moment
+from jobguard.observe.views.repeats import latest_repeat
+from jobguard.runs.keys import Keys, Occurrence, moment, stamp
 from jobguard.runs.masking import arguments_text
 from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt
 from jobguard.runs.records.schedule import StoredSchedule
 
-_AUDITS_MAX = 500
+_AUDITS_PAGE, _PAGES_MAX = 500, 20  # a program may have changed thousands of schedules at that time
 _CLOCKS_OFF = timedelta(minutes=5)
 _LONGEST_WAIT = timedelta(days=2)  # from an operator's request to the start; a run is late after one day
 
@@ -47,8 +48,10 @@ def run_in_full(
     last = attempts[-1] if attempts and output else None
     arguments, note = _arguments(attempts, schedule, (*claimed, *opened, *done))
     request = _request(client, found, stale) if found.trigger in ("manual", "backfill") else None
+    repeat = latest_repeat(client, occurrence, stale=stale)
     return msgspec.structs.replace(
         full,
+        repeated=f"as the run of {stamp(repeat.nominal_time)}: {repeat.verdict}" if repeat else "",
         arguments=arguments,
         arguments_note=note,
         started_by=request.by if request else "",
@@ -91,12 +94,18 @@ def _request(client: Client, found: Run, stale: bool) -> Audit | None:
     asked = RangeRequest(
         key=keys.audit(max(latest - _LONGEST_WAIT, found.nominal_time) - _CLOCKS_OFF, ""),
         range_end=keys.audit(latest + _CLOCKS_OFF, ""),
-        limit=int64(_AUDITS_MAX),
+        limit=int64(_AUDITS_PAGE),
         sort_target="KEY",
         sort_order="DESCEND",
     )
-    entries = decode_known((kv.value for kv in read(client, [asked], stale=stale).ranges[0]), Audit)
-    return next((each for each in entries if _has_started(each, occurrence)), None)
+    for _ in range(_PAGES_MAX):
+        (page,) = read(client, [asked], stale=stale).ranges
+        entries = decode_known((kv.value for kv in page), Audit)
+        entry = next((each for each in entries if _has_started(each, occurrence)), None)
+        if entry or len(page) < _AUDITS_PAGE:
+            return entry
+        asked = msgspec.structs.replace(asked, range_end=page[-1].key)
+    return None
 
 
 def _has_started(entry: Audit, occurrence: Occurrence) -> bool:
@@ -107,4 +116,4 @@ def _has_started(entry: Audit, occurrence: Occurrence) -> bool:
             first, last = map(moment, entry.after.rpartition(": ")[2].split(" to "))
             # Two backfills of one window differ in their microseconds.
             return first <= occurrence.nominal <= last and first.microsecond == occurrence.nominal.microsecond
-    return entry.action in ("trigger", "run again") and entry.after == occurrence.stamp
+    return entry.action in ("trigger", "run again") and entry.after.partition(",")[0] == occurrence.stamp

@@ -140,15 +140,16 @@ def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAg
     status=201, location=lambda started: url_for("api.runs.show", id=started.run_id), raises=(KeyReused,)
 )
 def start_again(id: Id, why: Reason, start_over: StartOver = False, key: RequestKey | None = None) -> Started:
-    """Rerun a run that has ended. It keeps its planned time.
+    """Rerun a run that has ended. The repeat has its planned time, plus a microsecond.
 
-    If it was started again before, you get the run that repeats it.
+    If it was started again before, you get the run that repeats it. If that one has ended, `warning` says so.
     """
     asked = f"run again {id} {why.reason}{' from scratch' * start_over}"
     (found,) = Once(store().client, own_key(key), asked).same_runs(lambda: [id])
-    return _started(
-        run_again.repeat_of(store().client, found, actor=by_api(why.reason), start_over=start_over)
-    )
+    repeat = run_again.repeat_of(store().client, found, actor=by_api(why.reason), start_over=start_over)
+    run = observe.run(store().client, observe.run_id(repeat))
+    ended = f"The repeat has already ended as {run.verdict}. To run it once more, send its run_id."
+    return _started(repeat, warning=ended if run.ended else "")
 
 
 @bp.post("/<id>/stop")
@@ -162,8 +163,8 @@ def stop(id: Id, asked: Stop) -> observe.Run:
     return observe.run(store().client, id)
 
 
-def _started(run: Occurrence) -> Started:
-    return Started(job=run.job, nominal_time=run.nominal, run_id=observe.run_id(run))
+def _started(run: Occurrence, warning: str = "") -> Started:
+    return Started(job=run.job, nominal_time=run.nominal, run_id=observe.run_id(run), warning=warning)
 
 
 @bp.get("/<id>")
