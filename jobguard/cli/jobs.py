@@ -45,7 +45,7 @@ def pause_text(schedule: observe.Schedule) -> str:
 
 def delay_text(schedule: observe.Schedule) -> str:
     """Say how long `spread` holds back each run of the job; empty if it has no such policy."""
-    if not schedule.spread:
+    if not schedule.delay_seconds:
         return ""
     return f"{duration(schedule.delay_seconds)} after each planned time (spread={schedule.spread:g})"
 

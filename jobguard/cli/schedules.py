@@ -87,10 +87,18 @@ def add(call: Invocation, job: str, definition: Callable[[Definition], Definitio
 )
 def change(call: Invocation, job: str, definition: Callable[[Definition], Definition], reason: str) -> None:
     """Change a schedule that was created at run time. Options that you leave out keep their values."""
+    old = operations.get(call.client, job)
     schedule = operations.change(
         call.client, job, lambda before: sent_back(definition(before), before), actor=by_cli(reason)
     )
     _answer_with_schedule(call, schedule)
+    given, now = definition(old).policy, operations.get(call.client, job).policy
+    if reset := [
+        f"{name}={was}" for name, was in old.policy.items() if name not in given and now.get(name) != was
+    ]:
+        click.echo(
+            f"Warning: --policy replaces the whole policy, so it has dropped {', '.join(reset)}.", err=True
+        )
 
 
 def _answer_with_schedule(call: Invocation, schedule: observe.Schedule) -> None:

@@ -247,13 +247,30 @@ def test_times_are_read_in_several_forms(run: Run, words: tuple[str, ...], text:
 
 
 def test_the_delay_of_a_spread_job_is_shown_with_its_times(run: Run) -> None:
-    delay = "5 min 40 s after each planned time (spread=600)"
+    delay = "5 min 39 s after each planned time (spread=600)"
     made = run(
         "schedules", "add", "x-spreadbig", "--task", "t", "--every", "1h", "--policy", '{"spread": 600}'
     )
     assert made.stdout.endswith(f" It starts {delay}.\n")
     assert f"delay:         {delay}\n" in run("jobs", "x-spreadbig").stdout
     assert run("schedules", "preview", "x-spreadbig").stderr == f"It starts {delay}.\n"
+
+
+def test_a_new_policy_says_what_it_drops(run: Run) -> None:
+    run(
+        "schedules",
+        "add",
+        "new",
+        "--task",
+        "t",
+        "--every",
+        "1h",
+        "--policy",
+        '{"spread": 600, "catch_up": "none"}',
+    )
+    assert run("schedules", "change", "new", "--owner", "ann").stderr == ""
+    answer = run("schedules", "change", "new", "--policy", '{"overlap": "allow"}')
+    assert answer.stderr.endswith("so it has dropped catch_up=none, spread=600.0.\n")
 
 
 def known_task() -> None:

@@ -25,7 +25,7 @@ _RELEASED_STATES: dict[str, Callable[[JobHealth], bool]] = {
 ORDERS: dict[str, Callable[[JobHealth], float]] = {
     "state": lambda job: 0 if job.urgent else 1 if job.troubled else 2 if job.paused else 3,
     "name": lambda job: 0,
-    "next": lambda job: job.due_next.timestamp() if job.due_next else inf,
+    "next": lambda job: job.starts_next.timestamp() if job.starts_next else inf,
     "duration": lambda job: inf if job.usual_seconds is None else -job.usual_seconds,
 }
 

@@ -323,7 +323,7 @@ class Leader:
             record = job.opened(nominal, now, several=several, planner=planner, behind=behind)
             if nominal in sent:
                 opens.append(job.opened_offline(nominal, now, self.nonce))
-            elif control.skips(nominal):
+            elif control.skips(nominal + job.delay):
                 reason = f"the job was paused by {control.by}: {control.why}"
                 dones.append(record.ended(Verdict.SKIPPED, reason=reason, **how))
             elif record.deadline and record.deadline <= now:

@@ -59,7 +59,7 @@ class OfflineSender:
         found = job.due(self._after[name], now)
         for nominal in found.starts:
             control = self._controls.get(name)
-            if control is None or not control.skips(nominal):
+            if control is None or not control.skips(nominal + job.delay):
                 self._send(job, job.opened(nominal, now, several=False, planner=self._nonce))
         if found.upto is not None:
             self._after[name] = found.upto

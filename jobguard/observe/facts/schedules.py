@@ -11,7 +11,6 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.jobs.preview import Fire, in_words, preview
-from jobguard.jobs.spread import delay_of
 from jobguard.jobs.times import times_of
 from jobguard.jobs.window import split_window
 from jobguard.observe.consistent_reads import (
@@ -41,7 +40,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     is paused without an end. `source` is "code" or "run time", and `by` is whoever made or changed the
     schedule last. Secrets in `args`, `kwargs` and `options` are masked. `pause_revision` is that of the
     latest pause or its end, and 0 if there was none. `until` is the job's end date. The job has `ended` if no
-    more runs are due before it.
+    more runs are due before it. While `spread` holds a run back, `due_next` is that run's planned time.
     """
 
     id: str
@@ -79,6 +78,10 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     def etag(self) -> int:
         """The revision at which a caller has seen both the definition and the pause."""
         return max(self.revision, self.pause_revision)
+
+    @property
+    def starts_next(self) -> datetime | None:
+        return self.due_next and self.due_next + timedelta(seconds=self.delay_seconds)
 
 
 def schedule(client: Client, job: str, *, stale: bool = False) -> Schedule:
@@ -195,7 +198,7 @@ def _schedule(kv: KeyValue, said: KeyValue | None) -> Schedule:
         policy=definition.policy,
         fail_chosen=definition.fail_chosen,
         spread=definition.spread,
-        delay_seconds=delay_of(definition.job, definition.spread).total_seconds(),
+        delay_seconds=definition.delay.total_seconds() if words else 0.0,
         due_next=_due_next(definition, control.until and control.until - _JUST_BEFORE if paused else now),
         until=until,
         # Without words, only the beat knows whether another run comes before the end date.
@@ -225,10 +228,12 @@ def _words(definition: StoredSchedule) -> str:
 
 
 def _due_next(definition: StoredSchedule, since: datetime | None) -> datetime | None:
+    """Return the planned time of the first run that starts after `since`."""
     if since is None:
         return None
     try:
-        fires = preview(times_of(definition.fingerprint), since, 1)
+        held_from = max(since - definition.delay, min(definition.since, since))
+        fires = preview(times_of(definition.fingerprint), held_from, 1)
     except (ValueError, OverflowError):  # paused until the year 9999, for example
         return None
     return fires[0].nominal if fires else None

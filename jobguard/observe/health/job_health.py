@@ -83,7 +83,12 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     succeeded_at: datetime | None = None
     usual_seconds: float | None = None
     due_next: datetime | None = None  # the first run that is not planned yet; null if paused or not known
+    delay_seconds: float = 0.0  # by which `spread` holds back each run
     about: About = NOTHING
+
+    @property
+    def starts_next(self) -> datetime | None:
+        return self.due_next and self.due_next + timedelta(seconds=self.delay_seconds)
 
     @property
     def troubled(self) -> bool:
@@ -99,8 +104,8 @@ class HealthCheck:
         self._lateness = Lateness(client)
         self._summaries = JobSummaries(self._keys)
         self._workers = RecordsByJob(self._keys, "workers", Worker)
-        # Nothing changes for a job that does not run, until it has another summary or is due at another time.
-        self._idle: dict[str, tuple[JobSummary, datetime | None, JobHealth]] = {}
+        # Nothing changes for a job that does not run, until its summary, next time or definition does.
+        self._idle: dict[str, tuple[JobSummary, datetime | None, StoredSchedule | None, JobHealth]] = {}
         self.runs: list[Run] = []  # the runs that had not ended at the last look
         self.unreadable: list[str] = []  # the jobs whose schedule, pause or open run could not be read then
 
@@ -138,17 +143,17 @@ class HealthCheck:
         items = []
         for job in (*lateness.schedules.revisions, *lateness.once.revisions):
             summary, due = told.get(job, _NO_SUMMARY), lateness.due_next(job)
-            known = before.get(job)
-            if known and known[2].about is not self._about(job):
+            known, definition = before.get(job), lateness.definition(job)
+            if known and known[2] is not definition:
                 known = None
             if job in busy or known is None or known[0] is not summary or known[1] is not due:
                 health = self._health(job, summary, going.get(job, []), behind.get(job, []), now)
                 if job in abandoned and not health.paused:
                     health = _abandoned(health, abandoned[job])
-                known = (summary, due, health)
+                known = (summary, due, definition, health)
             if job not in busy:
                 self._idle[job] = known
-            items.append(known[2])
+            items.append(known[3])
         items = self._with_routes(items, stale)
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
         return Page(items=items, revision=snapshot.revision, stale=stale)
@@ -164,10 +169,6 @@ class HealthCheck:
             shown = {self._keys.open(Occurrence(run.job, run.nominal_time)) for run in self.runs}
             jobs |= {self._keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
         return sorted(jobs)
-
-    def _about(self, job: str) -> About:
-        definition = self._lateness.definition(job)
-        return definition.about if definition else NOTHING
 
     def _with_routes(self, jobs: list[JobHealth], stale: bool) -> list[JobHealth]:
         """Add what the workers report now to each job whose run no worker has started."""
@@ -188,13 +189,13 @@ class HealthCheck:
         first = min(going, key=lambda run: run.started_at or now, default=None)
         control, last = self._lateness.controls.records.get(job, _NO_CONTROL), summary.last
         paused = control.pauses(now)
-        at_hosts = self._lateness.once.records.get(job)
+        at_hosts, definition = self._lateness.once.records.get(job), self.definition(job)
         facts = JobHealth(
             job=job,
             by_hosts=job not in self._lateness.schedules.revisions,
             started_by=at_hosts.started_by if at_hosts else "",
             state="paused" if paused else "well" if summary.last or summary.skipped else "new",
-            about=self._about(job),
+            about=definition.about if definition else NOTHING,
             paused=paused,
             paused_by=control.by if paused else "",
             paused_why=control.why if paused else "",
@@ -212,9 +213,10 @@ class HealthCheck:
             succeeded_at=summary.succeeded_at,
             usual_seconds=usual(summary.took),
             due_next=None if paused else self._lateness.due_next(job),
+            delay_seconds=definition.delay.total_seconds() if definition else 0.0,
         )
         for run in sorted(going, key=lambda run: run.started_at or now):
-            if run.started_at and now > _hangs_from(self.definition(job), summary, run, run.started_at):
+            if run.started_at and now > _hangs_from(definition, summary, run, run.started_at):
                 return _hanging(facts, summary, run, now)
         if behind:
             return _late(facts, behind[0])

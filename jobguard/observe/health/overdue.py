@@ -12,7 +12,6 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue
-from jobguard.jobs.spread import delay_of
 from jobguard.jobs.times import next_look, times_of
 from jobguard.observe.consistent_reads import Page, under
 from jobguard.observe.facts.locks import election_leaders
@@ -117,7 +116,11 @@ class Lateness:
                 known = (schedule, cursor, self._due(job))
             self._next[job] = known
             due = known[2]
-            if due and now - due > self._patience and now - due > self._patience + self._delay(job):
+            if (
+                due
+                and now - due > self._patience
+                and now - due > self._patience + self.schedules.records[job].delay
+            ):
                 yield _late(Occurrence(job, due), "not planned", who, now - due)
         for job, revision in self.once.revisions.items():
             known = before.get(job)
@@ -126,9 +129,6 @@ class Lateness:
             self._next[job] = known
             if (due := self._unpaused(job, known[2])) and now - due > HOSTS_PATIENCE:
                 yield _late(Occurrence(job, due), "not started", "no host has started it", now - due)
-
-    def _delay(self, job: str) -> timedelta:
-        return delay_of(job, self.schedules.records[job].spread)
 
     def _due_at_hosts(self, job: str) -> datetime | None:
         record = self.once.records.get(job)

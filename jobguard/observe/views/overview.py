@@ -178,7 +178,7 @@ class FirstPage:
 
 def _next(check: HealthCheck, jobs: Sequence[JobHealth], now: datetime) -> tuple[list[JobHealth], bool]:
     """Return the jobs that are due next, and whether frequent ones were left out to make room for others."""
-    due = [(each.due_next, each.job, each) for each in jobs if each.due_next and each.due_next > now]
+    due = [(start, each.job, each) for each in jobs if (start := each.starts_next) and start > now]
     heapify(due)
     rare: list[tuple[datetime, str, JobHealth]] = []
     frequent: list[tuple[datetime, str, JobHealth]] = []

@@ -1,13 +1,14 @@
 """Define the records of the active schedule: its jobs, their pauses, and how far they are planned."""
 
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 import msgspec
 
 from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.jobs.about import NOTHING, READERS, About
+from jobguard.jobs.spread import delay_of, owed_since
 from jobguard.runs.records.encoding import Record
 
 CODE, RUN_TIME, HOSTS = "code", "run time", "hosts"
@@ -63,6 +64,15 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     @property
     def is_from_scheduler(self) -> bool:
         return self.source not in (CODE, RUN_TIME, HOSTS)
+
+    @property
+    def delay(self) -> timedelta:
+        """How long `spread` holds back each run."""
+        return delay_of(self.job, self.spread)
+
+    def since_if_changed_to(self, fingerprint: str, now: datetime) -> datetime:
+        """Return the `since` of a schedule with other times that replaces this one."""
+        return owed_since(self.fingerprint, fingerprint, delay=self.delay, old_since=self.since, now=now)
 
     def says_the_same(self, other: "StoredSchedule") -> bool:
         """Whether two schedules differ at most in who installed them and with which version."""
@@ -151,9 +161,9 @@ class Control(Record, frozen=True, kw_only=True):
     def pauses(self, now: datetime) -> bool:
         return self.paused and self.skips(now)
 
-    def skips(self, nominal: datetime) -> bool:
-        """Whether the pause covers a run that was due at `nominal`, even if the run is planned only later."""
-        return self.paused if self.until is None else nominal < self.until
+    def skips(self, due: datetime) -> bool:
+        """Whether the pause covers a run that was to start at `due`, even if it is planned only later."""
+        return self.paused if self.until is None else due < self.until
 
 
 class Cursor(Record, frozen=True, kw_only=True):

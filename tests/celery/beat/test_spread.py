@@ -2,17 +2,22 @@
 
 from collections import Counter
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from typing import Any
 
+import msgspec
 import pytest
 
-from jobguard import schedules
+from jobguard import observe, schedules
 from jobguard.celery.beat.entries import Job, PlainMessage
 from jobguard.celery.beat.send_without_store import OfflineSender
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import policy_of
 from jobguard.jobs.spread import delay_of
+from jobguard.jobs.times import At, within
 from jobguard.observe.health.overdue import Lateness
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.schedule import Control, StoredSchedule
 from tests.celery.stage import START, Stage, job, operators
 
 HOUR_S, SPREAD_S = 3600, 3000
@@ -90,6 +95,69 @@ def test_a_run_time_schedule_keeps_its_spread_through_a_change(stage: Stage) -> 
         assert schedules.add(client, "digest", hourly, actor=ANN).delay_seconds == DELAY_S
         assert schedules.get(client, "digest").policy["spread"] == SPREAD_S
     assert stage.term().jobs["digest"].delay.total_seconds() == DELAY_S
+
+
+def test_only_a_pause_at_the_end_of_the_delay_skips_the_run(stage: Stage) -> None:
+    for hour, ends_s, verdicts in ((1, DELAY_S - 1, []), (2, DELAY_S + 1, ["skipped"])):
+        pause = Control(paused=True, until=START + timedelta(seconds=hour * HOUR_S + ends_s))
+        stage.client.put(stage.keys.control("digest"), encode(pause))
+        leader = stage.term(digest())
+        stage.at(hour * HOUR_S + DELAY_S + 2)
+        leader.plan_due()
+        assert [each.verdict for each in stage.done("digest")] == verdicts
+    assert stage.sent == [("03:00:00", 1, 0)]
+
+
+def test_a_deploy_with_an_end_date_keeps_the_run_that_is_held_back(stage: Stage) -> None:
+    stage.term(digest())
+    stage.at(HOUR_S + 1)
+    leader = stage.term(
+        replace(digest(), times=within(digest().times, None, START + timedelta(days=30))), version=1
+    )
+    stage.at(HOUR_S + DELAY_S)
+    leader.plan_due()
+    assert stage.sent == [("03:00:00", 1, 0)]
+
+
+@pytest.mark.parametrize(
+    ("change", "sent"),
+    [
+        ({"until": datetime(2199, 1, 1, tzinfo=UTC)}, [("03:00:00", 1, 0)]),
+        ({"every_seconds": 2 * HOUR_S, "offset_seconds": HOUR_S}, [("03:00:00", 1, 0)]),
+        ({"offset_seconds": 1}, []),  # 03:00:01 was in the past by then
+    ],
+)
+def test_a_change_keeps_the_run_that_is_held_back_if_its_time_stays(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any], sent: list[object]
+) -> None:
+    monkeypatch.setattr("jobguard.operate.schedules.store_time", lambda _: stage.now)
+    hourly = schedules.Definition(task="t", every_seconds=HOUR_S, policy={"spread": SPREAD_S})
+    with operators(stage) as client:
+        schedules.add(client, "digest", hourly, actor=ANN)
+        stage.at(HOUR_S + 2)
+        schedules.change(client, "digest", msgspec.structs.replace(hourly, **change), actor=ANN)
+    leader = stage.term(job("rare", 86400))
+    stage.at(HOUR_S + DELAY_S + 5)
+    leader.plan_due()
+    assert (stage.sent, stage.done("digest")) == (sent, [])
+
+
+def test_a_run_that_is_held_back_is_shown_as_the_next_one(stage: Stage) -> None:
+    due, delay = datetime.now(UTC).replace(microsecond=0) - timedelta(seconds=1), delay_of("digest", 86400)
+    times = At(due)
+    held = StoredSchedule(
+        job="digest",
+        task="t",
+        text=times.text,
+        fingerprint=times.fingerprint,
+        since=due - delay,
+        spread=86400,
+    )
+    stage.client.put(stage.keys.schedule("digest"), encode(held))
+    with operators(stage) as client:
+        (upcoming,) = observe.overview(client).next
+        for shown in (observe.schedule(client, "digest"), upcoming):
+            assert (shown.due_next, shown.starts_next) == (due, due + delay)
 
 
 @pytest.mark.parametrize("value", [-1, "10m", True, float("nan"), 86401])

@@ -233,7 +233,7 @@ _BUGS = [
         "jobguard.celery.beat.plan_and_publish",
         "Leader._open_or_end",
         r"""
--            elif control.skips(nominal):
+-            elif control.skips(nominal + job.delay):
 +            elif control.pauses(nominal):
 """,
         Temper(faults=("pause", "resume", "kill"), pause_s=1.5, policy={"catch_up": {"all": 3}}, every_s=5),
