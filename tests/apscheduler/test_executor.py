@@ -328,7 +328,11 @@ def test_without_the_store_nothing_runs_and_the_job_says_so(processes: Processes
 def test_a_store_that_returns_within_the_grace_time_costs_no_run(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with proxied(processes.client.urls[0]) as proxy, Client([proxy.url], timeout=1) as client:
+    namespace = processes.client.namespace
+    with (
+        proxied(processes.client.urls[0]) as proxy,
+        Client([proxy.url], namespace=namespace, timeout=1) as client,
+    ):
         pings, ping = [], client.ping
         monkeypatch.setattr(client, "ping", lambda: (pings.append(1), ping()))
         proxy.freeze()

@@ -6,9 +6,8 @@ from kombu import Queue
 from jobguard import observe
 from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.client import Client
 from jobguard.runs.recovery import Workers
-from tests.celery.stage import Stage
+from tests.celery.stage import Stage, operators
 from tests.harness.workers import until
 
 ERRORS = {
@@ -19,7 +18,7 @@ ERRORS = {
 }
 
 
-def test_the_error_is_shown_while_the_run_waits_and_in_its_verdict(client: Client) -> None:
+def test_the_error_is_shown_while_the_run_waits_and_in_its_verdict(stage: Stage) -> None:
     def router(name: str, args: list[object], *_: object, **__: object) -> None:
         if args and args[0] == "secret":
             raise ValueError("no route for password=hunter2")
@@ -35,7 +34,7 @@ def test_the_error_is_shown_while_the_run_waits_and_in_its_verdict(client: Clien
         "serializer": {"args": [object()]},
         "secret": {"args": ["secret"]},
     }
-    with Celery("beats", broker="memory://", set_as_current=False) as app:
+    with operators(stage) as client, Celery("beats", broker="memory://", set_as_current=False) as app:
 
         @app.task(name="work", shared=False)
         def work(argument: object = None) -> None: ...
