@@ -199,6 +199,10 @@ def again(
     else:
         found = bad_runs(call.client, wanted)
         call.answer(found, lambda: _print_bad_runs(found))
+        if wanted.since or wanted.until:
+            click.echo(
+                "Runs that are not their job's latest are left out: jobguard runs again JOB DUE", err=True
+            )
 
 
 def _latest_bad_run(call: Invocation, job: str) -> str:

@@ -157,6 +157,7 @@ def test_runs_that_ended_badly_start_again_after_a_preview(client: Client, run: 
     assert [row.split()[0] for row in preview.stdout.splitlines()] == ["JOB", "a", "b"]
     assert "another run is active or about to start: c\n" in preview.stderr
     assert "Nothing has started yet: add --confirm 2\n" in preview.stderr
+    assert "Runs that are not their job's latest are left out" in run("runs", "again", "--since", "9d").stderr
     assert run("runs", "again", "--confirm", "3").exit_code == 4
     assert len(client.prefix(Keys(client.namespace).prefix("open")).kvs) == 1
     assert run("runs", "again", "--confirm", "2").stdout == "2 runs start again now.\n"
