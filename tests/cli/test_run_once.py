@@ -155,7 +155,7 @@ def test_a_start_after_a_failure_says_so_and_a_standby_does_not(
 @pytest.mark.parametrize(
     ("options", "work", "code", "why"),
     [
-        ((), "sleep 600", -signal.SIGINT, "ended by SIGINT"),
+        ((), "exec sleep 600", -signal.SIGINT, "ended by SIGINT"),  # dash loses a SIGINT while it forks
         (("--timeout", "1s"), "trap 'exit 0' TERM; sleep 600", 124, "took longer than --timeout"),
         ((), "sleep 600 & exit 0", 125, "left processes behind"),
     ],
