@@ -9,7 +9,7 @@ from hashlib import sha256
 
 from jobguard.observe.health.concern import ENDED
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.recovery import has_recovered, is_old_news
+from jobguard.observe.health.recovery import has_recovered, is_old_news, planned_time
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.webhook_events import RECOVERED, JobEvent
 
@@ -88,8 +88,8 @@ def _hidden_run(job: JobHealth, last: JobEvent | None) -> datetime | None:
     """Return the job's last ended run, if a late or hanging one hides a verdict that was reported already."""
     if job.state in ENDED or last is None:
         return None
-    was_reported = last.state == job.last_verdict or last.hidden_run == job.last_run
-    return job.last_run if was_reported else None
+    reported = planned_time(last.run_id, last.since) if last.state in ENDED else last.hidden_run
+    return reported if reported == job.last_run else None
 
 
 def _event(event: str, job: JobHealth, last: JobEvent | None, now: datetime, why: str) -> JobEvent:

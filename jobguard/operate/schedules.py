@@ -96,8 +96,8 @@ def change(
     """Replace the definition of a schedule that was created at run time. Planned runs still start.
 
     `changing` is the new definition, or a function that makes it from the present one, such as
-    `lambda old: msgspec.structs.replace(old, cron="0 3 * * *")`. New times apply from now on, so no runs are
-    planned for the past.
+    `lambda old: msgspec.structs.replace(old, cron="0 3 * * *")`. New times apply to the runs that start from
+    now on, so none start for the past.
 
     Raises NotFound and ConfigurationError, and ScheduleChanged if the schedule is not at `revision` any more.
     """
@@ -292,7 +292,7 @@ def _changed(
         return seen, msgspec.structs.replace(new, since=old.since)
     only_the_end = split_window(new.fingerprint)[0] == split_window(old.fingerprint)[0]
     _must_come(definition, now, may_end=only_the_end)
-    return seen, msgspec.structs.replace(new, since=old.since_if_changed_to(new.fingerprint, now))
+    return seen, msgspec.structs.replace(new, since=old.since_of_new_times(now))
 
 
 def _made_at_run_time(client: Client, job: str, revision: int | None) -> Seen[StoredSchedule]:

@@ -162,6 +162,14 @@ def test_a_verdict_that_an_older_late_run_has_hidden_from_the_start_is_sent_once
     assert receiver.hears(after("failed", 5, "failed"), minute=10) == []
 
 
+def test_a_hidden_failure_is_sent_although_an_earlier_one_was() -> None:
+    receiver = Receiver()
+    receiver.hears(after("failed", 5, "failed"), minute=6)
+    late = digest("not started", "1", last_run=planned(1445), last_verdict="failed")
+    assert receiver.hears(late, minute=1446) == [("digest", "late")]
+    assert receiver.hears(after("failed", 1445, "failed"), minute=1450) == [("digest", "failed")]
+
+
 def test_a_job_has_not_recovered_while_its_late_run_waits_for_another_one() -> None:
     """A backfill does not count as late while another run is in its way."""
     receiver, late = Receiver(), digest("not started", "0")

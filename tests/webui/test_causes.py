@@ -65,7 +65,8 @@ def test_a_customer_number_is_no_status_code() -> None:
 
     jobs = [failed(number, "customer {}: refused") for number in (7, 404, 500)]
     jobs += [failed(number, "HTTP 503 for customer {}") for number in (8, 503)]
-    assert [len(each.jobs) for each in attention(STORE, [], jobs) if each.is_about_jobs] == [3, 2]
+    jobs += [failed(number, "502 Server Error: Bad Gateway") for number in (9, 502)]
+    assert [len(each.jobs) for each in attention(STORE, [], jobs) if each.is_about_jobs] == [3, 2, 2]
 
 
 def command(job: str, code: int, printed: str = "") -> JobHealth:

@@ -90,7 +90,8 @@ def test_runs_that_a_dead_beat_may_have_sent_are_not_called_unsendable(client: C
     (found,) = (each for each in observe.status(client).attention if each.state == "not published")
     assert found.headline == "2 jobs are due, and may not have been sent"
     assert found.text == "No beat has confirmed that it was sent."
-    assert found.fix.startswith("after a takeover, ")
+    assert "check the broker" in found.fix
+    assert "after a takeover" in found.fix
 
 
 def test_a_new_job_hangs_once_its_next_run_is_due(client: Client) -> None:

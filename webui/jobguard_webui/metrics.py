@@ -60,7 +60,7 @@ def _lines(jobs: Sequence[JobHealth], *, beat_leads: bool) -> Iterator[str]:
     yield from _by_job(
         "jobguard_schedule_next_fire_timestamp_seconds",
         "When the job is due next. Missing while it is paused, and if only the beat knows its times.",
-        {each.job: each.due_next.timestamp() for each in jobs if each.due_next},
+        {each.job: each.starts_next.timestamp() for each in jobs if each.starts_next},
     )
     yield from _by_job(
         "jobguard_schedule_paused", "1 if the job is paused.", {each.job: each.paused for each in jobs}

@@ -315,8 +315,9 @@ class Definitions:
             following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
         else:
             since = job.since if job.since and job.since < now else start_of_new_times(self._owner, now)
-            if old and cursor:
-                since = self._keeping_held_runs(job, old.record, since, now)
+            # The old store may have had another delay, and so may have started a run that looks held back.
+            if old and cursor and not is_from_backup(cursor.record, self.cluster):
+                since = self._keeping_held_runs(old.record, since, now)
             new = job.definition(since, self.version, self.host)
             start = max(cursor.record.nominal, since) if cursor else since
             following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=self.cluster)
@@ -332,10 +333,10 @@ class Definitions:
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
         return Installation(job, following, step, f"task {job.task}{changes}")
 
-    def _keeping_held_runs(self, job: Job, old: StoredSchedule, since: datetime, now: datetime) -> datetime:
-        """Return an earlier time than `since`, if `spread` holds back runs that the job's new times keep."""
+    def _keeping_held_runs(self, old: StoredSchedule, since: datetime, now: datetime) -> datetime:
+        """Return an earlier time than `since`, if `spread` is holding a run of the job back."""
         change = start_of_new_times(self._owner, now)
-        kept = old.since_if_changed_to(job.times.fingerprint, change)
+        kept = old.since_of_new_times(change)
         return min(since, kept) if kept < change else since
 
     def install(self, installations: Sequence[Installation]) -> None:

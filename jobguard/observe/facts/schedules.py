@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -20,14 +21,15 @@ from jobguard.observe.consistent_reads import (
     first_readable,
     opaque,
     read,
+    readable,
     transparent,
     under,
 )
 from jobguard.runs.keys import Keys
 from jobguard.runs.masking import masked
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.schedule import Control, StoredSchedule
-from jobguard.runs.transaction_parts import Seen, see
+from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
+from jobguard.runs.transaction_parts import TOGETHER, Seen, see
 
 _JUST_BEFORE = timedelta(microseconds=1)  # a run that is due at the very end of a pause is planned
 
@@ -85,7 +87,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def schedule(client: Client, job: str, *, stale: bool = False) -> Schedule:
-    return _schedule(*_stored(client, job, stale))
+    return _schedules(client, [_stored(client, job, stale)], stale)[0]
 
 
 def _stored(client: Client, job: str, stale: bool) -> tuple[KeyValue, KeyValue | None]:
@@ -158,11 +160,7 @@ def schedules(
         and (among is None or name in among)
     ]
     names, following = cut(wanted, wanted, limit, cursor)
-    items = [
-        _schedule(named[name], said.get(name))
-        for name in names
-        if first_readable([named[name]], StoredSchedule)
-    ]
+    items = _schedules(client, [(named[name], said.get(name)) for name in names], stale)
     return Page(items=items, next_cursor=following, revision=snapshot.revision, stale=stale)
 
 
@@ -178,12 +176,29 @@ def upcoming_fires(client: Client, job: str, count: int, *, stale: bool = False)
     return preview(times, datetime.now(UTC), count)
 
 
-def _schedule(kv: KeyValue, said: KeyValue | None) -> Schedule:
-    definition = decode(kv.value, StoredSchedule)
+def _schedules(client: Client, stored: list[tuple[KeyValue, KeyValue | None]], stale: bool) -> list[Schedule]:
+    """Return the schedules that can be read, from their records and pauses."""
+    found = [(record, kv, said) for kv, said in stored if (record := first_readable([kv], StoredSchedule))]
+    # Only its cursor tells whether a job's last run is still held back, because its delay may have changed.
+    keys, delayed = Keys(client.namespace), [record.job for record, *_ in found if record.spread]
+    planned: dict[str, datetime] = {}
+    for position in range(0, len(delayed), TOGETHER):
+        part = delayed[position : position + TOGETHER]
+        ranges = read(client, [RangeRequest(key=keys.cursor(job)) for job in part], stale=stale).ranges
+        planned |= {
+            job: each.nominal for job, kvs in zip(part, ranges, strict=True) for each in readable(kvs, Cursor)
+        }
+    return [_schedule(record, kv, said, planned.get(record.job, record.since)) for record, kv, said in found]
+
+
+def _schedule(
+    definition: StoredSchedule, kv: KeyValue, said: KeyValue | None, planned_until: datetime
+) -> Schedule:
     control = _control(said)
     now = datetime.now(UTC)
     paused, words = control.pauses(now), _words(definition)
     until = split_window(definition.fingerprint)[1].until
+    due_after = partial(_due_next, definition, max(planned_until, definition.since))
     return Schedule(
         id=job_id(definition.job),
         job=definition.job,
@@ -199,10 +214,10 @@ def _schedule(kv: KeyValue, said: KeyValue | None) -> Schedule:
         fail_chosen=definition.fail_chosen,
         spread=definition.spread,
         delay_seconds=definition.delay.total_seconds() if words else 0.0,
-        due_next=_due_next(definition, control.until and control.until - _JUST_BEFORE if paused else now),
+        due_next=due_after(control.until and control.until - _JUST_BEFORE if paused else now),
         until=until,
         # Without words, only the beat knows whether another run comes before the end date.
-        ended=until is not None and (_due_next(definition, now) is None if words else until <= now),
+        ended=until is not None and (due_after(now) is None if words else until <= now),
         paused=paused,
         paused_by=control.by if paused else "",
         paused_why=control.why if paused else "",
@@ -227,12 +242,12 @@ def _words(definition: StoredSchedule) -> str:
         return ""
 
 
-def _due_next(definition: StoredSchedule, since: datetime | None) -> datetime | None:
+def _due_next(definition: StoredSchedule, planned_until: datetime, since: datetime | None) -> datetime | None:
     """Return the planned time of the first run that starts after `since`."""
     if since is None:
         return None
     try:
-        held_from = max(since - definition.delay, min(definition.since, since))
+        held_from = max(since - definition.delay, min(planned_until, since))
         fires = preview(times_of(definition.fingerprint), held_from, 1)
     except (ValueError, OverflowError):  # paused until the year 9999, for example
         return None

@@ -17,7 +17,7 @@ from jobguard.observe.facts.routes import Route
 from jobguard.observe.facts.schedulers import Schedulers
 from jobguard.observe.health.concern import ENDED, Concern
 from jobguard.observe.health.job_health import JobHealth, need_beat
-from jobguard.observe.health.overdue import LATE
+from jobguard.observe.health.overdue import LATE, UNCONFIRMED
 from jobguard.observe.health.same_error import essence
 from jobguard.observe.health.store import store_concerns
 from jobguard.runs.records.run import Verdict
@@ -254,7 +254,7 @@ def _jobs(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
 def _have_done(job: JobHealth) -> str:
     if job.by_hosts and job.state == "not started":
         return "{} are due, and no host starts them"
-    if job.state == "not published" and SEND_FAILED not in job.why:
+    if UNCONFIRMED in job.why.lower():
         return "{} are due, and may not have been sent"
     return _HAVE_DONE.get(job.state, "{} need attention")
 

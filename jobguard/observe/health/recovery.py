@@ -29,7 +29,7 @@ def has_recovered(
     assert job.last_run
     # Planned times need no clocks that agree. But a run that was due between the alarm's run and the alarm
     # may have succeeded long before, if the alarm is about a backfill.
-    planned = _planned_time(run_id, since) or at
+    planned = planned_time(run_id, since) or at
     if planned <= job.last_run < planned + REPEATS or job.last_run >= max(planned, at):
         return True
     return job.succeeded_at is not None and job.succeeded_at > at
@@ -37,10 +37,10 @@ def has_recovered(
 
 def is_old_news(job: JobHealth, *, run_id: str, since: datetime | None) -> bool:
     """Whether the job shows an earlier verdict again, as when the alarm's run has started or was skipped."""
-    planned = _planned_time(run_id, since)
+    planned = planned_time(run_id, since)
     return bool(job.state == job.last_verdict and planned and job.last_run and job.last_run < planned)
 
 
-def _planned_time(run_id: str, since: datetime | None) -> datetime | None:
+def planned_time(run_id: str, since: datetime | None) -> datetime | None:
     """Return the planned time of an alarm's run. A run without an id is late since that time."""
     return occurrence_of(run_id).nominal if run_id else since

@@ -16,6 +16,7 @@ _PARTS = re.compile(
     | \b0x[0-9a-f]+ | \b[0-9a-f]{{8}}(?:-[0-9a-f]{{4}}){{3}}-[0-9a-f]{{12}}  # a memory address, a UUID
     | (?P<code>
         (?:\b(?:http|status|errno|error|sqlstate|signal|exit)|code)[ :=(]{{1,3}}-?\d+
+      | \b\d{{3}}[ ](?:client|server)[ ]error                                 # as requests writes it
       | (?-i:\b[A-Z]{{2,5}})-\d{{5}}\b                                     # as in ORA-00942
     )
     | \b(?=[a-f]*\d)[0-9a-f]{{8,}}\b                                       # a digest

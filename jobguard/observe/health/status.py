@@ -110,7 +110,10 @@ def _fix(concern: Concern, page: Overview) -> str:
     if concern.state == "late" and concern.error.startswith(NOT_PUBLISHED):
         return f"{_BY_STATE['not published']}; then: jobguard runs again"
     if UNCONFIRMED in concern.text.lower():
-        return "after a takeover, the new leading beat resends them once the queue is empty; else see its log"
+        return (
+            "see the leading beat's log, and check the broker with celery -A proj jobguard doctor; "
+            "after a takeover, just wait, because the beat resends them once the queue is empty"
+        )
     if concern.state == "no leader" and page.cluster.health == "down":
         return STORE_FIRST
     if concern.state in _BY_STATE:

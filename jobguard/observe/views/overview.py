@@ -142,7 +142,7 @@ class FirstPage:
         if store.health == "down":  # a standby may be running, but it cannot stand for election
             concerns = [each for each in concerns if each.state != "alone"]
         concerns = with_acknowledgements(client, concerns, health, stale=stale)
-        due = {each.job: each.due_next for each in health if each.troubled}
+        due = {each.job: each.starts_next for each in health if each.troubled}
         past = self._past.get(
             lambda: last_hours(client, concerns, runs, due, now, stale=stale),
             about=(stale, [each.jobs for each in concerns]),

@@ -8,7 +8,8 @@ import msgspec
 
 from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.jobs.about import NOTHING, READERS, About
-from jobguard.jobs.spread import delay_of, owed_since
+from jobguard.jobs.spread import delay_of
+from jobguard.jobs.times import times_of
 from jobguard.runs.records.encoding import Record
 
 CODE, RUN_TIME, HOSTS = "code", "run time", "hosts"
@@ -70,9 +71,18 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         """How long `spread` holds back each run."""
         return delay_of(self.job, self.spread)
 
-    def since_if_changed_to(self, fingerprint: str, now: datetime) -> datetime:
-        """Return the `since` of a schedule with other times that replaces this one."""
-        return owed_since(self.fingerprint, fingerprint, delay=self.delay, old_since=self.since, now=now)
+    def since_of_new_times(self, now: datetime) -> datetime:
+        """Return the `since` of a schedule with other times that replaces this one `now`.
+
+        If `spread` is holding a run back, the new times reach back as far as the delay. Otherwise that run
+        would be dropped, even by a change that keeps its time, such as another end date.
+        """
+        since = max(now - self.delay, self.since)
+        try:
+            held = next(times_of(self.fingerprint).after(since), None)
+        except ValueError:
+            return now  # only the beat knows such times, and it holds none of them back
+        return since if held and held <= now else now
 
     def says_the_same(self, other: "StoredSchedule") -> bool:
         """Whether two schedules differ at most in who installed them and with which version."""

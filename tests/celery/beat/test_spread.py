@@ -16,8 +16,8 @@ from jobguard.jobs.policy import policy_of
 from jobguard.jobs.spread import delay_of
 from jobguard.jobs.times import At, within
 from jobguard.observe.health.overdue import Lateness
-from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.schedule import Control, StoredSchedule
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.schedule import Control, Cursor, Identity, StoredSchedule
 from tests.celery.stage import START, Stage, job, operators
 
 HOUR_S, SPREAD_S = 3600, 3000
@@ -124,10 +124,12 @@ def test_a_deploy_with_an_end_date_keeps_the_run_that_is_held_back(stage: Stage)
     [
         ({"until": datetime(2199, 1, 1, tzinfo=UTC)}, [("03:00:00", 1, 0)]),
         ({"every_seconds": 2 * HOUR_S, "offset_seconds": HOUR_S}, [("03:00:00", 1, 0)]),
-        ({"offset_seconds": 1}, []),  # 03:00:01 was in the past by then
+        ({"every_seconds": HOUR_S / 2}, [("03:00:00", 1, 0)]),
+        ({"offset_seconds": 1}, [("03:00:01", 1, 0)]),  # it has yet to start, so it replaces the old one
+        ({"offset_seconds": 600}, []),
     ],
 )
-def test_a_change_keeps_the_run_that_is_held_back_if_its_time_stays(
+def test_a_change_applies_to_the_run_that_is_held_back(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any], sent: list[object]
 ) -> None:
     monkeypatch.setattr("jobguard.operate.schedules.store_time", lambda _: stage.now)
@@ -158,6 +160,22 @@ def test_a_run_that_is_held_back_is_shown_as_the_next_one(stage: Stage) -> None:
         (upcoming,) = observe.overview(client).next
         for shown in (observe.schedule(client, "digest"), upcoming):
             assert (shown.due_next, shown.starts_next) == (due, due + delay)
+        # If it ran before the job got its delay, nothing is held back.
+        stage.client.put(stage.keys.cursor("digest"), encode(Cursor(nominal=due, nonce="")))
+        assert [each.due_next for each in observe.schedules(client).items] == [None]
+
+
+def test_after_a_restore_a_deploy_keeps_no_run_that_the_old_store_may_have_started(stage: Stage) -> None:
+    """The deploy came after the backup, and without a delay it has sent the run of 03:00 already."""
+    stage.term(digest())
+    for key, kind in ((stage.keys.cursor("digest"), Cursor), (stage.keys.identity(), Identity)):
+        kv = stage.client.get(key)
+        assert kv
+        stage.client.put(key, encode(msgspec.structs.replace(decode(kv.value, kind), cluster="old")))
+    stage.at(HOUR_S + 1)
+    ending = within(digest().times, None, START + timedelta(days=30))
+    stage.term(replace(job("digest", HOUR_S), times=ending), version=1).plan_due()
+    assert stage.sent == []
 
 
 @pytest.mark.parametrize("value", [-1, "10m", True, float("nan"), 86401])
