@@ -29,6 +29,7 @@ from jobguard.observe.facts.runs import UNENDED
 from jobguard.operate.definition import Definition
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks
+from jobguard.runs.keys import Keys
 from jobguard.settings import Settings
 
 
@@ -114,6 +115,11 @@ def _answer_with_schedule(call: Invocation, schedule: observe.Schedule) -> None:
     if schedule.ended:
         text = f"{schedule.job} has ended: no run is due before its end date {utc(schedule.until)}."
     call.answer(schedule, lambda: click.echo(text))
+    if not call.client.prefix(Keys(call.client.namespace).prefix("elections", "beat"), keys_only=True).kvs:
+        click.echo(
+            f"Warning: no beat leads in the namespace {call.client.namespace!r}, so nothing runs yet.",
+            err=True,
+        )
     if not project.knows(schedule.task) if project else is_unknown(call.client, schedule.task):
         who = "neither this app nor a worker that answers" if project else "no worker with jobguard"
         click.echo(

@@ -36,6 +36,12 @@ class Actor:
     via: str
     reason: str = ""
 
+    def __post_init__(self) -> None:
+        # A user's id or a missing reason would make the records unreadable that name this actor.
+        for name in ("by", "via", "reason"):
+            value = getattr(self, name)
+            object.__setattr__(self, name, "" if value is None else str(value))
+
     def audit(self, action: str, target: str, *, before: str = "", after: str = "") -> Audit:
         """Return the audit log entry for a change that this actor makes now."""
         return Audit(

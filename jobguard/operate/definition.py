@@ -12,11 +12,15 @@ from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron, within
 from jobguard.nested_json import TOO_DEEP, is_too_deep
 from jobguard.runs.masking import MASK, is_masked
+from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import RUN_TIME, StoredSchedule
 
 
 class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What to run, and when: exactly one of `cron`, `every_seconds`, `at`. No run is due from `until` on."""
+    """What to run, and when: exactly one of `cron`, `every_seconds`, `at`. No run is due from `until` on.
+
+    Arguments are stored as JSON, so a UUID or a datetime reaches the task as text.
+    """
 
     task: str
     cron: str = ""
@@ -97,14 +101,16 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
             spread=policy.spread,
             source=RUN_TIME,
             by=by,
-            args=self.args,
-            kwargs=self.kwargs,
-            options=self.options,
+            args=[] if self.args is None else self.args,  # as in Celery
+            kwargs={} if self.kwargs is None else self.kwargs,
+            options={} if self.options is None else self.options,
             portable=True,
             about=About.of(self).checked(),
         )
         try:
-            msgspec.json.encode(record)
+            decode(encode(record), StoredSchedule)  # Python has not checked the types, and every reader will
+        except msgspec.ValidationError as error:
+            raise ConfigurationError(f"the schedule has a value of the wrong type: {error}") from None
         except (TypeError, ValueError) as error:
             raise ConfigurationError(f"args, kwargs and options must be plain JSON: {error}") from None
         return record

@@ -14,11 +14,11 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, prefix_end, put_op
-from jobguard.etcd.wire import RequestOp, TxnRequest, int64
+from jobguard.etcd.wire import KeyValue, RequestOp, TxnRequest, int64
 from jobguard.jobs.policy import STORED_POLICIES, as_chosen
 from jobguard.jobs.times import At, Cron, Every, FromMidnight, times_of, upcoming
 from jobguard.jobs.window import split_window, utc_text
-from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.consistent_reads import first_readable, read, under
 from jobguard.observe.facts.schedules import defined
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.definition import Definition
@@ -155,8 +155,11 @@ def remove(client: Client, job: str, *, actor: Actor, revision: int | None = Non
     `revision` any more. A job that hosts start themselves is forgotten until one of them starts it again.
     """
     keys = Keys(client.namespace)
-    if not client.get(keys.schedule(job)) and (once := see(client.get(keys.once(job)), OnceJob)):
+    stored = client.get(keys.schedule(job))
+    if not stored and (once := see(client.get(keys.once(job)), OnceJob)):
         return _forget(client, once, actor, revision)
+    if stored and revision is None and not first_readable([stored], StoredSchedule):
+        return _discard(client, job, stored, actor)
     seen = _made_at_run_time(client, job, revision)
     audit = actor.audit("remove", f"schedule {job}", before=_text(seen.record))
     opened = keys.prefix("open", job)
@@ -165,6 +168,16 @@ def remove(client: Client, job: str, *, actor: Actor, revision: int | None = Non
     writes = [delete_op(keys.schedule(job)), delete_op(keys.control(job)), RequestOp(request_txn=keep)]
     _write_seen(client, job, seen, writes, audit)
     return _definition_of(seen.record)
+
+
+def _discard(client: Client, job: str, stored: KeyValue, actor: Actor) -> Definition:
+    """Remove a schedule that cannot be read. The audit log keeps its text."""
+    keys = Keys(client.namespace)
+    audit = actor.audit("forget", f"schedule {job}", before=stored.value.decode(errors="replace"))
+    writes = [delete_op(keys.schedule(job)), delete_op(keys.control(job))]
+    if not _write(client, job, stored.mod_revision, writes, audit):
+        raise ScheduleChanged(observe.schedule(client, job))
+    return Definition(task="")
 
 
 def _forget(client: Client, seen: Seen[OnceJob], actor: Actor, revision: int | None) -> Definition:
@@ -267,6 +280,8 @@ def take_over(client: Client, app: str, *, actor: Actor) -> Identity:
 def _added(
     client: Client, job: str, definition: Definition, actor: Actor, since: datetime | None = None
 ) -> StoredSchedule:
+    if not isinstance(job, str):
+        raise ConfigurationError(f"a job's name must be text, and {job!r} is not")
     if len(job.encode()) > NAME_BYTES_MAX:
         raise ConfigurationError(f"a job's name may have {NAME_BYTES_MAX} bytes at most")
     now = store_time(client)

@@ -13,7 +13,8 @@ import pytest
 from celery import Celery
 from click.testing import CliRunner, Result
 
-from jobguard import Client, observe
+from jobguard import Client, observe, schedules
+from jobguard.errors import ConfigurationError
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
@@ -33,6 +34,7 @@ def planned(client: Client) -> None:
             job=job, task=f"tasks.{job}", text=times, fingerprint=times, since=NOW - timedelta(days=1)
         )
         put(client, keys.schedule(job), definition)
+    client.put(keys.key("elections", "beat", "1", "nonce"), '{"host": "h1", "pid": 7}')
 
 
 def control(client: Client, job: str) -> Control:
@@ -273,6 +275,44 @@ def test_a_new_policy_says_what_it_drops(run: Run) -> None:
     assert answer.stderr.endswith("so it has dropped catch_up=none, spread=600.0.\n")
 
 
+def test_a_schedule_in_a_namespace_without_a_beat_gets_a_warning(client: Client, run: Run) -> None:
+    typo = f"{client.namespace}x"
+    answer = run("schedules", "add", "new", "--task", "t", "--every", "1h", "--namespace", typo)
+    assert answer.stderr == f"Warning: no beat leads in the namespace {typo!r}, so nothing runs yet.\n"
+
+
+def test_a_damaged_schedule_can_be_removed(client: Client, run: Run) -> None:
+    """Release 0.1.0 has stored whatever a program gave it."""
+    key = Keys(client.namespace).schedule("poll")
+    kv = client.get(key)
+    assert kv
+    client.put(key, kv.value[:-1] + b',"args":"6004"}')
+    refused = run("schedules", "change", "poll", "--args", "[6004]")
+    assert (refused.exit_code, "cannot be read" in refused.stderr) == (3, True)
+    assert run("schedules", "remove", "poll").stdout == "poll is no longer planned.\n"
+    assert run("schedules", "add", "poll", "--task", "t", "--every", "5").exit_code == 0
+    entries = (decode(kv.value, Audit) for kv in client.prefix(Keys(client.namespace).prefix("audit")).kvs)
+    assert any('"args":"6004"' in each.before for each in entries)
+    assert run("schedules", "changes", "poll").exit_code == 0
+
+
+def test_a_program_cannot_store_what_nobody_can_read(client: Client) -> None:
+    anything: Any = schedules  # such programs have no type checker
+    actor, hourly = anything.Actor(by=17, via="signup", reason=None), {"task": "t", "every_seconds": 3600}
+    empty = anything.Definition(**hourly, args=None, kwargs=None, options=None)
+    assert anything.add(client, "new", empty, actor=actor).by == "17"
+    for wrong in ({"args": "6004"}, {"args": 6004}, {"kwargs": [1]}, {"options": "mail"}):
+        for write, job in ((anything.add, "other"), (anything.change, "new")):
+            with pytest.raises(ConfigurationError, match=f"wrong type: .*{next(iter(wrong))}"):
+                write(client, job, anything.Definition(**hourly | wrong), actor=actor)
+    with pytest.raises(ConfigurationError, match="must be text"):
+        anything.add(client, 6010, empty, actor=actor)
+    anything.pause(client, "new", actor=anything.Actor(by=17, via="signup", reason=404))
+    assert [(each.job, each.paused_why) for each in observe.schedules(client).items] == [
+        *(("digest", ""), ("new", "404"), ("poll", ""))
+    ]
+
+
 def known_task() -> None:
     """The app has the task."""
 
@@ -398,7 +438,7 @@ def test_overdue_runs_are_listed(client: Client, run: Run) -> None:
     assert heads == ["JOB", "DUE", "STATE", "OVERDUE", "WHY"]
     assert row[2:4] == ["not", "planned"]
     late = json.loads(run("schedules", "late", "-o", "json").stdout)["items"]
-    assert "no beat leads" in late[0]["why"]
+    assert "the beat on h1 pid 7 leads, and has not planned it" in late[0]["why"]
 
 
 def test_secrets_are_masked(run: Run) -> None:

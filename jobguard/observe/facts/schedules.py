@@ -98,16 +98,23 @@ def _stored(client: Client, job: str, stale: bool) -> tuple[KeyValue, KeyValue |
     if not planned and not once:
         raise no_such_job(client, job, stale=stale)
     if first_readable(planned or once, StoredSchedule) is None:
-        raise NotFound(f"the schedule of {job!r} cannot be read: a newer version wrote it, or it is damaged")
+        raise _unreadable(job)
     return (planned or once)[0], said[0] if said else None
 
 
 def defined(client: Client, job: str, *, stale: bool = False) -> Seen[StoredSchedule]:
     """Return what the beats know of a job, with its revision. Raises NotFound, also if its hosts start it."""
-    found = see(client.get(Keys(client.namespace).schedule(job), serializable=stale), StoredSchedule)
+    try:
+        found = see(client.get(Keys(client.namespace).schedule(job), serializable=stale), StoredSchedule)
+    except msgspec.DecodeError:
+        raise _unreadable(job) from None
     if found is None:
         raise no_such_job(client, job, stale=stale)
     return found
+
+
+def _unreadable(job: str) -> NotFound:
+    return NotFound(f"the schedule of {job!r} cannot be read: a newer version wrote it, or it is damaged")
 
 
 def no_such_job(client: Client, job: str, *, stale: bool = False) -> NotFound:

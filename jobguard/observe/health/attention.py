@@ -194,7 +194,8 @@ def _unreadable(jobs: Sequence[str]) -> Iterator[Concern]:
             state="unreadable records",
             headline="Some records cannot be read",
             text=f"The state of {jobs[0]}{more} is unknown: a record is damaged, or from a newer version.",
-            fix="upgrade jobguard here; if that does not help, see the leading beat's log",
+            fix="upgrade jobguard here; if that does not help, see the leading beat's log; "
+            "jobguard schedules remove deletes a damaged schedule",
         )
 
 
