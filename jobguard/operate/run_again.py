@@ -147,7 +147,7 @@ def next_repeat(client: Client, run_id: str, *, actor: Actor, start_over: bool =
         return occurrence_of(last.id)
     if last and last.verdict == Verdict.RAN:
         again = f"jobguard runs again {quote(last.job)} {stamp(last.nominal_time)}"
-        raise NotFound(f"this run was already repeated, and succeeded; to start it once more: {again}")
+        raise NotFound(f"this run was already repeated, and succeeded; `{again}` starts it once more")
     return repeat_of(client, last.id if last else run_id, actor=actor, start_over=start_over)
 
 

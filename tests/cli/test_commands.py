@@ -137,10 +137,10 @@ def test_a_run_starts_again_until_a_repeat_has_succeeded(client: Client, run: Ru
         assert client.delete(Keys(client.namespace).open(repeat)).deleted == 1
         ended(client, msgspec.structs.replace(first, nominal=repeat.nominal, verdict=verdict))
         shown = run("runs", "show", "a", first.occurrence.stamp).stdout
-        assert f"Repeated: as the run of {repeat.stamp}: {verdict}\n" in shown
+        assert f"Repeated: as the run of {repeat.stamp} ({verdict})\n" in shown
     done_already = run("runs", "again", "a", first.occurrence.stamp)
     assert (done_already.exit_code, done_already.stdout) == (3, "")
-    assert f"to start it once more: jobguard runs again a {repeat.stamp}" in done_already.stderr
+    assert f"`jobguard runs again a {repeat.stamp}` starts it once more" in done_already.stderr
     assert run("runs", "again", "a", repeat.stamp).exit_code == 0
 
 
