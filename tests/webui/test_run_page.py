@@ -86,6 +86,16 @@ def test_a_run_names_the_operator_who_started_it(client: Client, pages: FlaskCli
         assert [each for each in started if f"{each} wants it" in page] == [name]
 
 
+def test_a_repeat_comes_after_the_run_that_it_repeats(client: Client) -> None:
+    first = done("digest", 60)
+    whole = first.nominal.replace(microsecond=0)
+    times = [whole + timedelta(microseconds=each) for each in (-(10**6), 0, 1, 2, 10**6)]
+    ended(client, *(replace(first, nominal=each) for each in times))
+    for before, this, after in zip([None, *times], times, [*times[1:], None], strict=False):
+        beside = observe.runs_beside(client, observe.run_id(Occurrence("digest", this)))
+        assert [each and each.nominal_time for each in beside] == [before, after]
+
+
 def test_a_hanging_run_looks_so_and_its_stack_is_one_click_away(client: Client, pages: FlaskClient) -> None:
     add_job(client, 17)
     keys, lease = Keys(client.namespace), client.grant(600).id

@@ -257,15 +257,20 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
 def runs_beside(client: Client, id: str, *, stale: bool = False) -> tuple[Run | None, Run | None]:
     """Return the ended runs of the same job that were due just before and just after this one."""
     keys, run = Keys(client.namespace), occurrence_of(id)
-    every, this = under(keys.prefix("done", run.job)), keys.done(run)
-    before = msgspec.structs.replace(
-        every, range_end=this, limit=int64(1), sort_target="KEY", sort_order="DESCEND"
-    )
-    after = msgspec.structs.replace(every, key=this + b"\0", limit=int64(1))
-    earlier, later = (
-        next(ended_runs(kvs), None) for kvs in read(client, [before, after], stale=stale).ranges
-    )
-    return earlier, later
+    # Within a second, keys are not in the order of their times: "00Z" follows its repeat, "00.000001Z".
+    second = keys.done(Occurrence(run.job, run.nominal.replace(microsecond=0)))
+    every, start, end = under(keys.prefix("done", run.job)), second.removesuffix(b"Z"), second + b"\0"
+    asked = [
+        msgspec.structs.replace(
+            every, range_end=start, limit=int64(1), sort_target="KEY", sort_order="DESCEND"
+        ),
+        RangeRequest(key=start, range_end=end),
+        msgspec.structs.replace(every, key=end, limit=int64(1)),
+    ]
+    near = [each for kvs in read(client, asked, stale=stale).ranges for each in ended_runs(kvs)]
+    near.sort(key=lambda each: each.nominal_time)
+    earlier = next((each for each in reversed(near) if each.nominal_time < run.nominal), None)
+    return earlier, next((each for each in near if each.nominal_time > run.nominal), None)
 
 
 def occurrence_of(id: str) -> Occurrence:
