@@ -45,6 +45,7 @@ WENT_WRONG = tuple(str(verdict) for verdict in Verdict if verdict not in FINE)
 REJECTED = NOT_STARTED - {Verdict.UNCLAIMED}
 DAY = timedelta(days=1)
 SCANNED_MAX = 2000  # verdicts read to fill one filtered page, whose cursor continues from there
+_NEAR = 10  # verdicts read on each side of a run, to find its neighbours
 
 
 class RunAttempt(msgspec.Struct, frozen=True, kw_only=True):
@@ -257,15 +258,11 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
 def runs_beside(client: Client, id: str, *, stale: bool = False) -> tuple[Run | None, Run | None]:
     """Return the ended runs of the same job that were due just before and just after this one."""
     keys, run = Keys(client.namespace), occurrence_of(id)
-    # Within a second, keys are not in the order of their times: "00Z" follows its repeat, "00.000001Z".
-    second = keys.done(Occurrence(run.job, run.nominal.replace(microsecond=0)))
-    every, start, end = under(keys.prefix("done", run.job)), second.removesuffix(b"Z"), second + b"\0"
+    # Read several, because keys are not quite in the order of their times: "00Z" follows "00.000001Z".
+    every = msgspec.structs.replace(under(keys.prefix("done", run.job)), limit=int64(_NEAR))
     asked = [
-        msgspec.structs.replace(
-            every, range_end=start, limit=int64(1), sort_target="KEY", sort_order="DESCEND"
-        ),
-        RangeRequest(key=start, range_end=end),
-        msgspec.structs.replace(every, key=end, limit=int64(1)),
+        msgspec.structs.replace(every, range_end=keys.done(run), sort_target="KEY", sort_order="DESCEND"),
+        msgspec.structs.replace(every, key=keys.done(run) + b"\0"),
     ]
     near = [each for kvs in read(client, asked, stale=stale).ranges for each in ended_runs(kvs)]
     near.sort(key=lambda each: each.nominal_time)
