@@ -253,7 +253,11 @@ class Callers:
         tries_s = 10 if self.world.faults.seen["cut_off_from_broker"] else 1
         stored = self.stored[task_id]
         first = next((position for position, each in enumerate(stored) if each.is_result), len(stored))
-        died = any(each.by and each.by.exited_at < each.at + tries_s for each in stored[first:])
+        # A process that stands still gets no further, so it may die at that point much later.
+        died = any(
+            each.by and each.by.exited_at < max(each.at, each.by.stopped_until) + tries_s
+            for each in stored[first:]
+        )
         in_group = self.messages.get(task_id, {}).get("group") and first < len(stored)
         twice = bool(in_group) and "asked for a retry" in self.world.project.tasks.endings[task_id]
         return died or twice or len({each.by for each in stored[first:]}) > 1
