@@ -287,6 +287,8 @@ def test_a_damaged_schedule_can_be_removed(client: Client, run: Run) -> None:
     kv = client.get(key)
     assert kv
     client.put(key, kv.value[:-1] + b',"args":"6004"}')
+    (damage,) = (each for each in observe.status(client).attention if each.state == "unreadable records")
+    assert damage.needs_attention
     refused = run("schedules", "change", "poll", "--args", "[6004]")
     assert (refused.exit_code, "cannot be read" in refused.stderr) == (3, True)
     assert run("schedules", "remove", "poll").stdout == "poll is no longer planned.\n"

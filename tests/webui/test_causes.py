@@ -4,6 +4,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from flask.testing import FlaskClient
 from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
@@ -129,6 +130,21 @@ def waits(client: Client, **fields: Any) -> Open:
 def worker(client: Client, name: str, queues: tuple[str, ...] | None, *tasks: str) -> None:
     entry = Worker(worker=name, host="h", pid=1, since=NOW, queues=queues, tasks=task_digests(tasks))
     put(client, Keys(client.namespace).worker(name), entry)
+
+
+def test_a_run_that_a_worker_without_jobguard_may_have_taken_is_reported_while_it_waits(
+    client: Client, led: int, pages: FlaskClient
+) -> None:
+    worker(client, "new@h", ("reports",), "t")
+    waits(client, unguarded="old@h")
+    found = trouble(client)
+    assert (found.headline, found.jobs) == ("It is unknown whether a run of digest took place", ["digest"])
+    assert "old@h may have taken it" in found.text
+    assert observe.status(client).state == "trouble"
+    assert found.headline in pages.get("/").text
+    waits(client, unguarded="old@h", job="removed")
+    waits(client, unguarded="old@h", eta=client.store_time() + timedelta(hours=1))
+    assert observe.status(client).state == "well"
 
 
 def trouble(client: Client) -> observe.Trouble:

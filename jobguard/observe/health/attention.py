@@ -20,7 +20,7 @@ from jobguard.observe.health.job_health import JobHealth, need_beat
 from jobguard.observe.health.overdue import LATE, UNCONFIRMED
 from jobguard.observe.health.same_error import essence
 from jobguard.observe.health.store import store_concerns
-from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.run import Open, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 from jobguard.runs.recovery import NOT_PUBLISHED, SEND_FAILED
 
@@ -59,11 +59,13 @@ def attention(
     schedulers: Schedulers | None = None,
     unreadable: Sequence[str] = (),
     *,
+    unguarded: Sequence[Open] = (),
     has_workers: bool = True,
 ) -> list[Concern]:
     """Return what is wrong: first with the store, then what is urgent, then what can wait.
 
     `others` has the beats without jobguard. `unreadable` has the jobs with unreadable records.
+    `unguarded` has the overdue runs that a worker without jobguard may have taken.
     """
     sources = schedulers or Schedulers()
     led = any(each.election == "beat" for each in leaders)
@@ -74,7 +76,7 @@ def attention(
     beats = _beats(leaders, held_up) if led or need_beat(jobs) else ()
     workers = () if has_workers else _no_workers(jobs)
     schedule = (*_schedulers(sources, jobs, held_up), *_unreadable(unreadable), *_too_many(jobs))
-    found = map(_identified, (*beats, *workers, *_others(others), *schedule))
+    found = map(_identified, (*beats, *workers, *_unguarded(unguarded), *_others(others), *schedule))
     return [*map(_identified, store_concerns(cluster)), *sorted((*found, *_jobs(rest)), key=_order)]
 
 
@@ -129,6 +131,25 @@ def _no_workers(jobs: Sequence[JobHealth]) -> Iterator[Concern]:
             text="No worker with jobguard is connected. A Celery job that becomes due waits for one, unless "
             "a worker without jobguard runs it unguarded.",
             fix="start a worker with jobguard; if one is running, check that it can reach the store",
+        )
+
+
+def _unguarded(runs: Sequence[Open]) -> Iterator[Concern]:
+    """Do not wait for their verdicts. These come with the jobs' next runs, whose success would hide them."""
+    if runs:
+        first = min(runs, key=lambda each: each.nominal)
+        subject = f"a run of {_shortened(first.job)}" if len(runs) == 1 else f"{len(runs)} runs"
+        yield Concern(
+            urgent=True,
+            subject="The workers",
+            state="unguarded",
+            cause="unguarded",
+            headline=f"It is unknown whether {subject} took place",
+            text=f"No worker with jobguard has claimed the run of {first.job}, and {first.unguarded} may "
+            "have taken it. Such runs are not sent again.",
+            fix="look the runs up in that worker's log, and switch jobguard on for all workers",
+            since=first.nominal,
+            jobs=sorted({each.job for each in runs}),
         )
 
 
@@ -189,7 +210,7 @@ def _unreadable(jobs: Sequence[str]) -> Iterator[Concern]:
     if jobs:
         more = f" and {len(jobs) - 1} more" if len(jobs) > 1 else ""
         yield Concern(
-            urgent=False,
+            urgent=True,  # no beat plans a job whose schedule it cannot read
             subject=SCHEDULE,
             state="unreadable records",
             headline="Some records cannot be read",

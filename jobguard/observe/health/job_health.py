@@ -21,7 +21,7 @@ from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.job_summary import JobSummary, Pace, usual
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.run import URGENT, Done, Verdict
+from jobguard.runs.records.run import URGENT, Done, Open, Verdict
 from jobguard.runs.records.schedule import Control, StoredSchedule
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.recovery import NO_WORKER
@@ -113,6 +113,11 @@ class HealthCheck:
     def leader(self) -> str:
         """Where the leading beat was at the last look, or an empty text if none led."""
         return self._lateness.leader
+
+    @property
+    def unguarded(self) -> Sequence[Open]:
+        """The overdue runs that a worker without jobguard may have taken, as of the last look."""
+        return self._lateness.unguarded
 
     def definition(self, job: str) -> StoredSchedule | None:
         return self._lateness.definition(job)

@@ -71,6 +71,7 @@ class Lateness:
         self.once = RecordsByJob(self._keys, "once", OnceJob)
         self.controls = RecordsByJob(self._keys, "controls", Control)
         self.leader = ""  # where the leading beat was at the last look
+        self.unguarded: list[Open] = []  # the runs that were not late then only because they may have run
 
     @property
     def known(self) -> list[RecordsByJob[Any]]:
@@ -157,18 +158,21 @@ class Lateness:
     ) -> Iterator[Late]:
         states = states_of(self._keys, opened, running, unreadable=lambda *_: None)  # newer code wrote it
         busy = {run.job for run, state in states.items() if state.begun}
+        self.unguarded = []
         for state in states.values():
-            if state.open is None:
+            if state.open is None or state.was_claimed:
                 continue
             record = state.open.record
-            if record.unguarded or state.was_claimed:
-                continue  # a worker has started it, or one without a guard may have
             if record.overlap == "wait" and not state.begun and (record.job in busy or not record.planner):
                 continue  # its turn has not come
             due = max(filter(None, (record.due, record.eta, record.requested_at)))
-            if now - max(due, _could_start(record)) > self._patience:
+            if now - max(due, _could_start(record)) <= self._patience:
+                continue
+            if not record.unguarded:
                 late = _late(record.occurrence, *self._why_unstarted(record), now - due)
                 yield msgspec.structs.replace(late, task=record.task, queue=record.queue)
+            elif record.job in self.schedules.revisions:
+                self.unguarded.append(record)
 
     def _why_unstarted(self, record: Open) -> tuple[str, str]:
         if record.r or (record.claimed and record.published):

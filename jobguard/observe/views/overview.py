@@ -137,6 +137,7 @@ class FirstPage:
             other_beats(client, stale=stale),
             schedulers(client, stale=stale),
             self._health.unreadable,
+            unguarded=self._health.unguarded,
             has_workers=snapshot.counts[-1] > 0,
         )
         if store.health == "down":  # a standby may be running, but it cannot stand for election
