@@ -89,7 +89,7 @@ quick: $(READY)
 test: $(READY)
 	@test -d tests/__pycache__ || $(BIN)/python -m pytest --collect-only >/dev/null & \
 		$(BIN)/python -m tests.harness.debian && $(BIN)/python -m tests.harness.releases && wait
-	@echo "Running the tests (10 to 15 minutes: real nodes, workers and brokers are started and killed)"
+	@echo "Running the tests (about 20 minutes on two cores: real nodes, workers and brokers are started and killed)"
 	@$(BIN)/python -m pytest --numprocesses 8 --dist loadfile --no-loadscope-reorder $(ARGS)
 
 bounds: $(READY)
