@@ -425,7 +425,7 @@ _BUGS = [
         "jobguard.runs.records.schedule",
         "Control.skips",
         r"""
--        return self.paused if self.until is None else nominal < self.until
+-        return self.paused if self.until is None else due < self.until
 +        return self.paused
 """,
         Temper(faults=("pause",), pause_s=40, every_s=5),
