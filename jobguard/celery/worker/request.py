@@ -159,6 +159,8 @@ class GuardedRequest(AsksBeforeRetry, Request):
         if settled or (death in _UNSTARTED and ended_by_us):
             death = Death.OTHERWISE
         task_ready(self)
+        # If its process died before it accepted the message, nothing else shows that this request has ended.
+        remote_control.requests_received.discard(self)
         requeues = self._goes_back or bool(task.acks_late and task.reject_on_worker_lost)
         fate = self._carry_out(death, delivery, requeues)
         if fate.callers is Callers.ERROR:

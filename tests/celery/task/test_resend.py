@@ -35,6 +35,7 @@ from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
+from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.errors import OutcomeUnknown, Unavailable
@@ -498,6 +499,17 @@ def died(task: Any, ours: dict[str, Any], how: Exception) -> Any:
     request.on_failure(SimpleNamespace(exception=how))
     told.request = request
     return told
+
+
+def test_a_worker_no_longer_has_a_message_whose_process_died_before_it_took_it(
+    task: Any, sent: list[dict[str, Any]]
+) -> None:
+    """If the copy is lost too, the beat would wait until Python has collected this request."""
+    told = died(task, PLANNED, WorkerLostError())
+    remote_control.requests_received.add(told.request)
+    told.then(Death.BEFORE_BODY)
+    assert len(sent) == 1
+    assert told.request not in remote_control.requests_received
 
 
 def test_what_kills_each_process_comes_at_a_pace_though_no_beat_can_send_it(
