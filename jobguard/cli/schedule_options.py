@@ -167,7 +167,7 @@ DEFINITION = (
         "--policy",
         callback=_read_json(dict),
         metavar=JSON,
-        help='The whole policy: {"overlap": "allow"}. What it leaves out gets its default.',
+        help='Such as {"overlap": "allow"}. Policies that you leave out are reset to their defaults.',
     ),
     *ABOUT,
     REASON,

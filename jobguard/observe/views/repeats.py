@@ -21,7 +21,8 @@ _MICROSECOND = timedelta(microseconds=1)
 def latest_repeat(client: Client, run: Occurrence, *, stale: bool = False) -> Run | None:
     """Return the last repeat of a run, whether it has ended or not. None if the run was not repeated."""
     keys = Keys(client.namespace)
-    going, _ = unended(client, keys, run.job, stale)  # first, so that one that ends meanwhile is not missed
+    # Read the open runs before the verdicts, so that a repeat that ends between the two reads is found.
+    going, _ = unended(client, keys, run.job, stale)
     (kvs,) = read(client, [_repeats(keys, run)], stale=stale).ranges
     found = [*map(as_run, decode_known((kv.value for kv in kvs), Done)), *going]
     repeats = (each for each in found if run.nominal < each.nominal_time < run.nominal + REPEATS)
