@@ -59,8 +59,8 @@ def campaigns_end_in_their_test(monkeypatch: pytest.MonkeyPatch) -> Iterator[Non
 
 @pytest.fixture(scope="session")
 def store(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) -> Node:
-    """A current etcd; our own store for the tests that ask for both."""
-    (node,) = stores(getattr(request, "param", "etcd-now")).nodes
+    """Our own store; a current etcd for the tests that ask for both."""
+    (node,) = stores(getattr(request, "param", "jobguard")).nodes
     return node
 
 
