@@ -8,6 +8,8 @@ from functools import cached_property
 from time import sleep
 from typing import Any
 
+import msgspec
+
 from jobguard.errors import LockLost, OutcomeUnknown, Unavailable
 from jobguard.etcd.client import EtcdClient
 from jobguard.runs import checkpoints
@@ -33,6 +35,7 @@ class StoredProgress:
     token: int
     check: Callable[[], None]  # raises LockLost if the claim may be gone
     lost: int  # attempts of this run, before this one
+    opened: int = 0  # as in Checkpoint
     found: Checkpoint | None = None  # what earlier attempts have stored
     revision: int = 0  # of the checkpoint's key; 0 if there is none
     after_resumable: Callable[[], None] = lambda: None  # called whenever another attempt could continue
@@ -59,6 +62,7 @@ class StoredProgress:
     def checkpoint(self, value: object, done: int | None, total: int | None) -> None:
         position, now = Position.of(value, done, total), self.client.store_time()
         new = checkpoints.following(self._latest, position, resumable=self.was_read, lost=self.lost, now=now)
+        new = msgspec.structs.replace(new, opened=int(self.opened))
         while not self._store(new):
             sleep(_PAUSE_S)
         if new.resumable:

@@ -28,6 +28,7 @@ from jobguard.operate.release_holders import Then, effect_on_process
 from jobguard.operate.run_again import BadRuns, Wanted, bad_runs, next_repeat, run_all_again
 from jobguard.operate.stop_run import run_to_stop, stop_run
 from jobguard.runs.keys import Occurrence, stamp
+from jobguard.runs.masking import arguments_text
 
 
 @click.group()
@@ -180,7 +181,8 @@ def again(
     whose latest run did not succeed, 200 at a time. They are only listed until you --confirm their number.
 
     A repeat has the run's planned time plus a microsecond, so a task that works on that time does the same
-    work. A resumable run continues at its last checkpoint. Any other run starts from scratch.
+    work. It gets the job's current arguments. A resumable run continues at its last checkpoint, and needs
+    --start-over if the arguments have changed. Any other run starts from scratch.
     """
     wanted = Wanted(verdict=list(verdict), **filters)
     if job:
@@ -191,11 +193,22 @@ def again(
         answer = {"job": job, "nominal_time": started.nominal, "run_id": run_id(started)}
         last = observe.run(call.client, run_id(started)).progress
         resumes = f" It resumes where it stopped, {last.text}." if last and last.resumable else ""
-        call.answer(answer, lambda: click.echo(f"{job} runs again, as the run of {started.stamp}.{resumes}"))
+        now = defined(call.client, job).record
+        arguments = arguments_text(now.args, now.kwargs)
+        uses = f" It uses the job's current arguments: {arguments}" if arguments else ""
+        uses = uses if now.portable else " It uses the job's current arguments."
+        said = f"{job} runs again, as the run of {started.stamp}.{resumes}{uses}"
+        call.answer(answer, lambda: click.echo(said))
     elif confirm:
         runs = run_all_again(call.client, wanted, count=confirm, actor=by_cli(reason), start_over=start_over)
         new = [{"job": each.job, "nominal_time": each.nominal, "run_id": run_id(each)} for each in runs]
-        call.answer({"started": new}, lambda: click.echo(f"{len(runs)} runs start again now."))
+        said = f"{len(runs)} runs start again now, with their jobs' current arguments."
+        call.answer({"started": new}, lambda: click.echo(said))
+        if left := confirm - len(runs):
+            raise click.ClickException(
+                f"{left} did not start, because their jobs were removed, or have other arguments than their "
+                "checkpoints: in that case, add --start-over"
+            )
     else:
         found = bad_runs(call.client, wanted)
         call.answer(found, lambda: _print_bad_runs(found))

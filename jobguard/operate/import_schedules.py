@@ -19,10 +19,11 @@ from jobguard.observe.consistent_reads import NotFound
 from jobguard.operate.audited import Actor, commit
 from jobguard.operate.definition import Definition
 from jobguard.operate.schedules import get, preview_add, preview_change
+from jobguard.runs.deploy_transactions import keep_for_open_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import Control, Imported, StoredSchedule
-from jobguard.runs.transaction_parts import first
+from jobguard.runs.transaction_parts import first, see
 
 
 class OldSchedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -139,6 +140,7 @@ def _writes(
     keys: Keys, old: OldSchedule, stored: _Stored, record: StoredSchedule, actor: Actor
 ) -> Iterator[RequestOp]:
     yield put_op(keys.schedule(old.job), encode(record))
+    yield from keep_for_open_runs(keys, see(stored.schedule, StoredSchedule))
     if old.paused:
         pause = Control(paused=True, by=actor.by, why=old.paused, until=old.paused_until)
         yield put_op(keys.control(old.job), encode(pause))

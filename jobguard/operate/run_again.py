@@ -3,6 +3,8 @@
 The new run has the planned time of the old one, plus a microsecond. So a task that works on its planned time
 does the same work, and if two operators start the same run again, it starts once. It gets a copy of the old
 run's checkpoint, unless the operator chooses to start over.
+
+Invariant: the new run has the job's present arguments, so it gets no checkpoint that was made with others.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,6 +16,7 @@ from typing import Annotated
 import msgspec
 
 from jobguard.client import Client
+from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, put_op
 from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.consistent_reads import NotFound, read
@@ -25,9 +28,11 @@ from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.backfill import NotConfirmed
 from jobguard.operate.manual_run import started_by_hand
 from jobguard.operate.requests_once import Once
+from jobguard.operate.schedules import record_at
 from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import decode_known, encode
 from jobguard.runs.records.run import Checkpoint, Done, Verdict
+from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.transaction_parts import TOGETHER
 
 AT_ONCE = 200
@@ -36,6 +41,10 @@ AT_ONCE = 200
 Moment = Annotated[datetime, msgspec.Meta(tz=True)]
 
 _MICROSECOND = timedelta(microseconds=1)
+
+
+class CannotResume(ConfigurationError):
+    """A run's checkpoint belongs to other arguments than its job has now, so nothing was started."""
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
@@ -120,7 +129,8 @@ def run_all_again(
     """Start the runs again that `bad_runs` finds, and return the new ones.
 
     `count` is the number of runs that the caller has seen there. Raises NotConfirmed if it has been
-    replaced. A caller that sends the same request again, with the same `key`, gets the same answer.
+    replaced. A caller that sends the same request again, with the same `key`, gets the same answer. Runs
+    that could resume only with other arguments are left out.
     """
 
     def find() -> list[str]:
@@ -132,7 +142,7 @@ def run_all_again(
     once = Once(client, key, f"run again {wanted} {actor.reason}{' from scratch' * start_over}")
     started = []
     for run_id in once.same_runs(find):
-        with suppress(NotFound):  # the job was removed meanwhile
+        with suppress(NotFound, CannotResume):  # the job was removed meanwhile, or changed
             started.append(repeat_of(client, run_id, actor=actor, start_over=start_over))
     return started
 
@@ -165,7 +175,7 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
     """Plan an ended run once more, with the present schedule of its job, even if the job is paused.
 
     A resumable run continues at its last checkpoint, unless it is to `start_over`. Return None if the run was
-    started again before, or is not known any more. Raises NotFound if the job is gone.
+    started again before, or is not known any more. Raises NotFound if the job is gone, and CannotResume.
     """
     keys, before = Keys(client.namespace), occurrence_of(run_id)
     while True:
@@ -182,7 +192,10 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
         ]
         writes, how = [put_op(keys.open(after), encode(opened))], ""
         if not start_over and (last := next(_checkpoints(client, [before]))):
-            writes.append(put_op(keys.checkpoint(after), encode(msgspec.structs.replace(last, lost=0))))
+            if client.txn(seen).succeeded:
+                _check_same_call(client, before, last, schedule.record)
+            copy = msgspec.structs.replace(last, lost=0, opened=0)
+            writes.append(put_op(keys.checkpoint(after), encode(copy)))
             how = ", from its last checkpoint"
         audit = actor.audit(
             "run again", f"schedule {before.job}", before=before.stamp, after=after.stamp + how
@@ -192,6 +205,18 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
         if client.txn(seen).succeeded:
             continue  # the schedule was changed meanwhile
         return None
+
+
+def _check_same_call(client: Client, run: Occurrence, last: Checkpoint, present: StoredSchedule) -> None:
+    keys = Keys(client.namespace)
+    # A copy was made as its run was opened. For a checkpoint of release 0.2.0, this is the best guess.
+    opened = last.opened or (kv.create_revision if (kv := client.get(keys.checkpoint(run))) else 0)
+    original = record_at(client, keys, run.job, opened)
+    if original is None or not original.calls_the_same(present):
+        raise CannotResume(
+            f"{run.job} cannot resume, because its task or arguments {'have' if original else 'may have'} "
+            "changed since this run began: start it over (--start-over), or change them back"
+        )
 
 
 def resumable(client: Client, run_ids: Sequence[str], *, stale: bool = False) -> dict[str, RunProgress]:

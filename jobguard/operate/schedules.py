@@ -14,7 +14,7 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, prefix_end, put_op
-from jobguard.etcd.wire import KeyValue, RequestOp, TxnRequest, int64
+from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, TxnRequest, int64
 from jobguard.jobs.policy import STORED_POLICIES, as_chosen
 from jobguard.jobs.times import At, Cron, Every, FromMidnight, times_of, upcoming
 from jobguard.jobs.window import split_window, utc_text
@@ -22,16 +22,27 @@ from jobguard.observe.consistent_reads import first_readable, read, under
 from jobguard.observe.facts.schedules import defined
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.definition import Definition
+from jobguard.runs.deploy_transactions import keep_for_open_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.masking import masked, restored
 from jobguard.runs.once import OnceJob
-from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.encoding import decode, decode_known, encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.records.schedule import CODE, MESSAGE_FIELDS, RUN_TIME, Deploy, Identity, StoredSchedule
+from jobguard.runs.records.schedule import (
+    CODE,
+    MESSAGE_BYTES_MAX,
+    MESSAGE_FIELDS,
+    RUN_TIME,
+    Deploy,
+    Identity,
+    StoredSchedule,
+)
 from jobguard.runs.transaction_parts import Seen, see
 
 _BEFORE_ALL = datetime(1970, 1, 1, tzinfo=UTC)
+_CHANGES = ("change", "remove", "install", "withdraw")
+_REQUEST_BYTES_MAX = 1_570_000  # the store's 1.5 MiB, less some room for keys
 NAME_BYTES_MAX = 1000
 """A name is a part of addresses, where a byte may take three. gunicorn reads addresses of up to 4094."""
 
@@ -93,7 +104,7 @@ def change(
     actor: Actor,
     revision: int | None = None,
 ) -> observe.Schedule:
-    """Replace the definition of a schedule that was created at run time. Planned runs still start.
+    """Replace the definition of a schedule that was created at run time. Open runs keep the old one.
 
     `changing` is the new definition, or a function that makes it from the present one, such as
     `lambda old: msgspec.structs.replace(old, cron="0 3 * * *")`. New times apply to the runs that start from
@@ -138,14 +149,31 @@ def definition_at(client: Client, job: str, revision: int) -> Definition:
 
     Raises NotFound if the audit log has no change of the job after that.
     """
-    later = msgspec.structs.replace(
-        under(Keys(client.namespace).prefix("audit")), min_mod_revision=int64(revision + 1)
-    )
-    for kv in sorted(read(client, [later]).ranges[0], key=lambda kv: kv.mod_revision):
-        entry = decode(kv.value, Audit)
-        if entry.action in ("change", "remove") and entry.target == f"schedule {job}":
-            return _definition_of(decode(entry.before.encode(), StoredSchedule))
+    if before := _before_next_change(client, Keys(client.namespace), job, revision):
+        return _definition_of(decode(before[0], StoredSchedule))
     raise observe.NotFound(f"the audit log has no change of {job} after revision {revision}")
+
+
+def record_at(client: Client, keys: Keys, job: str, revision: int) -> StoredSchedule | None:
+    """Return the schedule that was active for a job at `revision`; None if the store no longer knows it."""
+    asked = [RangeRequest(key=keys.schedule(job)), under(keys.prefix("former", job))]
+    present, former, removed = read(client, [*asked, RangeRequest(key=keys.removed(job))]).ranges
+    found = [kv.value for kv in present if kv.mod_revision <= revision]
+    found += [kv.value for kv in former if int(revision) in keys.in_force(kv)[1]]
+    # No copy is kept for runs that have ended, or by releases before 0.3.0.
+    found = found or _before_next_change(client, keys, job, revision)
+    found = found or [kv.value for kv in removed if kv.mod_revision > revision]
+    return next(decode_known(found, StoredSchedule), None)
+
+
+def _before_next_change(client: Client, keys: Keys, job: str, revision: int) -> list[bytes]:
+    """Return the job's record before its first change after `revision`, if the audit log has that change."""
+    later = msgspec.structs.replace(under(keys.prefix("audit")), min_mod_revision=int64(revision + 1))
+    in_order = sorted(read(client, [later]).ranges[0], key=lambda kv: kv.mod_revision)
+    for entry in decode_known((kv.value for kv in in_order), Audit):
+        if entry.action in _CHANGES and entry.target == f"schedule {job}":
+            return [entry.before.encode()] if entry.before else []
+    return []
 
 
 def remove(client: Client, job: str, *, actor: Actor, revision: int | None = None) -> Definition:
@@ -287,6 +315,7 @@ def _added(
     now = store_time(client)
     since = since or now
     record = definition.record(job, by=actor.by, since=since)
+    _must_fit(record)
     _must_come(definition, since)
     return record
 
@@ -303,6 +332,7 @@ def _changed(
     before = _definition_of(old)
     definition = _unmasked(changing if isinstance(changing, Definition) else changing(before), before)
     new = definition.record(job, by=actor.by, since=now)
+    _must_fit(new, old)
     if new.fingerprint == old.fingerprint:
         return seen, msgspec.structs.replace(new, since=old.since)
     only_the_end = split_window(new.fingerprint)[0] == split_window(old.fingerprint)[0]
@@ -328,12 +358,24 @@ def _check_revision(client: Client, job: str, seen: Seen[Any], revision: int | N
 def _write_seen(
     client: Client, job: str, seen: Seen[StoredSchedule], writes: list[RequestOp], audit: Audit
 ) -> None:
-    if not _write(client, job, seen.mod_revision, writes, audit):
+    kept = keep_for_open_runs(Keys(client.namespace), seen)
+    if not _write(client, job, seen.mod_revision, [*writes, *kept], audit):
         raise ScheduleChanged(observe.schedule(client, job))
 
 
 def _write(client: Client, job: str, revision: int, writes: list[RequestOp], audit: Audit) -> bool:
     return commit(client, audit, [compare_mod(Keys(client.namespace).schedule(job), revision)], writes)
+
+
+def _must_fit(new: StoredSchedule, old: StoredSchedule | None = None) -> None:
+    """Raise ConfigurationError if the store would reject the change. Larger schedules may still fit."""
+    audited = [_text(each) for each in (old, new) if each]
+    kept = len(encode(old)) if old and old.message_bytes <= MESSAGE_BYTES_MAX else 0
+    if len(encode(new)) + kept + len(msgspec.json.encode(audited)) > _REQUEST_BYTES_MAX:
+        raise ConfigurationError(
+            f"the schedule is too large for the store ({len(encode(new)):,} bytes): keep it below "
+            f"{MESSAGE_BYTES_MAX:,} bytes, for example by passing an id instead of the data"
+        )
 
 
 def _must_come(definition: Definition, now: datetime, *, may_end: bool = False) -> None:

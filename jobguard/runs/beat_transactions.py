@@ -68,7 +68,7 @@ def _unless_ended(keys: Keys, record: Open | Done) -> RequestOp:
     return nested((compare_absent(done),), (put_op(key, encode(record)),))
 
 
-def note(keys: Keys, fence: Fence, seen: Seen[Open], record: Open) -> Transaction[Led]:
+def note(keys: Keys, fence: Fence, seen: Seen[Open], record: Open, *also: Compare) -> Transaction[Led]:
     """Replace the record of an open run, for example to note that its message was sent.
 
     The result is Moved if another process has changed or ended the run since it was read. The note is not
@@ -78,16 +78,24 @@ def note(keys: Keys, fence: Fence, seen: Seen[Open], record: Open) -> Transactio
     # wrote nothing.
     assert (record.n, record.r) == (seen.record.n, seen.record.r)
     key = keys.open(record.occurrence)
-    return put_as_leader(fence, key, record, [compare_mod(key, seen.mod_revision)])
+    return put_as_leader(fence, key, record, [compare_mod(key, seen.mod_revision), *also])
 
 
-def intend(keys: Keys, fence: Fence, seen: Seen[Open], planner: str) -> Transaction[Led]:
+def intend(
+    keys: Keys, fence: Fence, seen: Seen[Open], planner: str, schedule_mod: int = 0
+) -> Transaction[Led]:
     """Record that a beat is about to publish a run. `planner` is the random id of that beat.
 
     If the beat dies before it calls `mark_published`, the next leading beat sees that the message may have
     been sent.
+
+    `schedule_mod` is the mod_revision of the job's schedule, if the beat has read one. An operator may have
+    changed it since, and then started this run, which must not be sent with the old arguments.
     """
-    return note(keys, fence, seen, msgspec.structs.replace(seen.record, planner=planner))
+    record = msgspec.structs.replace(seen.record, planner=planner)
+    by_hand = schedule_mod and record.trigger in ("manual", "backfill")
+    current = [compare_mod(keys.schedule(record.job), schedule_mod)] if by_hand else []
+    return note(keys, fence, seen, record, *current)
 
 
 def mark_published(

@@ -1,11 +1,11 @@
 """Build the transactions by which the leading beat activates the schedule in its code."""
 
-from jobguard.etcd.txn import compare_mod, delete_op, put_op
+from jobguard.etcd.txn import compare_mod, compare_none, delete_op, prefix_end, put_op
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.schedule import Cursor, Deploy, Identity, StoredSchedule
-from jobguard.runs.transaction_parts import Fence, Led, Transaction, only_if, put_as_leader
+from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, Cursor, Deploy, Identity, StoredSchedule
+from jobguard.runs.transaction_parts import Fence, Led, Ops, Seen, Transaction, nested, only_if, put_as_leader
 
 
 def register(
@@ -26,11 +26,19 @@ def identify(keys: Keys, fence: Fence, identity: Identity, identity_mod: int) ->
     return put_as_leader(fence, keys.identity(), identity, [compare_mod(keys.identity(), identity_mod)])
 
 
+def keep_for_open_runs(keys: Keys, old: Seen[StoredSchedule] | None) -> Ops:
+    """Keep a copy of a schedule if its job has open runs. Do this wherever one is replaced or deleted."""
+    if old is None or old.record.message_bytes > MESSAGE_BYTES_MAX:
+        return ()  # the request has no room for it, so its runs rely on the audit entry
+    opened, key = keys.prefix("open", old.record.job), keys.former(old.record.job, old.mod_revision)
+    return (nested((compare_none(opened, prefix_end(opened)),), (), (put_op(key, encode(old.record)),)),)
+
+
 def install(
     keys: Keys,
     fence: Fence,
     schedule: StoredSchedule,
-    schedule_mod: int,
+    old: Seen[StoredSchedule] | None,
     cursor: Cursor,
     cursor_mod: int,
     *,
@@ -38,7 +46,7 @@ def install(
     audit: Audit,
     nonce: str,
 ) -> Transaction[Led]:
-    """Activate the schedule of one job.
+    """Activate the schedule of one job, in place of the `old` one.
 
     `cursor` records the time up to which the job's runs are planned. If the job's times have changed, this is
     the time of the change, so that no runs are planned for the past.
@@ -52,35 +60,40 @@ def install(
         keys.cursor(schedule.job),
         cursor,
         [
-            compare_mod(keys.schedule(schedule.job), schedule_mod),
+            compare_mod(keys.schedule(schedule.job), old.mod_revision if old else 0),
             compare_mod(keys.cursor(schedule.job), cursor_mod),
             compare_mod(keys.deploy(), deploy_mod),
         ],
         [
             put_op(keys.schedule(schedule.job), encode(schedule)),
             put_op(keys.audit(audit.at, nonce), encode(audit)),
+            *keep_for_open_runs(keys, old),
         ],
     )
 
 
-def finish(keys: Keys, fence: Fence, schedule: StoredSchedule, schedule_mod: int) -> Transaction[Led]:
+def finish(keys: Keys, fence: Fence, schedule: StoredSchedule, old: Seen[StoredSchedule]) -> Transaction[Led]:
     """Write a schedule that is marked as finished."""
     key = keys.schedule(schedule.job)
-    return put_as_leader(fence, key, schedule, [compare_mod(key, schedule_mod)])
+    return put_as_leader(
+        fence, key, schedule, [compare_mod(key, old.mod_revision)], keep_for_open_runs(keys, old)
+    )
 
 
 def withdraw(
-    keys: Keys, fence: Fence, job: str, schedule_mod: int, *, deploy_mod: int, audit: Audit, nonce: str
+    keys: Keys, fence: Fence, old: Seen[StoredSchedule], *, deploy_mod: int, audit: Audit, nonce: str
 ) -> Transaction[bool]:
     """Stop planning a job, by deleting its schedule."""
+    job = old.record.job
     return only_if(
         (
             fence.holds(),
-            compare_mod(keys.schedule(job), schedule_mod),
+            compare_mod(keys.schedule(job), old.mod_revision),
             compare_mod(keys.deploy(), deploy_mod),
         ),
         delete_op(keys.schedule(job)),  # but not the cursor, because the job may come back
-        # An older schedule that an operator removed. A beat would use it for the runs that are still open.
+        # An older schedule that an operator removed. Older beats would use it for the open runs.
         delete_op(keys.removed(job)),
+        *keep_for_open_runs(keys, old),
         put_op(keys.audit(audit.at, nonce), encode(audit)),
     )

@@ -79,7 +79,7 @@ def _put_summaries(
 
 
 def forget(fence: Fence, entries: Sequence[bytes]) -> Transaction[bool]:
-    """Delete up to 120 entries of the audit log."""
+    """Delete up to 120 keys, such as entries of the audit log."""
     return only_if((fence.holds(),), *(delete_op(each) for each in entries))
 
 

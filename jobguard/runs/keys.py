@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
 from jobguard.etcd import txn
+from jobguard.etcd.wire import KeyValue
 
 _TASK_IDS = uuid.UUID("6ba6d1f5-6d9f-5b0e-9a4f-0f2b5d8f4c11")
 
@@ -80,8 +81,17 @@ class Keys:
         return self.key("imported", scheduler, job)
 
     def removed(self, job: str) -> bytes:
-        """Return the key that keeps a removed job's schedule while runs of the job are open."""
+        """Return the key in which beats before 0.3.0 look for the schedule of a removed job's open runs."""
         return self.key("removed", job)
+
+    def former(self, job: str, revision: int) -> bytes:
+        """Return the key that keeps the schedule that was written at `revision`, for its open runs."""
+        return self.key("former", job, str(revision))
+
+    def in_force(self, former: KeyValue) -> tuple[str, range]:
+        """Return the job of a former schedule, and the revisions of the store at which it was active."""
+        _, job, revision = self.parts(former.key)
+        return job, range(int(revision), former.create_revision)
 
     def once(self, job: str) -> bytes:
         """Return the key of a job that hosts start themselves. See runs/once.py."""

@@ -160,7 +160,10 @@ def test_runs_that_ended_badly_start_again_after_a_preview(client: Client, run: 
     assert "Runs that are not their job's latest are left out" in run("runs", "again", "--since", "9d").stderr
     assert run("runs", "again", "--confirm", "3").exit_code == 4
     assert len(client.prefix(Keys(client.namespace).prefix("open")).kvs) == 1
-    assert run("runs", "again", "--confirm", "2").stdout == "2 runs start again now.\n"
+    assert (
+        run("runs", "again", "--confirm", "2").stdout
+        == "2 runs start again now, with their jobs' current arguments.\n"
+    )
     assert len(client.prefix(Keys(client.namespace).prefix("open")).kvs) == 3
     fine = run("runs", "again", "well")
     assert (fine.exit_code, "did not end badly" in fine.stderr) == (3, True)

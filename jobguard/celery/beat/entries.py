@@ -46,7 +46,7 @@ from jobguard.jobs.times import (
 )
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Done, Open, Verdict
-from jobguard.runs.records.schedule import CODE, StoredSchedule
+from jobguard.runs.records.schedule import CODE, MESSAGE_BYTES_MAX, StoredSchedule, digest_of
 from jobguard.settings import Settings
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
@@ -81,6 +81,8 @@ class Job:
     former_fingerprint: str = ""  # of the same times, as written by versions that kept zones without a name
     catch_up_within: timedelta = DAY  # how long after it was due the last missed run is caught up
     source: str = CODE
+    digest: str = ""  # of its arguments
+    refusal: str = ""  # why the run for which this job was chosen must not be sent
     # If a project's own scheduler is the source:
     row: Row | None = None
     entry: Any = None  # a plain beat entry with the job's message
@@ -128,6 +130,7 @@ class Job:
             kwargs=plain.kwargs,
             options=plain.options,
             portable=self.plain is not None,
+            digest="" if self.plain else self.digest,
             about=About.of(self.policy),
         )
 
@@ -222,6 +225,7 @@ def job_of(app: Celery, name: str, entry: Any, policy: Policy) -> Job:
         policy=policy,
         reruns=_reruns(app, entry.task, policy),
         plain=_plain_message(name, entry),
+        digest=digest_of(entry.args, entry.kwargs),
         timing=_timing(app, entry),
         options=entry.options or {},
         former_fingerprint="" if policy.zone else _former_fingerprint(entry.schedule, times),
@@ -255,6 +259,7 @@ def stored_job(record: StoredSchedule) -> Job:
         timing=timing_of(record.options),
         options=record.options,
         source=record.source,
+        digest=record.call_digest,
     )
 
 
@@ -306,10 +311,11 @@ def _plain_message(name: str, entry: Any) -> PlainMessage | None:
             f"options are dicts ({error})"
         ) from None
     try:
-        decoded = msgspec.json.decode(msgspec.json.encode(message), type=PlainMessage)
+        spelled = msgspec.json.encode([message.args, message.kwargs, message.options])
+        decoded = PlainMessage(*msgspec.json.decode(spelled))
     except (TypeError, ValueError, msgspec.MsgspecError):
         return None
-    return message if decoded == message else None
+    return message if decoded == message and len(spelled) <= MESSAGE_BYTES_MAX else None
 
 
 def _timing(app: Celery, entry: Any) -> Timing:

@@ -10,6 +10,7 @@ import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import cached_property
 from itertools import islice
 from typing import Any
 
@@ -19,6 +20,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.check_namespace import NAMELESS, Project, replaces_all
 from jobguard.celery.beat.entries import Job, planned_times, stored_job
 from jobguard.celery.beat.leader_transactions import LONG_AGO, NamespaceTaken, Stale, send, send_all
+from jobguard.celery.beat.original_jobs import OriginalJobs
 from jobguard.client import Client
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
@@ -28,13 +30,14 @@ from jobguard.runs import deploy_transactions
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import decode_known, encode
 from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, Identity, StoredSchedule
 from jobguard.runs.restore import first_cursor, is_from_backup, start_of_new_times
 from jobguard.runs.transaction_parts import Fence, Led, Seen, Transaction, Written, first, see
 
 logger = get_logger("jobguard.beat")
 
-StoredRecords = tuple[KeyValue | None, ...]  # of a job: definition, cursor, control, removed definition
+StoredRecords = tuple[KeyValue | None, ...]  # of a job: definition, cursor, control
 READ_TOGETHER = 32  # jobs, because etcd allows 128 operations in a transaction
 
 
@@ -79,22 +82,28 @@ class Definitions:
     _is_ours_in_force: bool = False
     _has_planned_rows: bool = False  # whether a beat has installed jobs from `source` before
     _stored: dict[str, StoredRecords] = field(default_factory=dict)
-    _removed: dict[str, Job] = field(default_factory=dict)
     _finished: dict[str, datetime] = field(default_factory=dict)  # until when each stays in the schedule
 
     @property
     def cluster(self) -> str:
         return cluster_name(self.client.cluster_id())
 
-    def find_job(self, name: str) -> Job | None:
-        """Return a job, even if an operator has removed it, because its open runs still need it."""
-        return self.jobs.get(name) or self._removed.get(name)
+    @cached_property
+    def originals(self) -> OriginalJobs:
+        return OriginalJobs(self.client, self.keys, self.source)
+
+    def job_of(self, opened: Seen[Open]) -> Job | None:
+        """Return a run's job as it was when the run was opened; None if this beat cannot send the run."""
+        present = self.jobs.get(opened.record.job)
+        if present and self.revisions[present.name] <= opened.create_revision:
+            return present
+        return self.originals.job_of(opened, present)
 
     def begin(self) -> list[str]:
         """Activate this beat's schedule if it is newer than the stored one. Return all jobs' names."""
-        parts = [self._read(part) for part in ("schedules", "cursors", "controls", "removed")]
-        self.jobs, self.cursors, self.controls, self.revisions, self._removed = {}, {}, {}, {}, {}
-        schedules, *_, removed = parts
+        parts = [self._read(part) for part in ("schedules", "cursors", "controls")]
+        self.jobs, self.cursors, self.controls, self.revisions = {}, {}, {}, {}
+        schedules = parts[0]
         self.shadowed, self._finished = set(), {}
         self._is_ours_in_force = self._register(schedules)
         if self.source != CODE:
@@ -104,7 +113,7 @@ class Definitions:
                 "jobguard: this beat's schedule replaces one that has no job in common with it. If that is "
                 "another project's, set jobguard_namespace in one of the two"
             )
-        names = [*self.code, *sorted((schedules.keys() | removed.keys()) - self.code.keys())]
+        names = [*self.code, *sorted(schedules.keys() - self.code.keys())]
         if self.source != CODE:
             planned = (kv.value for name, kv in schedules.items() if name in parts[1])
             self._has_planned_rows = any(
@@ -190,7 +199,7 @@ class Definitions:
 
     def read_again(self, names: Sequence[str]) -> None:
         """Read the records of up to READ_TOGETHER jobs from the store again, before `choose` gets each."""
-        parts = (self.keys.schedule, self.keys.cursor, self.keys.control, self.keys.removed)
+        parts = (self.keys.schedule, self.keys.cursor, self.keys.control)
         answer = self.client.txn(success=[get_op(key(name)) for name in names for key in parts])
         self._has_planned_rows |= self._is_ours_in_force  # at the latest in `begin`
         found = (first(answer, position) for position in range(len(answer.responses)))
@@ -219,8 +228,8 @@ class Definitions:
         If the code's definition is newer, return it. The caller must `install` it before it plans the job.
         Otherwise, put the job into `jobs` if this beat can plan it.
         """
-        schedule_kv, cursor_kv, control_kv, removed_kv = self._stored[name]
-        for known in (self.cursors, self.jobs, self._removed, self._finished):
+        schedule_kv, cursor_kv, control_kv = self._stored[name]
+        for known in (self.cursors, self.jobs, self.revisions, self._finished):
             known.pop(name, None)
         self.shadowed.discard(name)
         old, cursor = see(schedule_kv, StoredSchedule), see(cursor_kv, Cursor)
@@ -248,8 +257,6 @@ class Definitions:
             self._withdraw(name, old, now)
         elif old:
             self._adopt(self._job_of_other_code(own, old.record), old, cursor)
-        elif removed := see(removed_kv, StoredSchedule):
-            self._removed[name] = stored_job(removed.record)
         return None
 
     def _has_just_ended(self, record: StoredSchedule, cursor: Cursor, now: datetime) -> bool:
@@ -261,9 +268,7 @@ class Definitions:
         """Keep a job in the schedule after its last run, which may yet need a rerun, or may have failed."""
         if not old.record.finished:
             record = msgspec.structs.replace(old.record, finished=True)
-            outcome = send(
-                self.client, deploy_transactions.finish(self.keys, self.fence, record, old.mod_revision)
-            )
+            outcome = send(self.client, deploy_transactions.finish(self.keys, self.fence, record, old))
             if not isinstance(outcome, Written):
                 raise Stale(record.job)
             old = Seen(record, outcome.revision)
@@ -325,7 +330,7 @@ class Definitions:
             self.keys,
             self.fence,
             new,
-            old.mod_revision if old else 0,
+            old,
             following,
             cursor.mod_revision if cursor else 0,
             **self._audited(new.job, now, old.record if old else None, new),
@@ -352,10 +357,7 @@ class Definitions:
 
     def _withdraw(self, name: str, old: Seen[StoredSchedule], now: datetime) -> None:
         audited = self._audited(name, now, old.record, None)
-        send(
-            self.client,
-            deploy_transactions.withdraw(self.keys, self.fence, name, old.mod_revision, **audited),
-        )
+        send(self.client, deploy_transactions.withdraw(self.keys, self.fence, old, **audited))
         logger.info("jobguard: %s is no longer in the schedule, and is no longer planned", name)
 
     def _audited(

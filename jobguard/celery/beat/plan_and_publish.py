@@ -17,7 +17,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from enum import Enum, auto
 from typing import TypeVar
@@ -377,7 +377,7 @@ class Leader:
                 "jobguard: %s: %s, %s", occurrence_text(done.occurrence), done.verdict, done.reason
             )
         return [
-            Seen(record, revision)
+            Seen(record, revision, revision)
             for record in plan.opens
             if record.overlap != "wait" and not record.published
         ]
@@ -408,11 +408,19 @@ class Leader:
         unsigned = [planned for planned in part if planned.record.planner != self.nonce]
         if not unsigned:
             return part
-        steps = [beat_transactions.intend(self.keys, self.fence, each, self.nonce) for each in unsigned]
+        known = self.definitions.revisions
+        steps = [
+            beat_transactions.intend(self.keys, self.fence, each, self.nonce, known.get(each.record.job, 0))
+            for each in unsigned
+        ]
         outcomes = send_all(self.client, steps)
         return [each for each in part if each.record.planner == self.nonce] + [
-            Seen(msgspec.structs.replace(planned.record, planner=self.nonce), outcome.revision)
-            for planned, outcome in zip(unsigned, outcomes, strict=True)
+            Seen(
+                msgspec.structs.replace(each.record, planner=self.nonce),
+                outcome.revision,
+                each.create_revision,
+            )
+            for each, outcome in zip(unsigned, outcomes, strict=True)
             if isinstance(outcome, Written)
         ]
 
@@ -424,9 +432,9 @@ class Leader:
         record, message = planned.record, _message_key(planned.record)
         if self._is_held_back(record):
             return None
-        job = self.definitions.find_job(record.job)
+        job = self.definitions.job_of(planned)
         assert job is not None, "callers publish only jobs that this beat knows"
-        sent = self.publish(record, job)
+        sent = OwnMessage(refused=job.refusal) if job.refusal else self.publish(record, job)
         if sent in (Sent.NO, Sent.UNANSWERED):
             self._broker_away_until = self.clock() + _WITHOUT_BROKER  # each try may take seconds
         if sent is Sent.NOT_YET:
@@ -445,9 +453,7 @@ class Leader:
         if sent.unguarded:
             self._end(planned, Verdict.UNCLAIMED, reason=sent.unguarded)
             return None
-        return Seen(
-            msgspec.structs.replace(record, own_call=True, task_id=sent.task_id), planned.mod_revision
-        )
+        return replace(planned, record=msgspec.structs.replace(record, own_call=True, task_id=sent.task_id))
 
     def _note_error(self, planned: Seen[Open]) -> None:
         """Store why a run's message has failed, so that operators need not search the log."""
@@ -467,7 +473,7 @@ class Leader:
         now = self.clock()
         steps = []
         for each in sent:
-            job = self.definitions.find_job(each.record.job)
+            job = self.definitions.job_of(each)
             expires = job.timing.expiry(now) if job else None
             queue = self.queues.get(each.record.job, "")
             steps.append(beat_transactions.mark_published(self.keys, self.fence, each, now, expires, queue))
@@ -481,9 +487,10 @@ class Leader:
         # Without a planner, none is out: no beat has sent one, or a worker has used it up (`claims.wait`).
         return record.planner == self.nonce and _message_key(record) in self._attempted
 
-    def forget_closed(self, opened: Iterable[Open]) -> None:
+    def forget_closed(self, opened: Collection[Seen[Open]]) -> None:
         """Forget which messages were sent, except for the runs that are still open."""
-        messages = {_message_key(record) for record in opened}
+        self.definitions.originals.forget_closed(opened, self.fence, self.clock())
+        messages = {_message_key(each.record) for each in opened}
         self._attempted &= messages
         for closed in self._paused.keys() - messages:
             del self._paused[closed]

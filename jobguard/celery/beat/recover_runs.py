@@ -113,7 +113,7 @@ class Upkeep:
     def _advance_all(self, until: float) -> None:
         runs, now = self._read(), self.leader.clock()
         self.open_runs = runs.opened.keys()
-        self.leader.forget_closed(opened.record for opened in runs.opened.values())
+        self.leader.forget_closed(runs.opened.values())
         self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
         self._received_at = {each: at for each, at in self._received_at.items() if each in runs.opened}
         for position, occurrence in enumerate(self._in_turn(runs)):
@@ -134,7 +134,7 @@ class Upkeep:
 
     def _advance(self, occurrence: Occurrence, runs: OpenRuns) -> None:
         opened, state = runs.opened[occurrence], runs.states[occurrence]
-        keys, job, checkpoint = self.leader.keys, self._job(opened.record), None
+        keys, job, checkpoint = self.leader.keys, self._job(opened), None
         if key := state.missing_attempt(keys):
             answer = self.leader.client.txn(success=(get_op(key), get_op(keys.checkpoint(occurrence))))
             state = state.with_attempt(first(answer, 0))
@@ -198,15 +198,16 @@ class Upkeep:
             case End(verdict, reason):
                 self._end(opened, attempt, verdict, reason)
 
-    def _job(self, record: Open) -> Job | None:
-        return self.leader.definitions.find_job(record.job)
+    def _job(self, opened: Seen[Open]) -> Job | None:
+        return self.leader.definitions.job_of(opened)
 
-    def _unguarded_workers(self, record: Open) -> str:
-        return record.unguarded or ", ".join(self.fleet.who_may_have_run(record, self._job(record)))
+    def _unguarded_workers(self, opened: Seen[Open]) -> str:
+        record = opened.record
+        return record.unguarded or ", ".join(self.fleet.who_may_have_run(record, self._job(opened)))
 
     def _note_unguarded(self, opened: Seen[Open]) -> None:
-        record, job = opened.record, self._job(opened.record)
-        noted = msgspec.structs.replace(record, unguarded=self._unguarded_workers(record))
+        record, job = opened.record, self._job(opened)
+        noted = msgspec.structs.replace(record, unguarded=self._unguarded_workers(opened))
         extended = job and record.trigger != "manual" and job.outwaits_period(record.nominal)
         if record.deadline and job and (record.overlap == "wait" or extended):
             # Later runs of the job may wait until this one ends, and an unguarded worker never reports that.
@@ -227,7 +228,7 @@ class Upkeep:
 
     def _knows_job(self, opened: Seen[Open]) -> bool:
         job = opened.record.job
-        if self.leader.definitions.find_job(job) is None:
+        if self._job(opened) is None:
             self._warn_once(job, f"jobguard: {job} is open, but this beat has no such entry")
             return False  # if no beat knows the job, the run ends as late
         return True
@@ -243,7 +244,7 @@ class Upkeep:
     def _end(self, opened: Seen[Open], lost: Attempt | None, verdict: Verdict, reason: str) -> None:
         leader = self.leader
         if verdict is Verdict.UNCLAIMED:
-            reason += f" ({self._unguarded_workers(opened.record)})"
+            reason += f" ({self._unguarded_workers(opened)})"
         now, nonce = leader.clock(), secrets.token_hex(8)
         done = opened.record.ended(verdict, reason=reason, finished=now, nonce=nonce)
         step = beat_transactions.close(leader.keys, leader.fence, opened, done, lost)

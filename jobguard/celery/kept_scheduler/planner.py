@@ -17,6 +17,7 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.entries import Job
+from jobguard.celery.beat.original_jobs import OTHER_CALL
 from jobguard.celery.beat.plan_and_publish import OwnMessage, Sent
 from jobguard.celery.beat.scheduler import Scheduler, Term
 from jobguard.celery.kept_scheduler.count_runs import RunCounter
@@ -25,6 +26,7 @@ from jobguard.celery.kept_scheduler.main_thread import MainThread, Snapshot
 from jobguard.celery.kept_scheduler.own_messages import send_through
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Open
+from jobguard.runs.records.schedule import digest_of
 from jobguard.runs.transaction_parts import Fence
 
 logger = get_logger("jobguard.beat")
@@ -156,6 +158,9 @@ class Planner(Scheduler):
             return Sent.NOT_YET
         if entry is None:
             return OwnMessage(unguarded=f"{self._source} no longer has this entry, so it sent no message")
+        is_same_call = entry.task == job.task and job.digest in ("", digest_of(entry.args, entry.kwargs))
+        if record.claimed and not is_same_call and (job.stored or source.reads_table):
+            return OwnMessage(refused=OTHER_CALL)
         options = self._timed(record, entry.options or {})
         sent = send_through(source, entry, options, self._header(record) | {"own_call": True})
         counter.sent(record)

@@ -204,6 +204,7 @@ class ClaimedRun:
             token=claim.token,
             check=check,
             lost=claim.opened.record.lost,
+            opened=claim.opened.create_revision,
             found=checkpoints.of_run(claim.checkpoint, claim.opened.create_revision),
             revision=claim.checkpoint.mod_revision if claim.checkpoint else 0,
             may_resume=not self.in_batch,

@@ -126,6 +126,7 @@ class Checkpoint(Record, frozen=True, kw_only=True):
     total: int | None = None
     resumable: bool = False  # the body has read `last_checkpoint`, so another attempt would continue here
     lost: int = 0  # how many attempts of the run had been lost when `value` last changed
+    opened: int = 0  # the revision at which the run was opened, which says what its arguments were
 
 
 class Unanswered(Record, frozen=True, kw_only=True):

@@ -1,6 +1,8 @@
 """Define the records of the active schedule: its jobs, their pauses, and how far they are planned."""
 
+import hashlib
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -35,6 +37,23 @@ _UNSENT_NAMED_MAX, _REASON_MAX = 20, 500
 MESSAGE_FIELDS = ("args", "kwargs", "options")
 """What a schedule hands to Celery. There may be secrets in it."""
 
+MESSAGE_BYTES_MAX = 250_000
+"""How large these fields may be as JSON. A change writes them four times, with its audit entry, in which each
+quote is escaped. The store accepts 1.5 MiB in one request."""
+
+
+def digest_of(args: Any, kwargs: Any) -> str:
+    """Return a checksum of a call's arguments; empty if there can be none.
+
+    It is too short to give a secret away. An object that JSON cannot spell counts only by its class.
+    """
+    for order in ("deterministic", None):  # only keys that are strings can be sorted
+        with suppress(TypeError, ValueError, RecursionError, msgspec.MsgspecError):
+            call = [list(args or ()), dict(kwargs or {})]
+            spelled = msgspec.json.encode(call, enc_hook=lambda each: type(each).__name__, order=order)
+            return hashlib.sha256(spelled).hexdigest()[:6]
+    return ""
+
 
 class StoredSchedule(Record, frozen=True, kw_only=True):
     """The active schedule of a job, stored under schedules/<job>."""
@@ -55,6 +74,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     kwargs: dict[str, Any] = {}
     options: dict[str, Any] = {}
     portable: bool = False  # whether any beat can send its message, as these three fields are all of it
+    digest: str = ""  # of its arguments, if it is not portable; empty before 0.3.0
     finished: bool = False  # its scheduler has dropped it after its last run, and it stays for a while
     about: About = NOTHING
 
@@ -88,6 +108,21 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         """Whether two schedules differ at most in who installed them and with which version."""
         return msgspec.structs.replace(self, version=other.version, by=other.by) == other
 
+    @property
+    def message_bytes(self) -> int:
+        return len(msgspec.json.encode([self.args, self.kwargs, self.options]))
+
+    @property
+    def call_digest(self) -> str:
+        return digest_of(self.args, self.kwargs) if self.portable else self.digest
+
+    def calls_the_same(self, other: "StoredSchedule") -> bool:
+        """Whether two schedules have the same task and, as far as is known, the same arguments."""
+        if self.portable and other.portable:
+            return (self.task, self.args, self.kwargs) == (other.task, other.args, other.kwargs)
+        digests = {self.call_digest, other.call_digest} - {""}
+        return self.task == other.task and len(digests) < 2
+
     def changes_from(self, before: "StoredSchedule") -> str:
         """Describe what has changed since `before`. Arguments may be secret, so their values are left out."""
         old, new = (
@@ -99,6 +134,8 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
             f"{fact} from {old.get(fact)} to {value}" for fact, value in new.items() if old.get(fact) != value
         ]
         said = [name for name in MESSAGE_FIELDS if getattr(before, name) != getattr(self, name)]
+        if self.digest and before.digest not in ("", self.digest):
+            said.append("arguments")
         if self.fail_chosen != before.fail_chosen and old.get("on_lost") == new.get("on_lost"):
             facts.append("on_lost set to fail" if self.fail_chosen else "on_lost back to its default")
         said += [name for name in READERS if getattr(before.about, name) != getattr(self.about, name)]

@@ -427,7 +427,7 @@ def test_a_run_of_a_withdrawn_job_is_not_sent_by_an_older_definition(stage: Stag
     stage.term()
     with operators(stage) as client:
         schedules.add(client, "made", schedules.Definition(task="t", cron="0 3 1 1 *"), actor=ANN)
-        schedules.trigger(client, "made", actor=ANN)
+        first = schedules.trigger(client, "made", actor=ANN)
         schedules.remove(client, "made", actor=ANN)
         stage.term(job(), job("made"), version=2)
         schedules.trigger(client, "made", actor=ANN)
@@ -435,7 +435,8 @@ def test_a_run_of_a_withdrawn_job_is_not_sent_by_an_older_definition(stage: Stag
     stage.now = datetime.now(UTC) + timedelta(seconds=2)
     stage.upkeep(leader)
     stage.upkeep(stage.term(version=3))
-    assert stage.tried == []
+    assert stage.sent == [(f"{first.nominal:%H:%M:%S}", 1, 0)]
+    assert [each.published for each in stage.open("made")] == [1, 0]  # only the code had its message
 
 
 def test_a_beat_never_sends_a_retry_with_a_call_of_its_own(stage: Stage) -> None:

@@ -1,13 +1,11 @@
 """The page that repeats runs that went wrong for one reason. It first shows what will run."""
 
-from contextlib import suppress
-
 from flask import Blueprint, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.operate.run_again import AT_ONCE, resumable, run_again
+from jobguard.operate.run_again import AT_ONCE, CannotResume, resumable, run_again
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.freshness import read, store
 from jobguard_webui.shared_reading import first_page
@@ -47,14 +45,21 @@ def _preview_one(run: observe.Run) -> str:
 
 @bp.post("/")
 def start() -> ResponseReturnValue:
-    asked, started = request.form.getlist("run"), 0
+    asked, started, changed = request.form.getlist("run"), 0, []
     start_over = request.form.get("start_over") == "1"
     for run in asked:
-        with suppress(observe.NotFound):  # the job was removed meanwhile
+        try:
             started += run_again(store().client, run, actor=by_form(), start_over=start_over) is not None
+        except observe.NotFound:
+            pass  # the job was removed meanwhile
+        except CannotResume as error:
+            changed.append(error)
+    if changed:
+        others = f" The same goes for {len(changed) - 1} more." if changed[1:] else ""
+        flash(f"{changed[0]}.{others}", "warn")
     if not asked:
         flash("Nothing was started, because no run was selected.", "warn")
-    if left := len(asked) - started:
+    if left := len(asked) - started - len(changed):
         flash(f"{left} of {len(asked)} runs had already been repeated, or are gone.", "warn")
     if started:
         many = f"{started} runs start" if started > 1 else "The run starts"

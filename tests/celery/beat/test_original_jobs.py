@@ -1,0 +1,306 @@
+"""An open run is finished with the task, arguments and policies that it began with."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+import pytest
+from celery import Celery, beat
+from celery.schedules import BaseSchedule
+
+from jobguard import schedules
+from jobguard.celery.beat.allowed_tasks import AllowedTasks
+from jobguard.celery.beat.entries import Job, job_of
+from jobguard.celery.beat.original_jobs import OTHER_CALL
+from jobguard.celery.beat.plan_and_publish import Leader, Sent
+from jobguard.errors import ConfigurationError
+from jobguard.etcd.txn import prefix_end
+from jobguard.jobs.policy import policy_of
+from jobguard.observe import run_id
+from jobguard.operate.run_again import CannotResume, run_again
+from jobguard.progress import StoredProgress
+from jobguard.runs import claim_endings, claims
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Attempt, Open, Verdict
+from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX
+from jobguard.runs.recovery import Workers
+from jobguard.schedules import Actor, Definition
+from tests.celery.stage import Stage, operators
+
+ANN = Actor(by="ann", via="test", reason="a new issue")
+APP = Celery(set_as_current=False)
+DECEMBER = Definition(task="mail", cron="0 3 1 7 *", args=["december"])
+
+
+def entry(*args: Any, name: str = "work", task: str = "mail", times: Any = 1e9, **more: Any) -> Job:
+    policy = policy_of({name: more.pop("policy", {})}, name)
+    return job_of(
+        APP, name, beat.ScheduleEntry(name, task, schedule=times, args=args, app=APP, **more), policy
+    )
+
+
+@dataclass
+class Project:
+    """Deploys, and a worker whose task stores a checkpoint."""
+
+    stage: Stage
+    sent: list[Job] = field(default_factory=list)
+    version: int = 0
+    leader: Leader = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.operator = operators(self.stage)
+
+    def deploy(self, *jobs: Job) -> None:
+        self.version += 1
+        self.stage.now = datetime.now(UTC)
+        self.leader = self.stage.term(entry(name="other"), *jobs, version=self.version)
+        self.leader.publish = self._publish
+
+    def _publish(self, _: Open, job: Job) -> Sent:
+        self.sent.append(job)
+        return Sent.YES
+
+    def trigger(self) -> Occurrence:
+        return schedules.trigger(self.operator, "work", actor=ANN)
+
+    def change(self, *args: Any) -> None:
+        schedules.change(self.operator, "work", msgspec.structs.replace(DECEMBER, args=list(args)), actor=ANN)
+
+    def upkeep(self, later_s: float = 2) -> list[tuple[Any, ...]]:
+        """Return the task and the arguments of each message that the leader sends."""
+        self.sent.clear()
+        self.stage.now = datetime.now(UTC) + timedelta(seconds=later_s)
+        self.stage.upkeep(self.leader)
+        calls = (job.stored or job.definition(self.stage.now, 0) for job in self.sent)
+        return [(each.task, *each.args) for each in calls]
+
+    def work(self, run: Occurrence, n: int = 1, *, fails: bool = False) -> None:
+        """Claim an attempt, store a checkpoint, and die or fail."""
+        client, keys = self.stage.client, self.stage.keys
+        attempt = Attempt(n=n, r=0, host="h", pid=1, nonce=f"n{n}", since=self.stage.now)
+        claim = claims.claim(keys, run, attempt, lease=0, overlap="allow").send(client)
+        assert isinstance(claim, claims.Claimed)
+        where: dict[str, Any] = {"client": client, "keys": keys, "run": run, "claim": keys.active(run)}
+        progress = StoredProgress(
+            **where, token=claim.token, check=lambda: None, lost=n - 1, opened=claim.open.create_revision
+        )
+        progress.last_checkpoint()
+        progress.checkpoint(n, None, None)
+        if fails:
+            done = claim.open.record.ended(Verdict.FAILED, nonce="f", finished=self.stage.now)
+            claim_endings.finish(keys, run, token=claim.token, done=done).send(client)
+        client.delete(keys.active(run))
+
+    def delete(self, part: str) -> None:
+        prefix = self.stage.keys.prefix(part)
+        self.stage.client.delete(prefix, prefix_end(prefix))
+
+    def copies(self) -> int:
+        return len(self.stage.client.prefix(self.stage.keys.prefix("former")).kvs)
+
+
+@pytest.fixture
+def project(stage: Stage) -> Project:
+    return Project(stage)
+
+
+class Sunrise(BaseSchedule):  # type: ignore[misc]
+    def is_due(self, last_run_at: datetime) -> tuple[bool, float]:
+        return False, 3600.0
+
+
+DEPLOYS = {
+    "other arguments": [entry("january")],
+    "another task": [entry("december", task="print")],
+    "no reruns": [entry("december", policy={"on_lost": "fail"})],
+    "arguments that are not JSON": [entry(Decimal(1))],
+    "renamed": [entry("december", name="newsletter")],
+    "deleted": [],
+}
+
+
+@pytest.mark.parametrize("times", [1e9, Sunrise(app=APP)], ids=["interval", "times in the code"])
+@pytest.mark.parametrize("jobs", DEPLOYS.values(), ids=DEPLOYS)
+def test_a_run_resumes_as_it_began_after_a_deploy(project: Project, jobs: list[Job], times: Any) -> None:
+    project.deploy(entry("december", times=times))
+    project.work(project.trigger())
+    project.deploy(*jobs)
+    project.delete("audit")
+    assert project.upkeep() == [("mail", "december")]
+
+
+EDITS: dict[str, Callable[[Project], object]] = {
+    "changed": lambda project: project.change("january"),
+    "changed twice": lambda project: [project.change(each) for each in ("january", "february")],
+    "removed": lambda project: schedules.remove(project.operator, "work", actor=ANN),
+    "removed, and then in the code": lambda project: (
+        schedules.remove(project.operator, "work", actor=ANN),
+        project.deploy(entry("january")),
+    ),
+}
+
+
+@pytest.mark.parametrize("lacking", ["audit", "former"], ids=["today", "by an older release"])
+@pytest.mark.parametrize("edit", EDITS.values(), ids=EDITS)
+def test_a_run_resumes_as_it_began_after_an_edit(
+    project: Project, edit: Callable[[Project], object], lacking: str
+) -> None:
+    schedules.add(project.operator, "work", DECEMBER, actor=ANN)
+    project.work(project.trigger())
+    edit(project)
+    project.delete(lacking)
+    project.deploy()
+    assert project.upkeep() == [("mail", "december")]
+
+
+def test_runs_of_one_job_each_keep_their_own_arguments(project: Project) -> None:
+    for month in ("december", "january", "february"):
+        project.deploy(entry(month))
+        project.trigger()
+    assert project.upkeep() == [("mail", "december"), ("mail", "january"), ("mail", "february")]
+
+
+def test_a_lost_message_of_a_deleted_entry_is_sent_again(project: Project) -> None:
+    project.deploy(entry("december"))
+    project.trigger()
+    project.upkeep()
+    project.deploy()
+    project.stage.fleet.state = Workers.GUARDED
+    assert project.upkeep(later_s=60) == [("mail", "december")]
+
+
+def test_a_run_waits_until_the_leader_has_read_the_change_before_it(project: Project) -> None:
+    schedules.add(project.operator, "work", DECEMBER, actor=ANN)
+    project.deploy()
+    project.change("january")
+    project.trigger()
+    assert project.upkeep() == []
+    project.leader.reload_jobs("work")
+    assert project.upkeep() == [("mail", "january")]
+
+
+def test_a_run_follows_its_job_to_another_queue(project: Project) -> None:
+    project.deploy(entry(options={"queue": "old", "priority": 3, "headers": {"tenant": "a"}}))
+    project.work(project.trigger())
+    project.deploy(entry(options={"queue": "new", "headers": {"tenant": "b"}}))
+    project.upkeep()
+    assert [job.options for job in project.sent] == [{"queue": "new", "headers": {"tenant": "a"}}]
+
+
+def test_a_copy_is_kept_only_while_a_run_needs_it(project: Project) -> None:
+    project.deploy(entry("november"))
+    project.deploy(entry("december"))
+    assert project.copies() == 0
+    run = project.trigger()
+    for month in ("january", "february"):
+        project.deploy(entry(month))
+    project.upkeep()
+    assert project.copies() == 1
+    project.work(run, fails=True)
+    project.trigger()
+    project.upkeep(later_s=100)
+    assert project.copies() == 0
+
+
+def test_a_copy_is_not_trusted_more_than_the_store(project: Project) -> None:
+    project.deploy(entry("december"))
+    project.work(project.trigger())
+    project.deploy(entry("january"))
+    project.upkeep()
+    (job,), code = project.sent, project.leader.definitions.code
+    assert "does not allow the task 'mail'" in AllowedTasks(["other"]).refusal(job, code)
+    assert not AllowedTasks(["mail"]).refusal(job, code)
+
+
+# --- arguments that the store does not have ---
+
+LARGE = "x" * MESSAGE_BYTES_MAX
+
+
+@pytest.mark.parametrize(
+    "more", [Decimal(1), {"b", "a"}, object(), LARGE], ids=lambda each: type(each).__name__
+)
+def test_a_run_resumes_with_unstored_arguments_only_if_they_are_the_same(project: Project, more: Any) -> None:
+    project.deploy(entry("december", more))
+    run = project.trigger()
+    project.work(run)
+    project.deploy(entry("december", more, times=2e9))
+    project.upkeep()
+    assert [job.stored for job in project.sent] == [None]
+    project.work(run, 2)
+    project.deploy(entry("january", more))
+    assert project.upkeep() == []
+    assert [(each.verdict, each.error) for each in project.stage.done()] == [(Verdict.FAILED, OTHER_CALL)]
+    assert not any(
+        b"december" in kv.value for kv in project.stage.client.prefix(project.stage.keys.prefix()).kvs
+    )
+
+
+def test_a_run_that_has_not_started_takes_the_new_arguments_if_the_old_are_gone(project: Project) -> None:
+    project.deploy(entry(Decimal(1)))
+    project.trigger()
+    project.deploy(entry("january"))
+    assert project.upkeep() == [("mail", "january")]
+
+
+def test_a_run_with_unstored_arguments_waits_for_its_entry_to_come_back(project: Project) -> None:
+    project.deploy(entry(Decimal(1)))
+    project.work(project.trigger())
+    project.deploy()
+    assert project.upkeep() == []
+    project.deploy(entry(Decimal(1)))
+    assert project.upkeep() == [("mail",)]
+
+
+def test_a_schedule_at_the_limit_can_be_changed_and_removed_while_it_runs(project: Project) -> None:
+    quotes = '"' * (MESSAGE_BYTES_MAX // 2 - 10)  # the audit log needs twice the room for these
+    schedules.add(project.operator, "work", msgspec.structs.replace(DECEMBER, args=[quotes]), actor=ANN)
+    project.trigger()
+    project.change(quotes + "2")
+    schedules.remove(project.operator, "work", actor=ANN)
+    project.deploy()
+    assert project.upkeep() == [("mail", quotes)]
+
+
+def test_a_larger_schedule_is_refused_only_if_the_store_would_reject_it(project: Project) -> None:
+    schedules.add(project.operator, "work", msgspec.structs.replace(DECEMBER, args=[LARGE * 3]), actor=ANN)
+    project.trigger()
+    with pytest.raises(ConfigurationError, match="keep it below 250,000 bytes"):
+        project.change(LARGE * 3, 2)
+    project.change("small")
+    project.deploy()
+    assert project.upkeep() == [("mail", LARGE * 3)]
+
+
+# --- runs again ---
+
+
+def test_an_ended_run_resumes_only_with_the_arguments_of_its_checkpoint(project: Project) -> None:
+    project.deploy(entry("december"))
+    run = project.trigger()
+    project.deploy(entry("january"))  # before its first checkpoint
+    project.work(run, fails=True)
+    project.upkeep()
+    with pytest.raises(CannotResume, match="have changed"):
+        run_again(project.operator, run_id(run), actor=ANN)
+    project.deploy(entry("december", times=2e9))
+    repeat = run_again(project.operator, run_id(run), actor=ANN)
+    assert repeat
+    assert project.stage.client.get(project.stage.keys.checkpoint(repeat))
+
+
+def test_an_ended_run_can_only_start_over_if_its_arguments_are_unknown(project: Project) -> None:
+    project.deploy(entry("december"))
+    project.work(run := project.trigger(), fails=True)
+    project.deploy(entry("january"))
+    project.delete("audit")
+    with pytest.raises(CannotResume, match="may have changed"):
+        run_again(project.operator, run_id(run), actor=ANN)
+    repeat = run_again(project.operator, run_id(run), actor=ANN, start_over=True)
+    assert repeat
+    assert not project.stage.client.get(project.stage.keys.checkpoint(repeat))
+    assert project.upkeep() == [("mail", "january")]
