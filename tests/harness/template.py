@@ -10,6 +10,7 @@ import signal
 import socket
 import sys
 import time
+from contextlib import suppress
 
 _OF_A_NODE = ("encodings.idna", "importlib.readers", "jobguard_store.api.fast_path")
 PREPARED = {
@@ -33,7 +34,7 @@ PREPARED = {
 
 def serve(asking: socket.socket) -> list[str] | None:
     """Fork for each request. Return the program's arguments in the forked process, and None at the end."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # those who wait for a program are reaped by the system
+    signal.signal(signal.SIGCHLD, reap)
     while True:
         size, files, _, _ = socket.recv_fds(asking, 4, 2)
         if not size:
@@ -55,6 +56,13 @@ def serve(asking: socket.socket) -> list[str] | None:
             os._exit(0)
         os.close(log)
         os.close(told)
+
+
+def reap(*_: object) -> None:
+    """Reap the processes that waited for a program. Its CPU time then counts as ours: see costs.py."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
 
 
 def become(environment: dict[str, str], log: int) -> None:
