@@ -9,7 +9,9 @@ from pathlib import Path
 from tests.harness.missing import MissingHistory
 
 ROOT = Path(__file__).parents[2]
-RELEASES = ("581d5ca", "d8a38081")
+OF_0_1 = ("581d5ca", "d8a38081")
+SINCE_0_2 = ("44424ebc",)
+RELEASES = (*OF_0_1, *SINCE_0_2)
 """Oldest first. Each has a folder in tests/released with what it offered and what it stored."""
 
 

@@ -33,6 +33,9 @@ MODULES = (
     "jobguard.fencing.sqlalchemy",
     "jobguard.testing",
     "jobguard_webui",
+    "jobguard.once",
+    "jobguard.apscheduler",
+    "jobguard.fencing.django",
 )
 """What users import: all that the documentation names, and what it takes to use that."""
 

@@ -28,6 +28,7 @@ POLICY = '{"on_lost": "rerun"}'  # an older beat does not know that the run is r
 
 class Released:
     def __init__(self, bench: Bench, build: Path) -> None:
+        self.commit = build.name
         path = os.pathsep.join((str(build), str(Path(__file__).parents[1] / "celery")))
         self._bench, self._environment = bench, bench.environment(PYTHONPATH=path, TEST_POLICY=POLICY)
         self.started: list[CeleryProcess] = []
@@ -79,7 +80,7 @@ def test_a_run_resumes_under_a_released_beat_and_leaves_no_key_for_good(
     assert shown.process.wait(PATIENCE_S) == 0, shown.log
     assert "handed over" in shown.log
 
-    # The older beat trims the verdict, and today's then finds the checkpoint without one.
+    # A beat of 0.1.0 trims only the verdict, and today's then finds the checkpoint without one.
     later = msgspec.structs.replace(done, nominal=run.nominal + timedelta(days=1))
     aged = msgspec.structs.replace(done, finished=done.finished - timedelta(days=500))
     old_beat.stop()
@@ -88,8 +89,9 @@ def test_a_run_resumes_under_a_released_beat_and_leaves_no_key_for_good(
     old_beat = released.celery("beat", "-l", "INFO", "--pidfile=")
     until(lambda: not bench.done(run), "the verdict is trimmed")
     old_beat.stop()
-    assert not any("Traceback" in each.log for each in released.started)
-    assert bench.client.get(bench.keys.checkpoint(run))
+    # Since 0.2.0, `runs show` prints the task's own traceback.
+    assert not any("Traceback" in each.log for each in released.started if each is not shown)
+    assert bool(bench.client.get(bench.keys.checkpoint(run))) == (released.commit in releases.OF_0_1)
     with beats(bench) as today:
         today.start(APP)
         until(lambda: not bench.client.get(bench.keys.checkpoint(run)), "the checkpoint is trimmed")

@@ -11,7 +11,10 @@ from typing import Any
 import pytest
 
 from jobguard import Client
-from tests.harness.releases import RELEASES
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import Acknowledgement, Alarm, Delivery, Message
+from jobguard.runs.records.encoding import decode, encode
+from tests.harness.releases import RELEASES, SINCE_0_2
 from tests.harness.stores import Cluster, make
 from tests.released.readings import FLAGS, keys_of, readings
 
@@ -76,11 +79,29 @@ def test_every_key_is_there_with_its_value_and_revision(
 
 def test_operators_see_what_they_saw(client: Client, recorded: Path) -> None:
     """Schedules, pauses, runs with verdicts and attempts, locks, configuration, audit. More may be told."""
-    told, released = list(readings(client)), (recorded / "readings.txt").read_text().splitlines()
+    for file in recorded.glob("readings*.txt"):
+        namespace = file.stem.partition("-")[2] or "default"
+        with Client(client.urls, namespace=namespace, timeout=30) as reader:
+            assert_says_as_much(list(readings(reader)), file.read_text().splitlines())
+
+
+def assert_says_as_much(told: list[str], released: list[str]) -> None:
     assert len(told) == len(released)
     for before, now in zip(released, told, strict=True):
         (kind, item), (kind_now, item_now) = before.split(" ", 1), now.split(" ", 1)
         assert (kind_now, without_more(json.loads(item_now), json.loads(item))) == (kind, json.loads(item))
+
+
+@pytest.mark.parametrize("recorded", SINCE_0_2, indirect=True)
+def test_alarms_are_read_whole(client: Client) -> None:
+    """No page shows them. A field that this build dropped would be lost at its next write of the record."""
+    kinds = {"alarms": Alarm, "outbox-xml": Message, "undelivered": Delivery, "acknowledged": Acknowledgement}
+    for part, kind in kinds.items():
+        stored = [kv.value for kv in client.prefix(Keys("shop").prefix(part)).kvs]
+        assert stored, part
+        for value in stored:
+            before = json.loads(value)
+            assert without_more(json.loads(encode(decode(value, kind))), before) == before
 
 
 def without_more(now: Any, before: Any) -> Any:

@@ -2,17 +2,20 @@
 
     cd CHECKOUT && .venv/bin/python FOLDER/write_records.py        # FOLDER: where this file is
 
-CHECKOUT is one of d8a38081, so the imports below are those of that commit. Its beat, worker and library write
+CHECKOUT is one of 44424ebc, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
 
+import json
 import os
 import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -21,13 +24,18 @@ import msgspec
 HERE = Path(__file__).parent
 sys.path[:0] = [os.getcwd(), str(HERE.parent)]
 
-from jobguard.runs.stored_records import Attempt, Keys, Occurrence, Open, Verdict, encode  # noqa: E402
 from readings import FLAGS, keys_of, readings  # noqa: E402
 
 from jobguard import Client, Config, schedules  # noqa: E402
 from jobguard.operate import people  # noqa: E402
+from jobguard.operate.acknowledge import acknowledge  # noqa: E402
 from jobguard.operate.config import put_config  # noqa: E402
+from jobguard.runs.keys import Keys, Occurrence  # noqa: E402
+from jobguard.runs.records.encoding import encode  # noqa: E402
+from jobguard.runs.records.run import Attempt, Open, Verdict  # noqa: E402
 from tests.harness import redis_broker  # noqa: E402
+from tests.harness.ports import REFUSING  # noqa: E402
+from tests.harness.receiver import receiver  # noqa: E402
 from tests.harness.sample_records import run_of  # noqa: E402
 from tests.harness.stores import eventually, running  # noqa: E402
 
@@ -36,6 +44,43 @@ ANN = schedules.Actor(by="ann", via="cli", reason="customers asked")
 MONTHS_S = 9_000_000
 """Of leases that are to be there when the data is read: a new leader gives each its full time."""
 
+SHOP = """
+import os, sys, django, jobguard
+from celery import Celery
+from django.conf import settings
+
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.sqlite3", "OPTIONS": {"timeout": 60}}
+settings.configure(INSTALLED_APPS=["django_celery_beat"], DATABASES={"default": database}, USE_TZ=True)
+django.setup()
+app = Celery("shop", broker=os.environ["TEST_BROKER"])
+app.conf.beat_scheduler = "django_celery_beat.schedulers:DatabaseScheduler"
+
+@app.task(name="shop.invoices")
+def invoices(month):
+    run = jobguard.current()
+    run.checkpoint({"after": (run.last_checkpoint or {}).get("after", 0) + 17}, done=17, total=40)
+    raise ConnectionError("the printer does not answer")
+
+@app.task(name="shop.stock")
+def stock():
+    return {"counted": 12}
+
+if __name__ == "__main__":
+    from datetime import UTC, datetime
+    from django.core.management import call_command
+    from django_celery_beat import models
+
+    call_command("migrate", verbosity=0)
+    add = models.PeriodicTask.objects.create
+    often = models.IntervalSchedule.objects.create(every=5, period="seconds")
+    nightly = models.CrontabSchedule.objects.create(minute="30", hour="2", timezone="Europe/Berlin")
+    now = models.ClockedSchedule.objects.create(clocked_time=datetime.now(UTC))
+    add(name="invoices", task="shop.invoices", args='["december"]', interval=often)
+    add(name="stock", task="shop.stock", crontab=nightly, description="Count the stock")
+    add(name="opening", task="shop.stock", clocked=now, one_off=True)
+"""
+"""A project that keeps django-celery-beat, stores checkpoints and sends alarms."""
+
 
 def write(folder: Path) -> None:
     journal = folder / "journal"
@@ -43,37 +88,66 @@ def write(folder: Path) -> None:
     with (
         running("jobguard", folder / "store", extra=FLAGS) as store,
         Client(store.endpoints, timeout=30) as client,
+        Client(store.endpoints, namespace="shop", timeout=30) as shop,
     ):
-        with redis_broker.running(folder) as redis:
-            environment = {
-                **os.environ,
-                "TEST_BROKER": redis.url,
-                "TEST_STORE": store.endpoints[0],
-                "TEST_JOURNAL": str(journal),
-            }
-            celery = [sys.executable, "-m", "celery", "-A", "app"]
-            commands = [
-                [*celery, "beat", "--pidfile=", "-s", str(folder / "beat")],
-                [*celery, "worker", "-c", "2"],
-            ]
-            processes = [subprocess.Popen(each, env=environment, cwd=folder) for each in commands]
+        with project("app", folder, TEST_STORE=store.endpoints[0], TEST_JOURNAL=str(journal)):
             eventually(
                 lambda: journal.exists() and len(journal.read_text().splitlines()) > 8, 60, "some bodies"
             )
-            for process in processes:
-                process.terminate()
-                process.wait(60)
+        with_django(shop, folder)
         by_hand(client)
         by_programs(client)
         disasters(client)
         leftovers(client, store.endpoints[0])
         eventually(lambda: only_long_leases_are_left(client), 60, "the end of the beat's and worker's leases")
-        record(client)
+        record(client, shop)
         backup = [sys.executable, "-m", "jobguard_store", "backup", "--endpoints", store.endpoints[0]]
         subprocess.run([*backup, str(folder / "backup")], check=True, timeout=60)
     with tarfile.open(HERE / "records.tar.xz", "w:xz") as data:
         data.add(folder / "store" / "s1", "s1")
         data.add(folder / "backup", "backup")
+
+
+@contextmanager
+def project(app: str, folder: Path, **variables: str) -> Iterator[None]:
+    """Run a broker, a beat and a worker."""
+    with redis_broker.running(folder) as redis:
+        environment = {**os.environ, "TEST_BROKER": redis.url, **variables}
+        celery = [sys.executable, "-m", "celery", "-A", app]
+        commands = [[*celery, "beat", "--pidfile=", "-s", str(folder / "beat")], [*celery, "worker", "-c2"]]
+        processes = [subprocess.Popen(each, env=environment, cwd=folder) for each in commands]
+        try:
+            yield
+        finally:
+            for process in processes:
+                process.terminate()
+                process.wait(60)
+
+
+def with_django(client: Client, folder: Path) -> None:
+    """A kept scheduler's jobs, checkpoints, and alarms: one service accepts them, and one is unreachable."""
+    (folder / "shop.py").write_text(SHOP)
+    environment = os.environ | {"TEST_BROKER": "memory://"}
+    subprocess.run([sys.executable, "shop.py"], cwd=folder, env=environment, check=True, timeout=120)
+    about = {"owner": "billing", "runbook": "https://wiki.example/invoices", "alert_after": 2}
+    with (
+        receiver() as chat,
+        project(
+            "shop",
+            folder,
+            JOBGUARD_ENABLED="1",
+            JOBGUARD_ENDPOINTS=client.urls[0],
+            JOBGUARD_NAMESPACE=client.namespace,
+            JOBGUARD_JOBS=json.dumps({"invoices": about, "stock": {"spread": 600}}),
+            JOBGUARD_RECORD_OUTPUT="1",
+            JOBGUARD_NOTIFY=f"json://127.0.0.1:{chat.port} xml://{REFUSING}",
+            JOBGUARD_WEBHOOK=f"http://{REFUSING}",
+            JOBGUARD_WEBHOOK_SECRET="whsec_" + "A" * 43 + "=",
+        ),
+    ):
+        for kind in ("alarms", "delivered", "undelivered", "events"):
+            eventually(lambda kind=kind: client.prefix(Keys("shop").prefix(kind)).kvs, 100, kind)
+        acknowledge(client, "invoices", actor=ANN)
 
 
 def by_hand(client: Client) -> None:
@@ -95,6 +169,10 @@ def by_hand(client: Client) -> None:
     schedules.add(client, "move", once, actor=ANN)
     schedules.add(client, "gone", once, actor=ANN)
     schedules.remove(client, "gone", actor=ANN)
+    month_end = schedules.Definition(
+        task="app.poll", cron="0 6 L * *", until=datetime(2199, 1, 1, tzinfo=UTC)
+    )
+    schedules.add(client, "month end", month_end, actor=ANN)
     schedules.pause(client, "poll", actor=ANN)
     schedules.pause(client, "nightly/Zürich", actor=ANN, until=datetime(2199, 1, 1, tzinfo=UTC))
     schedules.pause(client, "work", actor=ANN)
@@ -174,10 +252,11 @@ def only_long_leases_are_left(client: Client) -> bool:
     return all(client.time_to_live(kv.lease).TTL > 3600 for kv in client.prefix("").kvs if kv.lease)
 
 
-def record(client: Client) -> None:
+def record(client: Client, shop: Client) -> None:
     """What this build says of it all."""
     (HERE / "keys.txt").write_text("\n".join(keys_of(client)) + "\n")
     (HERE / "readings.txt").write_text("\n".join(readings(client)) + "\n")
+    (HERE / "readings-shop.txt").write_text("\n".join(readings(shop)) + "\n")
 
 
 if __name__ == "__main__":
