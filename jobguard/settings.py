@@ -15,6 +15,7 @@ import signal
 from base64 import b64decode
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, fields
+from itertools import pairwise
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -33,7 +34,7 @@ _OTHER_VARIABLES = (
 )
 """Variables whose names begin so after JOBGUARD_ are not settings."""
 
-_SCHEME, _NOTIFY_MAX = "[A-Za-z0-9]{1,32}://", 20
+_SCHEME, _NOTIFY_MAX = r"(?:[\w-]+(?:,[\w-]+)*=)?[A-Za-z0-9]{1,32}://", 20  # perhaps after Apprise's tags
 _AROUND = " \t\r\n\"'"
 # A JSON list, perhaps without quotes, which a shell may have removed. `[::1]` is an address.
 _LIST = re.compile(r"""\[(\s*|\s*["'h].*)\]""", re.DOTALL)
@@ -167,8 +168,10 @@ def _notify_urls(value: Any) -> tuple[str, ...]:
     text = (value if isinstance(value, str) else " ".join(map(str, value))).strip(_AROUND)
     if text.startswith("[") and text.endswith("]"):
         text = text[1:-1].strip(_AROUND)
-    # A comma may also be a part of a URL, as between the addresses of an e-mail.
-    urls = tuple(re.split(rf"""["']?[\s,]+["']?(?={_SCHEME})""", text)) if text else ()
+    # A comma may also be a part of a URL, as between the addresses of an e-mail. So look for each beginning.
+    starts = [found.start() for found in re.finditer(rf"""(?<![^\s,;"']){_SCHEME}""", text)]
+    cuts = sorted({0, *starts, len(text)})
+    urls = tuple(text[start:end].strip(f"{_AROUND},;") for start, end in pairwise(cuts))
     if len(urls) > _NOTIFY_MAX or not all(re.match(_SCHEME, url) for url in urls):
         raise ValueError(f"up to {_NOTIFY_MAX} URLs for Apprise are needed, such as slack://… or mailtos://…")
     return urls

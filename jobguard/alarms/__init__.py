@@ -1,7 +1,8 @@
 """Send alarms to people and to a webhook, from a beat or from the web UI's process. None of it needs Celery.
 
     sender ── every 5 s ──▶ webhook: job_events ──────────┐                      ┌─▶ call_url
-    (elected)           └─▶ notify: causes, message_text ─┴─▶ store ──▶ outbox ──┴─▶ apprise_service
+    (elected)           └─▶ notify: causes, routing, ─────┴─▶ store ──▶ outbox ──┴─▶ apprise_service, on_call
+                                    message_text
 
 What is to be sent is first written to the store, and deleted once it was accepted. If the sender dies in
 between, the next one sends it, perhaps a second time.

@@ -7,19 +7,24 @@ import logging
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 from jobguard.alarms.call_url import NotTaken
+from jobguard.alarms.message_text import fitted
+from jobguard.alarms.on_call import ON_CALL
 from jobguard.alarms.secret_logs import libraries_silenced
 from jobguard.errors import ConfigurationError
 from jobguard.runs.records.alarm import Message
 
 _STATUS = re.compile(r"\berror=([1-5]\d\d)\b")
+_RECIPIENTS = ("targets", "channels", "topics")  # what Apprise's plugins call their list of recipients
+_TITLE_MARKUP = 16  # what Apprise may add to a title that shares the room of the body
 
 
 class Service:
-    """One URL of `jobguard_notify`."""
+    """One URL of `jobguard_notify`, or one of its recipients. `tags` are those written before the URL."""
 
-    def __init__(self, name: str, url: str) -> None:
+    def __init__(self, name: str, url: str, tags: Sequence[str] = ()) -> None:
         """Raises ConfigurationError if Apprise is not installed, or cannot use the URL."""
         try:
             import apprise
@@ -27,41 +32,85 @@ class Service:
             raise ConfigurationError(
                 'jobguard_notify needs: pip install "/path/to/jobguard[notify]"'
             ) from None
-        self.name = name
+        self.name, self.tags, self._url = name, tags, url
         asset = apprise.AppriseAsset(async_mode=False, interpret_emojis=False)
         asset.app_id = asset.app_desc = "jobguard"
         asset.http_redirects = False
         self._apprise = apprise.Apprise(asset=asset)
         with libraries_silenced():
-            service = apprise.Apprise.instantiate(url, asset=asset)
-            if service is None or not self._apprise.add(service):
+            self._plugin: Any = apprise.Apprise.instantiate(url, asset=asset)
+            if self._plugin is None or not self._apprise.add(self._plugin):
                 raise ConfigurationError(
                     f"Apprise cannot use the {name} URL in jobguard_notify: `apprise --dry-run -vv URL` "
                     "says why"
                 )
+        plugin_name = type(self._plugin).__name__
+        self._on_call = ON_CALL.get(plugin_name)
+        self._is_fitted = not re.search("[?&]overflow=", url)
+        if self._is_fitted:  # in case Apprise's own markup makes a fitted message too long again
+            self._plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
+        if plugin_name == "NotifyEmail" and not re.search("[?&]format=", url):
+            # In HTML, Apprise makes each space a no-break space, so a command could not be pasted.
+            self._plugin.notify_format = apprise.NotifyFormat.TEXT
+
+    @property
+    def has_incidents(self) -> bool:
+        """Whether this is an on-call service, in which an incident stays open until it is resolved."""
+        return self._on_call is not None
+
+    def by_recipient(self) -> list["Service"]:
+        """Return a service for each recipient to which Apprise sends a request of its own.
+
+        Apprise reports only that one of them has failed. A retry would then reach all others again.
+        """
+        for attribute in () if self.has_incidents else _RECIPIENTS:
+            recipients = getattr(self._plugin, attribute, None)
+            if isinstance(recipients, list) and len(recipients) == len(self._plugin) > 1:
+                names = [self.name, *(f"{self.name}.{n}" for n in range(2, len(recipients) + 1))]
+                parts = [Service(name, self._url, self.tags) for name in names]
+                for part, recipient in zip(parts, recipients, strict=True):
+                    setattr(part._plugin, attribute, [recipient])
+                return parts
+        return [self]
 
     def deliver(self, message: Message) -> None:
         """Raises NotTaken unless the service has accepted the message."""
+        if self._on_call:
+            self._on_call(self._plugin, message, lambda kind: self._notify(message, kind))
+        else:
+            self._notify(message, message.kind)
+
+    def _notify(self, message: Message, kind: str) -> None:
         with libraries_silenced() as logged:
             try:
-                accepted = self._apprise.notify(message.body, message.title, message.kind, body_format="text")
+                title, body = self._fitted(message) if self._is_fitted else (message.title, message.body)
+                accepted = self._apprise.notify(body, title, kind, body_format="text")
             except Exception as error:  # noqa: BLE001 - each plugin has its own, whose text may be secret
                 raise NotTaken(f"Apprise raised {type(error).__name__}") from None
         if not accepted:
             raise NotTaken(_reason(logged))
 
+    def _fitted(self, message: Message) -> tuple[str, str]:
+        title_max, room = self._plugin.title_maxlen, self._plugin.body_maxlen
+        if title_max > 0 and not self._plugin.overflow_amalgamate_title:
+            return fitted(message.title, title_max), fitted(message.body, room)
+        title = fitted(message.title, room // 2)
+        return title, fitted(message.body, room - len(title) - _TITLE_MARKUP)
+
 
 def services(urls: Sequence[str]) -> list[Service]:
-    """Name each service after its scheme: slack, mailto, slack-2.
+    """Name each service after its scheme: slack, mailto, slack-2. Its second recipient is mailto.2.
 
     A service keeps its name if its token is replaced. So it then gets the messages that waited for it.
     """
     seen: Counter[str] = Counter()
     found = []
-    for url in urls:
-        scheme = url.partition("://")[0].lower()
+    for text in urls:
+        start, separator, rest = text.partition("://")
+        tags, _, scheme = start.lower().rpartition("=")
         seen[scheme] += 1
-        found.append(Service(scheme if seen[scheme] == 1 else f"{scheme}-{seen[scheme]}", url))
+        name = scheme if seen[scheme] == 1 else f"{scheme}-{seen[scheme]}"
+        found += Service(name, scheme + separator + rest, tags.split(",") if tags else ()).by_recipient()
     return found
 
 
@@ -72,4 +121,6 @@ def _reason(logged: Iterable[logging.LogRecord]) -> str:
         return f"it answered {status[1]}"
     if "connection error" in text.lower():
         return "the connection or the login failed"
+    if "sending email to" in text.lower():
+        return "the mail server refused the address or the message"
     return "Apprise could not deliver the message"

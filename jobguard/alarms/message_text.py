@@ -2,24 +2,30 @@
 
 Invariant: names, errors and descriptions stay text. Many services read Markdown, HTML or mentions even in a
 plain message, and Apprise escapes these only for some. So everything but our links passes through `plain`.
+
+The lines of a message are in the order of their importance, because `fitted` may have to leave some out.
 """
 
 import re
 import secrets
+import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Literal
 from urllib.parse import quote, urlsplit
 
+from msgspec.structs import replace
+
 from jobguard.alarms.causes import Problem, Recovery
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.schedules import job_id
+from jobguard.observe.health.concern import Acknowledged
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.runs.records.alarm import JOBS_KEPT, Message
+from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Message
 
-_TITLE_MAX, _LINE_MAX = 200, 500
-_JOBS_NAMED, _OTHERS_NAMED = 12, 3
+_TITLE_MAX, _LINE_MAX, _FIX_MAX = 200, 500, 2000
+_JOBS_NAMED, _OTHERS_NAMED, _MESSAGES_NAMED = 12, 3, 30
 
 _INVISIBLE = "\N{ZERO WIDTH SPACE}"
 _LOOK_ALIKES = str.maketrans(
@@ -34,14 +40,48 @@ _LOOK_ALIKES = str.maketrans(
 )
 _EMPHASIS = re.compile(r"(?<![^\W_])_|_(?![^\W_])")  # an underscore within a word is no markup
 _BREAK_AFTER = re.compile(r"@|&(?=#?\w+;)|\](?=[(\[:])")  # mentions, entities, links
+_SHELL_WORD = re.compile(r"""(?<![^\s=])'[^']*'(?:"'"'[^']*')*|[\w@%+:,./-]*[\w@]""")  # as by shlex.quote
+_NOT_LITERAL = re.compile(rf"""{_EMPHASIS.pattern}|(?<= ) |[^\w !"#%()+,./:;=?^{{}}-]""")
 
 
 def plain(text: str, most: int = _LINE_MAX) -> str:
     """Return one line that looks like `text`, and that no service reads as markup or as a mention."""
     line = " ".join("".join(each if each.isprintable() else " " for each in text).split())
-    line = line if len(line) <= most else f"{line[: most - 1]}…"
-    line = _EMPHASIS.sub("\N{MODIFIER LETTER LOW MACRON}", line.translate(_LOOK_ALIKES))
+    line = _EMPHASIS.sub("\N{MODIFIER LETTER LOW MACRON}", _cut(line, most).translate(_LOOK_ALIKES))
     return _BREAK_AFTER.sub(rf"\g<0>{_INVISIBLE}", line)
+
+
+def pasteable(fix: str) -> str:
+    r"""Do what `plain` does, but keep the commands in `fix` working: a@b becomes $'a\x40b'."""
+
+    def escaped(character: re.Match[str]) -> str:
+        return "".join(f"\\x{byte:02x}" for byte in character[0].encode(errors="replace"))
+
+    def word(found: re.Match[str]) -> str:
+        if plain(found[0], len(fix)) == found[0]:
+            return found[0]
+        return f"$'{_NOT_LITERAL.sub(escaped, shlex.split(found[0])[0])}'"
+
+    line = _SHELL_WORD.sub(word, fix)
+    # A command that was cut short could select other runs.
+    return plain(line, _FIX_MAX) if len(line) <= _FIX_MAX else "see jobguard status"
+
+
+def fitted(text: str, room: int) -> str:
+    """Fit a text into `room` characters. Only its first line is cut, so no link or command is broken."""
+    first, *rest = text.split("\n")
+    if len(text) <= room or not rest:
+        return _cut(text, room)
+    kept = ""
+    for line in rest:
+        if min(len(first), room // 2) + len(f"{kept}\n{line}\n…") <= room:
+            kept += f"\n{line}"
+    kept += "\n…" if kept.count("\n") < len(rest) else ""
+    return _cut(first, room - len(kept)) + kept
+
+
+def _cut(line: str, most: int) -> str:
+    return line if len(line) <= most else f"{line[: max(most - 1, 0)]}…"
 
 
 def link(ui_url: str | None, job: str = "", run_id: str = "") -> str:
@@ -65,22 +105,40 @@ class Writer:
             return self._message(report.alarm.cause, "success", title, self._recovery(report, jobs, now), now)
         concern = report.concern
         title = f"Still: {concern.headline}" if report.again else concern.headline
-        return self._message(concern.cause, "failure", title, self._problem(report, jobs), now)
+        message = self._message(concern.cause, "failure", title, self._problem(report, jobs), now)
+        return replace(message, link=link(self.ui_url, concern.job, concern.run_id))
+
+    def acknowledged(self, alarm: Alarm, said: Acknowledged, now: datetime) -> Message:
+        lines = [f"Acknowledged by {plain(said.by, 100)}. This alarm is not repeated."]
+        lines += [f"Note: {plain(said.note)}"] if said.note else []
+        message = self._message(alarm.cause, "info", f"Acknowledged: {alarm.headline}", lines, now)
+        return replace(message, acknowledges=True)
+
+    def combined(self, messages: Sequence[Message]) -> Message:
+        """Sum up the rest of a burst, by the latest title of each subject. Open problems come first."""
+        latest = sorted({each.subject: each for each in messages}.values(), key=lambda m: m.kind != "failure")
+        lines = ["These came too quickly to be sent one by one. See: jobguard status", *self._link("Web UI")]
+        lines += [each.title for each in latest[:_MESSAGES_NAMED]]
+        lines += [f"and {len(latest) - _MESSAGES_NAMED} more"] if latest[_MESSAGES_NAMED:] else []
+        title, now = f"{len(messages)} more messages", max(each.at for each in messages)
+        return replace(self._message("burst", latest[0].kind, title, lines, now), id=messages[0].id)
 
     def about_store(self, host: str, error: str, now: datetime) -> Message:
+        subject = f"store {self.namespace} {host}"
         if not error:
             lines = [f"The store is reachable again from {plain(host)}."]
-            return self._message("store", "success", f"Recovered: {host} can use the store", lines, now)
+            return self._message(subject, "success", f"Recovered: {host} can use the store", lines, now)
         lines = [
-            "If the store is down, no job starts, and no other alarm is sent.",
-            f"Error: {plain(error)}",
+            "Unless only this host is cut off, no job starts, and no other alarm is sent.",
             "What to do: jobguard cluster status",
+            f"Error: {plain(error)}",
         ]
-        return self._message("store", "failure", f"{host} cannot use the store", lines, now)
+        title = f"All jobs may have stopped: {host} cannot use the store"
+        return self._message(subject, "failure", title, lines, now)
 
     def test(self, by: str, now: datetime) -> Message:
         lines = [f"This is a test from {plain(by)}. Alarms will arrive like this.", *self._link("Web UI")]
-        return self._message("test", "info", "Test message", lines, now)
+        return self._message(f"test {now.isoformat()}", "info", "Test message", lines, now)
 
     def _message(
         self,
@@ -95,10 +153,11 @@ class Writer:
         return Message(id=secrets.token_hex(16), at=now, subject=subject, kind=kind, title=title, body=body)
 
     def _problem(self, report: Problem, jobs: Mapping[str, JobHealth]) -> Iterator[str]:
-        """Yield the lines, those with links early, because some services cut a long message."""
         concern = report.concern
         named = [jobs[name] for name in report.jobs]
         yield f"What happened: {plain(concern.text)}"
+        if concern.fix:
+            yield f"What to do: {pasteable(concern.fix)}"
         if named and (named[0].run_id or len(named) == 1):
             label = "One of the runs" if len(named) > 1 else "Run" if named[0].run_id else "Job"
             yield from self._link(label, named[0].job, named[0].run_id)
@@ -114,9 +173,8 @@ class Writer:
             yield f"About {plain(each.job, 60)}: {plain(each.about.description)}"
         if concern.since:
             yield f"Since: {concern.since.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
-        if concern.fix:
-            yield f"What to do: {plain(concern.fix)}"
-        yield from self._link("Acknowledge")
+        if self.ui_url:
+            yield f"Acknowledge: {link(self.ui_url)}problems/{quote(concern.cause, safe='')}"
 
     def _recovery(self, report: Recovery, jobs: Mapping[str, JobHealth], now: datetime) -> Iterator[str]:
         alarm = report.alarm

@@ -1,60 +1,137 @@
 """Send people one message for each cause, through the services in `jobguard_notify`."""
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+from msgspec.structs import replace
+
 from jobguard.alarms.apprise_service import services
-from jobguard.alarms.causes import Causes
+from jobguard.alarms.causes import Causes, Problem, Recovery, Step
 from jobguard.alarms.message_text import Writer
 from jobguard.alarms.outbox import Outbox, write
+from jobguard.alarms.routing import incident_of, is_shared, receivers_of
 from jobguard.client import Client
 from jobguard.etcd.txn import delete_op, put_op
-from jobguard.observe.health.status import status_of
+from jobguard.etcd.wire import RequestOp
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.status import Trouble, status_of
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import NOTIFY, Alarm, Message
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.transaction_parts import Fence
+from jobguard.runs.transaction_parts import TOGETHER, Fence
 from jobguard.settings import Settings
+
+Jobs = Mapping[str, JobHealth]
 
 
 class Notify:
-    """The channel for people. It carries out what `Causes` decides."""
+    """The channel for people. It carries out what `Causes` and `routing` decide."""
 
     election = NOTIFY
     is_sent_by_released_beats = False
 
     def __init__(self, settings: Settings, client: Client) -> None:
         self._client, self._keys = client, Keys(client.namespace)
-        self._open = RecordsByJob(self._keys, "alarms", Alarm)
+        self._stored = RecordsByJob(self._keys, "alarms", Alarm)
+        self._open: dict[str, Alarm] = {}  # the same, with the changes of the current round
         self._writer = Writer(client.namespace, settings.ui_url)
         self._causes, self._fence = Causes(), Fence(b"", 0)
-        self.outboxes: Sequence[Outbox[Any]] = [
-            Outbox(client, each.name, f"outbox-{each.name}", Message, each.deliver)
-            for each in services(settings.notify)
-        ]
+        found = services(settings.notify)
+        self._tags = {each.name: each.tags for each in found}
+        self._on_call = {each.name for each in found if each.has_incidents}
+        self._outboxes: dict[str, Outbox[Message]] = {}
+        for each in found:
+            combine = None if each.has_incidents else self._writer.combined
+            outbox = Outbox(client, each.name, f"outbox-{each.name}", Message, each.deliver, combine)
+            self._outboxes[each.name] = outbox
+        self.outboxes: Sequence[Outbox[Any]] = [*self._outboxes.values()]
 
     def write_news(self, view: Overview, fence: Fence, *, settled: bool) -> None:
         if fence != self._fence:  # what this process saw in an earlier term may have ended since
             self._causes, self._fence = Causes(), fence
-        read_again(self._client, [self._open], [])
+        read_again(self._client, [self._stored], [])
+        self._open = {  # 0.2.0 sent each alarm to all receivers, and named no incident
+            cause: each if each.incident else replace(each, incident=cause, receivers=[*self._tags])
+            for cause, each in self._stored.records.items()
+        }
         concerns, jobs = status_of(view).attention, {each.job: each for each in view.health}
-        alarms = self._open.records
         for step in self._causes.steps(
-            concerns, jobs, alarms, view.at, settled=settled, unended=view.unended
+            concerns, jobs, self._open, view.at, settled=settled, unended=view.unended
         ):
-            writes = [put_op(self._keys.alarm(step.keep.cause), encode(step.keep))] if step.keep else []
-            for cause in step.close:
-                writes += [delete_op(self._keys.alarm(cause)), delete_op(self._keys.acknowledged(cause))]
-            if step.report:
-                message = self._writer.message(step.report, jobs, view.at)
-                writes += [outbox.put(message) for outbox in self.outboxes]
-            write(self._client, fence, *writes)
+            self._write(self._carry_out(step, jobs, view.at))
+        for concern in concerns:
+            if concern.cause in self._open:
+                self._write(self._tell_new_owners(concern, jobs, view.at))
+                self._write(self._announce_acknowledgement(concern, view.at))
 
     def report_store(self, error: str) -> None:
         message = self._writer.about_store(socket.gethostname(), error, datetime.now(UTC))
-        for outbox in self.outboxes:
-            outbox.unstored.append(message)
+        for name in receivers_of((), self._tags):
+            self._outboxes[name].unstored.append(message)
+
+    def _carry_out(self, step: Step, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
+        closed = [self._open.pop(cause) for cause in step.close if cause in self._open]
+        if alarm := step.keep:
+            if not alarm.incident:
+                alarm = replace(alarm, incident=incident_of(alarm, closed, self._open.values()))
+            if isinstance(step.report, Problem):
+                chosen = self._chosen_by(step.report.jobs, jobs)
+                alarm = replace(alarm, receivers=sorted({*alarm.receivers, *chosen}))
+                yield from self._put(self._writer.message(step.report, jobs, now), alarm, chosen)
+            yield self._keep(alarm)
+        for each in closed:
+            # An alarm may end without news for people. Its incidents must be resolved all the same.
+            told = [
+                name
+                for name in self._told(each)
+                if name in self._on_call or isinstance(step.report, Recovery)
+            ]
+            yield from self._put(self._writer.message(Recovery(each), jobs, now), each, told)
+        for cause in step.close:
+            yield from (delete_op(self._keys.alarm(cause)), delete_op(self._keys.acknowledged(cause)))
+
+    def _tell_new_owners(self, concern: Trouble, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
+        """Send an open alarm to the receivers of jobs that have joined it since its last message."""
+        alarm = self._open[concern.cause]
+        names = [name for name in concern.jobs if name in alarm.jobs]
+        new = [name for name in self._chosen_by(names, jobs) if name not in alarm.receivers]
+        if names and new:
+            yield from self._put(self._writer.message(Problem(concern, names, False), jobs, now), alarm, new)
+            yield self._keep(replace(alarm, receivers=sorted([*alarm.receivers, *new])))
+
+    def _announce_acknowledgement(self, concern: Trouble, now: datetime) -> Iterator[RequestOp]:
+        alarm, said = self._open[concern.cause], concern.acknowledged
+        if said and said.at != alarm.acknowledged_at:
+            yield from self._put(self._writer.acknowledged(alarm, said, now), alarm, self._told(alarm))
+            yield self._keep(replace(alarm, acknowledged_at=said.at))
+
+    def _chosen_by(self, names: Sequence[str], jobs: Jobs) -> list[str]:
+        return receivers_of({jobs[name].about.owner for name in names}, self._tags)
+
+    def _told(self, alarm: Alarm) -> list[str]:
+        """Return the receivers that got an alarm, unless their incident also stands for other alarms."""
+        return [
+            name
+            for name in alarm.receivers
+            if name in self._tags
+            and not (name in self._on_call and is_shared(alarm, name, self._open.values()))
+        ]
+
+    def _put(self, message: Message, alarm: Alarm, receivers: Sequence[str]) -> Iterator[RequestOp]:
+        for name in receivers:
+            subject = alarm.incident if name in self._on_call else alarm.cause
+            yield self._outboxes[name].put(replace(message, subject=subject))
+
+    def _keep(self, alarm: Alarm) -> RequestOp:
+        self._open[alarm.cause] = alarm
+        return put_op(self._keys.alarm(alarm.cause), encode(alarm))
+
+    def _write(self, operations: Iterable[RequestOp]) -> None:
+        """Write a step. Messages come first, so a step that needs several transactions loses none."""
+        writes = list(operations)
+        for start in range(0, len(writes), TOGETHER):
+            write(self._client, self._fence, *writes[start : start + TOGETHER])

@@ -4,13 +4,16 @@ Each receiver has an outbox with its own keys and its own thread. So a slow one 
 """
 
 import logging
+import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 from typing import Generic, TypeVar
 
 from jobguard.alarms.call_url import NotTaken
+from jobguard.alarms.routing import BURST, BURST_WINDOW
 from jobguard.client import Client
 from jobguard.errors import NotHolder
 from jobguard.etcd.txn import delete_op, put_op
@@ -19,7 +22,7 @@ from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Delivery, Message
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.transaction_parts import Fence, only_if
+from jobguard.runs.transaction_parts import TOGETHER, Fence, only_if
 from jobguard.runs.webhook_events import JobEvent
 
 logger = logging.getLogger("jobguard.alarms")
@@ -33,6 +36,7 @@ _PAUSE_S = (5.0, 300.0)
 """The shortest and the longest pause between two tries. In between, it is a fifth of the message's age."""
 _RETRY_AFTER_MAX_S = 3600.0
 """A faulty proxy must not silence all alarms for a day."""
+_COMBINED_EVERY_S = 120.0
 
 
 def write(client: Client, fence: Fence, *writes: RequestOp) -> None:
@@ -42,16 +46,28 @@ def write(client: Client, fence: Fence, *writes: RequestOp) -> None:
 
 
 class Outbox(Generic[Item]):
-    """The messages under `prefix` for the receiver `name`. `deliver` sends one, or raises NotTaken."""
+    """The messages under `prefix` for the receiver `name`. `deliver` sends one, or raises NotTaken.
+
+    With `combine`, a burst is capped: the messages beyond it are sent as one, every two minutes at most.
+    """
 
     def __init__(
-        self, client: Client, name: str, prefix: str, kind: type[Item], deliver: Callable[[Item], None]
+        self,
+        client: Client,
+        name: str,
+        prefix: str,
+        kind: type[Item],
+        deliver: Callable[[Item], None],
+        combine: Callable[[Sequence[Item]], Item] | None = None,
     ) -> None:
         self.name = name
         self.unstored: deque[Item] = deque()  # about the store itself, so only this process has them
         self._client, self._keys, self._prefix = client, Keys(client.namespace), prefix
         self._stored: RecordsByJob[Item] = RecordsByJob(self._keys, prefix, kind)
         self._deliver: Callable[[Item], None] = deliver
+        self._combine: Callable[[Sequence[Item]], Item] | None = combine
+        self._accepted_at: deque[float] = deque(maxlen=BURST)
+        self._combined_at = -math.inf
         self._next_try: dict[str, float] = {}  # by id
         self._quiet_until = 0.0
         self._failure: Delivery | None = None
@@ -68,20 +84,36 @@ class Outbox(Generic[Item]):
             self.unstored.popleft()
         if elected() is None or time.monotonic() < self._quiet_until:
             return
-        for item in self._due():
+        for item, stands_for in self._capped(self._due()):
             if (fence := elected()) is None:
                 return
-            forget = delete_op(self._keys.key(self._prefix, item.id))
             if self._is_too_old(item):
-                write(self._client, fence, forget)
+                self._forget(fence, stands_for)
             elif self._send(item):
-                write(self._client, fence, forget, *delivered(self._keys, self.name))
+                self._forget(fence, stands_for, *delivered(self._keys, self.name))
             else:
                 if self._failure:
                     write(
                         self._client, fence, put_op(self._keys.undelivered(self.name), encode(self._failure))
                     )
                 return
+
+    def _forget(self, fence: Fence, items: Sequence[Item], *also: RequestOp) -> None:
+        deletes = [delete_op(self._keys.key(self._prefix, each.id)) for each in items]
+        for start in range(0, len(deletes), TOGETHER):
+            write(self._client, fence, *deletes[start : start + TOGETHER], *also)
+
+    def _capped(self, due: Iterator[Item]) -> Iterator[tuple[Item, Sequence[Item]]]:
+        """Yield each message to send, with the stored messages that it stands for."""
+        for item in due:
+            now, window_s = time.monotonic(), BURST_WINDOW.total_seconds()
+            if self._combine is None or sum(now - each < window_s for each in self._accepted_at) < BURST:
+                yield item, [item]
+                continue
+            if now - self._combined_at >= _COMBINED_EVERY_S:
+                items, self._combined_at = list(chain([item], due)), now
+                yield self._combine(items) if items[1:] else item, items
+            return
 
     def _due(self) -> Iterator[Item]:
         """Yield each subject's messages in their order. A message that is refused delays no other subject."""
@@ -117,6 +149,7 @@ class Outbox(Generic[Item]):
             logger.info("jobguard: %s accepts alarms again", self.name)
             self._next_try.clear()
         self._failure = None
+        self._accepted_at.append(time.monotonic())
         return True
 
     def _put_off(self, item: Item, error: NotTaken) -> None:

@@ -18,6 +18,11 @@ def client(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) ->
         yield client
 
 
+@pytest.fixture(autouse=True)
+def apprise_does_not_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("apprise.URLBase.throttle", lambda *_, **__: None)
+
+
 @pytest.fixture
 def service() -> Iterator[Receiver]:
     with receiver() as found:

@@ -2,11 +2,13 @@
 
 import json
 import re
+import shlex
+import subprocess
 
 import pytest
 from markdown_it import MarkdownIt
 
-from jobguard.alarms.message_text import plain
+from jobguard.alarms.message_text import fitted, pasteable, plain
 from tests.alarms.desk import Desk, chat_texts, chat_url, work
 from tests.harness.receiver import Receiver
 
@@ -25,6 +27,28 @@ def test_no_markup_and_no_mention_is_left(text: str) -> None:
     _, inline, _ = MarkdownIt().enable("strikethrough").parse(line)
     assert [(each.type, each.content) for each in inline.children or ()] == [("text", line)]
     assert not re.search(r"@\w|[<>|\u202e]", line)
+
+
+@pytest.mark.parametrize("name", [*MARKUP, "invoices@acme", "_sync", "a__b", "it's  $HOME\\n*", "größe@x"])
+def test_a_command_can_be_pasted_and_is_no_markup(name: str) -> None:
+    fix = pasteable(f"see Celery's log; then printf %s {shlex.quote(name)}, and wait")
+    assert plain(fix) == fix
+    command = fix.removeprefix("see Celery's log; then ").removesuffix(", and wait")
+    assert subprocess.run(["bash", "-c", command], capture_output=True, check=True).stdout == name.encode()
+
+
+def test_an_ordinary_command_stays_as_it_is() -> None:
+    fix = """jobguard runs again send_invoices 'daily report'; set JOBGUARD_JOBS='{"a": {"on_lost": 1}}'"""
+    assert pasteable(fix) == fix
+
+
+@pytest.mark.parametrize("room", range(20, 400, 7))
+def test_a_fitted_text_has_only_whole_lines_after_the_first(room: int) -> None:
+    lines = ["x" * 200, "Run: https://example.org/runs/1", "y" * 90, "Owner: Billing"]
+    text = fitted("\n".join(lines), room)
+    assert len(text) <= room
+    assert text.startswith("x" * min(room // 2 - 1, 200))
+    assert {*text.splitlines()[1:]} <= {*lines, "…"}
 
 
 def test_an_ordinary_error_stays_as_it_is() -> None:

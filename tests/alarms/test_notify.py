@@ -1,6 +1,7 @@
 """People get one message for each cause, through real Apprise, a real SMTP server and a chat's webhook."""
 
 import logging
+import re
 import shutil
 import sys
 import threading
@@ -13,6 +14,7 @@ from celery import Celery
 from jobguard import Client, install, schedules
 from jobguard.alarms import causes, outbox, sender
 from jobguard.alarms.apprise_service import services
+from jobguard.alarms.routing import receivers_of
 from jobguard.alarms.sender import WEB
 from jobguard.doctor import check_store
 from jobguard.errors import ConfigurationError, Unavailable
@@ -27,11 +29,6 @@ from tests.harness.stores import eventually, running
 from tests.processes.changes import data_dir
 
 TWELVE = [f"job-{number:02}" for number in range(12)]
-
-
-@pytest.fixture(autouse=True)
-def apprise_does_not_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("apprise.URLBase.throttle", lambda *_, **__: None)
 
 
 def test_twelve_failures_are_one_message_and_their_recovery_is_another(
@@ -50,7 +47,7 @@ def test_twelve_failures_are_one_message_and_their_recovery_is_another(
     assert titles(service) == said
     assert mail.subjects == [f"jobguard ({desk.client.namespace}): {each}" for each in said]
     failed, recovered = chat_texts(service)
-    for text in (failed, mail.mails[0].get_body(("plain",)).get_content().replace("\xa0", " ")):
+    for text in (failed, mail.mails[0].get_body(("plain",)).get_content()):
         assert "the database is down" in text
         assert "One of the runs: https://jobs.example.org/runs/" in text
         assert "Runbook: https://wiki.example.org/db" in text
@@ -183,10 +180,14 @@ def test_an_acknowledged_alarm_is_not_repeated(
     acknowledge(desk.client, "digest", actor=ANN)
     desk.fail("digest")
     work(*both)
-    assert len(service.requests) == 4
+    work(*both)
+    (announced,) = service.requests[4:]
+    assert b"Acknowledged: digest failed" in announced.body
+    assert b"Acknowledged by ann" in announced.body
+    assert b"Note: asked for" in announced.body
     desk.succeed("digest")
     work(*both)
-    assert len(service.requests) == 6
+    assert len(service.requests) == 7
     assert not desk.client.prefix(Keys(desk.client.namespace).prefix("acknowledged")).kvs
 
 
@@ -203,11 +204,94 @@ def test_a_message_that_is_refused_delays_no_other_cause(
     assert sorted(titles(service)) == ["digest failed", "report failed"]
 
 
+def test_a_rejected_address_costs_the_others_no_copy_and_no_recovery(
+    desk: Desk, mail: Mailbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outbox, "_PAUSE_S", (0.0, 0.0))
+    mail.unknown.add("left@example.org")
+    desk.add("digest")
+    beat = desk.sender(notify=(f"{mail.url},left@example.org",))
+    desk.fail("digest")
+    work(beat, beat, beat)
+    desk.succeed("digest")
+    work(beat, beat)
+    assert [each.partition(": ")[2] for each in mail.subjects] == [
+        "digest failed",
+        "Recovered: digest failed",
+    ]
+    found = alarms(desk.client).receivers
+    assert [each.name for each in found] == ["mailto", "mailto.2"]
+    assert sorted(each.error for each in found) == ["", "the mail server refused the address or the message"]
+
+
+def test_the_rest_of_a_burst_is_one_message(
+    desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    desk.add(*TWELVE)
+    for job, letter in zip(TWELVE, "ABCDEFGHIJKL", strict=True):
+        desk.fail(job, error=f"{letter}Error")
+    beat = desk.sender(notify=(chat_url(service),))
+    work(beat, beat)
+    assert titles(service)[10:] == ["2 more messages"]
+    assert all(f"{job} failed" in " ".join(chat_texts(service)) for job in TWELVE)
+    desk.succeed(*TWELVE)
+    work(beat)
+    assert len(service.requests) == 11, "the next combined message is not due yet"
+    monkeypatch.setattr(outbox, "_COMBINED_EVERY_S", 0.0)
+    work(beat, beat)
+    assert titles(service)[11:] == ["12 more messages"]
+    assert chat_texts(service)[11].count("Recovered: ") == 12
+
+
+def test_an_owner_gets_the_alarms_of_its_jobs_also_if_they_join_later(
+    desk: Desk, service: Receiver, mail: Mailbox
+) -> None:
+    desk.add("digest")
+    desk.add("invoices", "refunds", owner="Billing team")
+    beat = desk.sender(notify=(chat_url(service), f"ops,billing-team={mail.url}"))
+    desk.fail("refunds", error="KeyError")
+    work(beat)
+    acknowledge(desk.client, "refunds", actor=ANN)
+    work(beat)
+    desk.succeed("refunds")
+    work(beat)
+    assert (len(service.requests), len(mail.mails)) == (0, 3)
+    for job in ("digest", "invoices"):
+        desk.fail(job)
+        work(beat, beat)
+    assert titles(service) == ["digest failed"]
+    assert [each.partition(": ")[2] for each in mail.subjects[3:]] == ["2 jobs failed for one reason"]
+    desk.succeed("digest", "invoices")
+    work(beat)
+    assert (len(service.requests), len(mail.mails)) == (2, 5)
+
+
+@pytest.mark.parametrize(
+    ("urls", "owners", "chosen"),
+    [
+        ("a://x billing=b://x always=c://x", ["Billing"], "bc"),
+        ("a://x billing=b://x always=c://x", ["Billing", ""], "abc"),
+        ("a://x billing=b://x always=c://x", [], "ac"),
+        ("billing=b://x,always=c://x", ["Sales"], "c"),
+        ("billing=b://x ops,platform_team=d://x", ["Platform team"], "d"),
+        ("billing=b://x ops=d://x", ["Sales"], "bd"),
+    ],
+)
+def test_tags_choose_the_receivers_and_no_alarm_has_none(
+    urls: str, owners: list[str], chosen: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("JOBGUARD_NOTIFY", re.sub(r"(\w)://x", r"json://127.0.0.1/\1", urls))
+    given = Settings.from_environment().notify
+    tags = {url[-1]: each.tags for url, each in zip(given, services(given), strict=True)}
+    assert "".join(receivers_of(owners, tags)) == chosen
+
+
 @pytest.mark.parametrize(
     "text",
     [
         "a://x/1 b://y?to=c,d",
         "a://x/1,b://y?to=c,d",
+        "a://x/1;b://y?to=c,d",
         '["a://x/1", "b://y?to=c,d"]',
         "a://x/1\nb://y?to=c,d\n",
     ],

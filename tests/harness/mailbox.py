@@ -15,6 +15,7 @@ from tests.harness.ports import free_ports
 class Mailbox:
     port: int
     mails: list[Any] = field(default_factory=list)
+    unknown: set[str] = field(default_factory=set)  # addresses that it rejects
 
     @property
     def url(self) -> str:
@@ -24,6 +25,12 @@ class Mailbox:
     @property
     def subjects(self) -> list[str]:
         return [str(each["Subject"]) for each in self.mails]
+
+    async def handle_RCPT(self, server: object, session: object, envelope: Any, to: str, _: object) -> str:
+        if to in self.unknown:
+            return "550 No such user"
+        envelope.rcpt_tos.append(to)
+        return "250 OK"
 
     async def handle_DATA(self, server: object, session: object, envelope: Any) -> str:
         self.mails.append(message_from_bytes(envelope.content, policy=policy.default))

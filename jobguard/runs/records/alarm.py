@@ -38,6 +38,9 @@ class Alarm(Record, frozen=True, kw_only=True):
     at: datetime  # when it was last reported
     runs: str = ""  # a digest of the runs that it concerned then
     jobs: dict[str, Sighting] = {}  # these must succeed before it is over
+    receivers: list[str] = []  # those that were sent the alarm
+    incident: str = ""  # its name for on-call services; several alarms may share one
+    acknowledged_at: datetime | None = None  # of the acknowledgement that its receivers know of
 
 
 class Message(Record, frozen=True, kw_only=True):
@@ -45,10 +48,12 @@ class Message(Record, frozen=True, kw_only=True):
 
     id: str
     at: datetime
-    subject: str  # messages with the same subject are sent in their order
+    subject: str  # messages with the same subject are sent in their order, and are one incident
     kind: Literal["failure", "success", "info"]
     title: str
-    body: str
+    body: str  # the most important lines come first
+    link: str = ""  # to the page with the details
+    acknowledges: bool = False
 
     @property
     def summary(self) -> str:
