@@ -38,6 +38,8 @@ for _name in (
     "celery.app.control",
     "celery.app.events",
     "celery.backends.rpc",
+    "celery.concurrency.solo",
+    "celery.concurrency.thread",
     "celery.events.dispatcher",
     "celery.events.receiver",
     "celery.fixups.django",
@@ -161,8 +163,8 @@ def make_app(
         worker_prefetch_multiplier=1,
         worker_hijack_root_logger=False,
         jobguard_endpoints=[store.URL],
-        **settings,
     )
+    app.conf.update(settings)
     add_tasks(app)
     if guarded:
         jobguard.install(app)
@@ -176,7 +178,9 @@ def make_app(
     return app
 
 
-def start_worker(system: System, host: Host, name: str, make: Callable[[], Celery]) -> SimProcess:
+def start_worker(
+    system: System, host: Host, name: str, make: Callable[[], Celery], pool: Any = TaskPool
+) -> SimProcess:
     def main() -> None:
         _HostName().now = host.name
         app, hostname = make(), f"{name}@{host.name}"
@@ -184,8 +188,8 @@ def start_worker(system: System, host: Host, name: str, make: Callable[[], Celer
         worker = WorkController(
             app=app,
             hostname=hostname,
-            pool_cls=TaskPool,
-            concurrency=2,
+            pool_cls=pool,
+            concurrency=1 if pool == "solo" else 2,
             use_eventloop=True,
             without_mingle=True,
             without_gossip=True,
@@ -202,6 +206,7 @@ def start_worker(system: System, host: Host, name: str, make: Callable[[], Celer
 
 
 def _stop_warmly(_signum: int, _frame: object) -> None:
+    signals.worker_shutting_down.send(sender=None, sig="SIGTERM", how="Warm", exitcode=0)
     worker_state.should_stop = 0
 
 
@@ -212,11 +217,13 @@ def _end_children(system: System, worker: SimProcess) -> None:
             each.signal(signal.SIGKILL)
 
 
-def start_beat(system: System, host: Host, name: str, make: Callable[[], Celery]) -> SimProcess:
+def start_beat(
+    system: System, host: Host, name: str, make: Callable[[], Celery], scheduler: type = Scheduler
+) -> SimProcess:
     def main() -> None:
         app = make()
         app.set_current()
-        service = celery.beat.Service(app, scheduler_cls=Scheduler)
+        service = celery.beat.Service(app, scheduler_cls=scheduler)
 
         def stop(_signum: int, _frame: object) -> None:
             service.sync()

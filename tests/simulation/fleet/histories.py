@@ -60,6 +60,7 @@ class Told:
     struck: dict[str, int] = field(default_factory=dict)  # steps at which a process died or stood still
     digest: str = ""
     log: list[str] = field(default_factory=list)
+    named: dict[str, int] = field(default_factory=dict)  # differences from plain Celery, see simulation/days
 
     @property
     def breaks_a_rule(self) -> bool:
@@ -165,6 +166,7 @@ def live_all(
     bug: bugs.Bug | None = None,
     temper: Temper = ANY,
     whole_log: bool = False,
+    live: Callable[..., list[Told]] = live,
 ) -> Iterator[Told]:
     """Run the histories of these seeds, so many at once. Yields each when it has ended."""
     running: dict[int, _Running] = {}  # by the pipe for its answers

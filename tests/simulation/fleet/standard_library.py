@@ -11,6 +11,7 @@ import _thread
 import datetime as datetimes
 import mmap
 import os
+import queue
 import random
 import signal
 import socket
@@ -357,6 +358,7 @@ def install() -> None:
     threading._time = _monotonic  # type: ignore[attr-defined]
     threading.Thread = _Thread  # type: ignore[misc]
     _thread.get_ident = _get_ident
+    queue.SimpleQueue = queue._PySimpleQueue  # type: ignore[attr-defined,misc]
     time.monotonic = time.perf_counter = _monotonic
     time.time, time.sleep, time.clock_gettime = _time, _sleep, _clock_gettime
     os.getpid, os.urandom = _getpid, _urandom

@@ -17,7 +17,7 @@ from typing import Any
 from jobguard.etcd import wire
 from jobguard.etcd.http import AnswerLost, Endpoint, HttpAnswer, NotConnected
 from jobguard.etcd.wire import int64
-from jobguard_store.api import responses
+from jobguard_store.api import health, responses
 from jobguard_store.api.error_codes import error_body, http_status
 from jobguard_store.api.responses import header
 from jobguard_store.api.routes import UNARY
@@ -57,6 +57,7 @@ class Store:
         self.machine = Machine()
         self.cluster_id = cluster_id
         self.quorum = True
+        self.is_down, self.shutdowns = False, 0
         self.transactions = 0  # without those that only read, as beats do twice a second
         self._expires: dict[int, float] = {}  # when, by lease
         self.on_changes: Callable[[Sequence[ChangeEvent]], None] = lambda events: None
@@ -66,6 +67,8 @@ class Store:
 
     def handle(self, path: str, body: bytes) -> tuple[int, bytes]:
         """Answer a request at this moment. Returns the HTTP status and the body."""
+        if path == "/version":
+            return 200, _result(health.version(self, b""))[2]  # type: ignore[arg-type]
         if path == "/metrics":  # this store has no quota
             return 200, b"etcd_server_quota_backend_bytes 0\njobguard_quota_used_bytes 0\n"
         try:
@@ -93,6 +96,19 @@ class Store:
             self._expires[lease] = self.kernel.now + ttl
         head = header(self, self.machine.revision)  # type: ignore[arg-type]
         return wire.stream_line(wire.LeaseKeepAliveResponse(header=head, ID=int64(lease), TTL=int64(ttl)))
+
+    def start_again(self) -> None:
+        """Accept requests again after `shut_down`. Each lease begins again with its full TTL."""
+        self.is_down, self.quorum = False, True
+        for lease in self._expires:
+            self._expires[lease] = self.kernel.now + self.machine.leases.ttl(lease)
+
+    def shut_down(self) -> None:
+        """Close all connections and refuse new ones, as a store of one node does while it restarts."""
+        self.is_down, self.quorum = True, False
+        self.shutdowns += 1
+        for strand in self._watching:
+            self.kernel.wake(strand)
 
     def become(self, state: Machine, cluster_id: int) -> None:
         """Go on as another cluster, as after a restore. All connections are lost."""
@@ -224,12 +240,16 @@ class Connection:
         self._next = 0
         self._reading: Strand | None = None
         self._cluster_id = self.network.store.cluster_id
+        self._shutdowns = self.network.store.shutdowns
+        if self.network.store.is_down:
+            raise NotConnected(f"{endpoint.url}: connection refused")
         if not self.network.reaches():
             time.sleep(timeout)
             raise NotConnected(f"{endpoint.url}: timed out")
 
     def still_open(self) -> bool:
-        return not self._closed and self._cluster_id == self.network.store.cluster_id
+        store = self.network.store
+        return not self._closed and (self._cluster_id, self._shutdowns) == (store.cluster_id, store.shutdowns)
 
     def exchange(self, request: bytes, deadline: float) -> HttpAnswer:
         network, chance = self.network, self.network.store.kernel.random
