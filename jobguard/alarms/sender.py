@@ -4,7 +4,7 @@ Each channel has its own election, in which every process with that setting take
 by, or the web UI, can report that no beat leads. While the store is down, there is no election. The process
 that was elected last then reports the outage from its memory.
 
-Invariant: no turn of the scheduler and no request waits for this. It has its own threads.
+Invariant: no tick of the scheduler and no request waits for this. It has its own threads.
 """
 
 import logging
@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from threading import Event, Thread
 from typing import Any, Protocol
 
 from jobguard.alarms.note_emptied import EmptiedWatch
@@ -21,6 +20,7 @@ from jobguard.alarms.outbox import Outbox
 from jobguard.alarms.webhook import Webhook
 from jobguard.client import Client
 from jobguard.errors import JobguardError, NotHolder
+from jobguard.host.background import BackgroundWork
 from jobguard.lock_queue import Contender
 from jobguard.observe.facts.locks import contender
 from jobguard.observe.views.overview import FirstPage, Overview
@@ -57,7 +57,9 @@ class Channel(Protocol):
 class Sender:
     """A candidate for sending one channel's alarms. `role` is BEAT or WEB."""
 
-    def __init__(self, client: Client, channel: Channel, role: str, ttl: float) -> None:
+    def __init__(
+        self, client: Client, channel: Channel, role: str, ttl: float, may_send: Callable[[], bool]
+    ) -> None:
         self.channel = channel
         self._client, self._role = client, role
         self._election = client.election(channel.election, ttl)
@@ -68,41 +70,31 @@ class Sender:
         self._emptied = EmptiedWatch(client)
         self._failing_since: float | None = None
         self._has_reported_outage = False
-        self._closed = Event()
-        self._thread: Thread | None = None
+        self._closed = False
+        self._thread = BackgroundWork("sender")
+        self._thread.every(LOOK_S, lambda: self.round() if may_send() else self._resign())
+        self._outboxes = [
+            BackgroundWork(f"outbox-{outbox.name}").every(LOOK_S, partial(outbox.round, self.fence))
+            for outbox in channel.outboxes
+        ]
 
-    def start(self, may_send: Callable[[], bool] = lambda: True) -> None:
-        self._thread = self._spawn("sender", lambda: self.round() if may_send() else self._resign())
-        for outbox in self.channel.outboxes:
-            self._spawn(f"outbox-{outbox.name}", partial(outbox.round, self.fence))
+    def start(self) -> None:
+        for thread in (self._thread, *self._outboxes):
+            thread.start()
 
     def close(self, patience_s: float = _RESIGN_S) -> None:
         """Let another process take over at once. A signal handler may call this, even twice."""
-        if self._closed.is_set():
+        if self._closed:
             return
-        self._closed.set()
+        self._closed = True
+        for thread in (self._thread, *self._outboxes):
+            thread.close()
         self._resign(patience_s)
-        if self._thread is not None:
-            self._thread.join(patience_s)  # if it waits in the election's queue, it must leave that itself
+        self._thread.stop(patience_s)  # if it waits in the election's queue, it must leave that itself
 
     def fence(self) -> Fence | None:
         """Return the proof that this process is the one to send, or None if it is not."""
         return self._fence if self._election.is_leader() else None
-
-    def _spawn(self, name: str, one_round: Callable[[], None]) -> Thread:
-        thread = Thread(target=self._repeat, args=(one_round,), name=f"jobguard-{name}", daemon=True)
-        thread.start()
-        return thread
-
-    def _repeat(self, one_round: Callable[[], None]) -> None:
-        while not self._closed.wait(LOOK_S):
-            try:
-                one_round()
-            except JobguardError as error:
-                logger.debug("jobguard: alarms cannot be sent right now: %r", error)
-            except Exception:
-                # Without this thread, no alarm would come.
-                logger.exception("jobguard: a round of sending alarms failed; the next one starts over")
 
     def round(self, timeout: float | None = None) -> None:
         """Wait for up to `timeout` seconds to be elected, and then write the news to the outboxes."""
@@ -131,7 +123,7 @@ class Sender:
         gives_way = self._role == WEB and any(
             each.value.split()[:1] == [BEAT] for each in self._candidates(self.channel.election)
         )
-        if gives_way or self._closed.is_set():
+        if gives_way or self._closed:
             self._resign()
             return False
         return True
@@ -168,11 +160,13 @@ class Sender:
             self._election.resign(patience_s)
 
 
-def senders(settings: Settings, role: str, client: Client | None = None) -> list[Sender]:
+def senders(
+    settings: Settings, role: str, client: Client | None = None, may_send: Callable[[], bool] = lambda: True
+) -> list[Sender]:
     """Return a sender for each channel that is set up, not started yet. Raises ConfigurationError."""
     found = []
     for channel, is_set in ((Webhook, settings.webhook), (Notify, settings.notify)):
         if is_set:
             own = client or Client.from_settings(settings)
-            found.append(Sender(own, channel(settings, own), role, settings.session_ttl))
+            found.append(Sender(own, channel(settings, own), role, settings.session_ttl, may_send))
     return found

@@ -4,7 +4,6 @@ import itertools
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import redis
@@ -43,16 +42,17 @@ def campaigns_end_in_their_test(monkeypatch: pytest.MonkeyPatch) -> Iterator[Non
     """A beat ends with its process. In ours its thread, and the lease that it keeps for the next campaign, go
     on for up to a TTL, also when the store is gone: what they log would be another test's."""
     begun: list[Campaign] = []
-    begin = Campaign.__init__
+    begin = Campaign.start
 
-    def noted(self: Campaign, *facts: Any) -> None:
-        begin(self, *facts)
+    def noted(self: Campaign) -> None:
+        begin(self)
         begun.append(self)
 
-    monkeypatch.setattr(Campaign, "__init__", noted)
+    monkeypatch.setattr(Campaign, "start", noted)
     yield
     for each in begun:
         each.close()
+        assert each._thread
         each._thread.join(PATIENCE_S)
         each._client.close()
 

@@ -11,8 +11,9 @@ import msgspec
 from jobguard.celery.beat.check_namespace import NAMELESS, Project
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.beat.install_definitions import Definitions
-from jobguard.celery.beat.plan_and_publish import Leader, Sent
+from jobguard.celery.beat.leader import Leader, OwnMessage, Sent
 from jobguard.celery.beat.recover_runs import Upkeep
+from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.worker.shared import Shared
 from jobguard.client import Client
@@ -171,6 +172,12 @@ def finish(stage: Stage, claimed: Claimed, *, too_late: bool = False) -> None:
         stage.keys, record.occurrence, token=claimed.token, done=done, attempt=stage.attempt(record)
     )
     assert stage.client.txn(step.compare, step.success, step.failure).succeeded is not too_late
+
+
+def publish(scheduler: Scheduler, record: Open) -> Sent | OwnMessage:
+    """Have a scheduler that need not lead publish a run of one of its jobs."""
+    source = scheduler._loop.source
+    return scheduler._loop.publisher.publish(source.send, record, source.jobs()[record.job])
 
 
 def operators(stage: Stage) -> Client:

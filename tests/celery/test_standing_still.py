@@ -21,6 +21,7 @@ from jobguard.etcd.wire import TxnRequest, encode
 from jobguard.host.boot_clock import boottime
 from jobguard.settings import Settings
 from tests.celery.stage import Stage
+from tests.harness.beats import campaigning
 from tests.harness.workers import until
 
 
@@ -104,7 +105,7 @@ def test_a_beat_that_is_closed_while_it_asks_for_the_time_does_not_stand_for_ele
     monkeypatch.setattr(Campaign, "_clock_agrees", asking)
     monkeypatch.setattr(Campaign, "resign", resigning)
     namespace = stage.keys.namespace
-    campaign = Campaign(Settings(endpoints=stage.client.urls, namespace=namespace, session_ttl=60))
+    campaign = campaigning(Settings(endpoints=stage.client.urls, namespace=namespace, session_ttl=60))
     assert asks.wait(20)
     campaign.close()
     campaign._thread.join(20)

@@ -8,6 +8,7 @@ from typing import Any
 
 import redis
 
+from jobguard.celery.beat.campaign import Campaign
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, Header, read_header
@@ -87,6 +88,13 @@ class Beats:
     def opened(self) -> dict[Occurrence, Open]:
         found = self.bench.client.prefix(self.bench.keys.prefix("open")).kvs
         return {self.bench.keys.occurrence(kv.key): decode(kv.value, Open) for kv in found}
+
+
+def campaigning(*arguments: Any) -> Campaign:
+    """Return a started campaign, which leads without planning anything."""
+    campaign = Campaign(*arguments)
+    campaign.start()
+    return campaign
 
 
 def _message(headers: dict[str, Any]) -> Message:

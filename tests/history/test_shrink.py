@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from jobguard.celery.beat.keep_budget import BudgetKeeper
+from jobguard.celery.beat.trim_history import BudgetKeeper
 from jobguard.client import Client, put_op
 from jobguard.history.budget import weighed
 from jobguard.history.one_offs import REMEMBERED, remove_finished
@@ -21,7 +21,7 @@ from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import Cursor
 from jobguard.settings import Settings
-from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind, eventually
+from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind
 
 THEN = datetime(2020, 1, 1, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
@@ -185,11 +185,8 @@ def test_the_leading_beat_removes_finished_one_offs(client: Client) -> None:
     planned(client, "order", once_at=5)
     ended(client, "order", range(5, 6))
     keeper = BudgetKeeper(Settings(endpoints=client.urls, namespace=client.namespace), leads=lambda: True)
-    keeper.start()
-    try:
-        eventually(lambda: not names(client, "schedules"))
-    finally:
-        keeper.close()
+    keeper.round()
+    assert not names(client, "schedules")
 
 
 def test_finished_one_offs_go_before_failures_do(client: Client) -> None:

@@ -21,6 +21,7 @@ from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Identity
 from jobguard.settings import Settings
 from tests.harness import accounts, debian, releases
+from tests.harness.beats import campaigning
 from tests.harness.certificates import Authority, Tls
 from tests.harness.commands import JOBGUARD
 from tests.harness.stores import CALM, Cluster, Kind, Node, eventually, make, running
@@ -97,7 +98,7 @@ def three(unstarted: Cluster) -> Cluster:
 @pytest.fixture
 def beat(unstarted: Cluster) -> Iterator[Campaign]:
     """The part of a beat that decides whether it leads."""
-    campaign = Campaign(Settings(endpoints=tuple(unstarted.endpoints)))
+    campaign = campaigning(Settings(endpoints=tuple(unstarted.endpoints)))
     yield campaign
     campaign.close()
 
@@ -199,7 +200,7 @@ def test_a_store_that_comes_back_empty_is_reported_but_not_one_that_is_brought_b
 ) -> None:
     with running("jobguard", tmp_path) as store:
         (node,) = store.nodes
-        beat = Campaign(Settings(endpoints=tuple(store.endpoints), timeout=30))
+        beat = campaigning(Settings(endpoints=tuple(store.endpoints), timeout=30))
         fences: list[object] = []
 
         def status_when_the_beat_leads_again() -> Result:
@@ -250,7 +251,7 @@ def test_a_full_store_is_named_in_one_sentence_with_its_fix(
         for job in ("a", "b", "c"):
             with isolated(job):
                 client.put(job, "1")
-        second = Campaign(Settings(endpoints=tuple(store.endpoints), timeout=30))
+        second = campaigning(Settings(endpoints=tuple(store.endpoints), timeout=30))
         try:
             eventually(lambda: "the store is full" in second.trouble, 60, "the second beat says why it waits")
         finally:

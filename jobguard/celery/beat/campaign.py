@@ -28,7 +28,7 @@ from jobguard.settings import Settings
 logger = get_logger("jobguard.beat")
 
 IDLE_LIMIT_S = STALLED_S
-"""A leader resigns if it has finished no turn for so long, because its turns fail or one of them hangs."""
+"""A leader resigns if it has finished no tick for so long, because its ticks fail or one of them hangs."""
 
 _LOOK_S = 0.5
 _AGAIN_S = 0.5
@@ -42,7 +42,7 @@ _RESIGN_AGAIN_S = 0.02
 
 
 class Campaign:
-    """Keeps this beat a candidate for leadership, in a thread that starts with the object."""
+    """Keeps this beat a candidate for leadership, in a thread of its own."""
 
     def __init__(
         self,
@@ -64,13 +64,16 @@ class Campaign:
         self._emptied = EmptiedWatch(self._client)
         self._closed = Event()
         self._won = Event()
-        self._thread = Thread(target=self._run, name="jobguard-campaign", daemon=True)
+        self._thread: Thread | None = None
         self.trouble = ""  # why this beat does not stand for election
         self.met_another_cluster = False  # some endpoints lead to it, others still to the first one
         self.stands_back = False
-        self._turn_finished_at = 0.0
+        self._tick_finished_at = 0.0
         self._told_offset = 0.0
         self.campaigning_since = 0.0
+
+    def start(self) -> None:
+        self._thread = Thread(target=self._run, name="jobguard-campaign", daemon=True)
         self._thread.start()
 
     def fence(self) -> Fence | None:
@@ -101,15 +104,15 @@ class Campaign:
     def clock(self) -> datetime:
         """Return the time, by which jobs become due. Raises LeadershipEnded if this host's clock is wrong.
 
-        Somebody may set it while a turn waits for the store.
+        Somebody may set it while a tick waits for the store.
         """
         if self._clock_is_off():
             raise LeadershipEnded
         return datetime.now(UTC)
 
-    def turn_finished(self) -> None:
+    def tick_finished(self) -> None:
         """Note that the scheduler has finished a tick. A leader resigns if its ticks hang or keep failing."""
-        self._turn_finished_at = time.monotonic()
+        self._tick_finished_at = time.monotonic()
 
     def resign(self, fence: Fence | None = None) -> None:
         """Give up leadership, but stay a candidate until `close`.
@@ -126,7 +129,7 @@ class Campaign:
 
     def close(self) -> None:
         # A signal handler calls this, so it takes no lock, and soon returns.
-        if self._closed.is_set():
+        if self._closed.is_set() or self._thread is None:
             return
         self._closed.set()
         until = time.monotonic() + _RESIGN_S
@@ -174,7 +177,7 @@ class Campaign:
 
     def _hold_leadership(self) -> None:
         self._report("")
-        self.turn_finished()
+        self.tick_finished()
         with suppress(NotHolder):  # resigned meanwhile
             self._election.session.recover_after_elections()
         next_check = time.monotonic() + _EARLY_OWNER_CHECK_S
@@ -208,7 +211,7 @@ class Campaign:
             return False  # the lease limits how long we lead without the store
 
     def _is_idle(self) -> bool:
-        if time.monotonic() - self._turn_finished_at < IDLE_LIMIT_S:
+        if time.monotonic() - self._tick_finished_at < IDLE_LIMIT_S:
             return False
         logger.error(
             "jobguard: this beat has not finished a tick for %d s: it resigns, so another can lead",

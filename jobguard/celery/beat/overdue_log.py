@@ -9,12 +9,10 @@ Invariant: this thread never delays the scheduler, so it has a client of its own
 import os
 import socket
 from collections.abc import Callable
-from threading import Event, Thread
 
 from celery.utils.log import get_logger
 
 from jobguard.client import Client
-from jobguard.errors import JobguardError
 from jobguard.observe.facts.other_beats import other_beats
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.settings import Settings
@@ -25,46 +23,30 @@ LOOK_S = 10.0
 _NAMED_MAX = 10
 
 
-class Standby:
-    """Runs the thread that logs overdue jobs and beats without jobguard."""
+class OverdueLog:
+    """`steps_down` leaves the election and returns True if another project owns the namespace."""
 
     def __init__(
         self,
         settings: Settings,
-        leads: Callable[[], bool],
-        stand_back: Callable[[Client], bool] = lambda _: False,
+        leads: Callable[[], object],
+        steps_down: Callable[[Client], bool] = lambda _: False,
     ) -> None:
-        """`stand_back` leaves the election and returns True if another project owns the namespace."""
-        self._stand_back = stand_back
+        self._leads, self._steps_down = leads, steps_down
         self._client = Client.from_settings(settings)
         self._lateness = Lateness(self._client)
-        self._leads = leads
         self._reported: set[tuple[str, str]] = set()
         self._leader = ""
         self._here = f"{socket.gethostname()} pid {os.getpid()}"
         self._others: set[str] = set()
-        self._closed = Event()
 
-    def start(self) -> None:
-        Thread(target=self._run, name="jobguard-standby", daemon=True).start()
-
-    def close(self) -> None:
-        self._closed.set()
-
-    def _run(self) -> None:
-        while not self._closed.wait(LOOK_S):
-            try:
-                if self._leads():
-                    self._reported.clear()
-                    self._leader = ""
-                    self.look_for_other_beats()
-                elif not self._stand_back(self._client):
-                    self.look_for_late_jobs()
-            except JobguardError as error:
-                logger.debug("jobguard: overdue runs cannot be read from the store: %s", error)
-            except Exception:
-                # Without this thread, no log would say that the leader hangs.
-                logger.exception("jobguard: the check for overdue runs failed; trying again")
+    def look(self) -> None:
+        if self._leads():
+            self._reported.clear()
+            self._leader = ""
+            self.look_for_other_beats()
+        elif not self._steps_down(self._client):
+            self.look_for_late_jobs()
 
     def look_for_other_beats(self) -> None:
         """Log each new beat that runs without jobguard, and log when the last of them has stopped."""

@@ -19,8 +19,8 @@ import msgspec
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.entries import Job, occurrence_text
+from jobguard.celery.beat.leader import Leader
 from jobguard.celery.beat.leader_transactions import AFTER_FAILURE, isolated
-from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.celery.beat.workers_with_message import Fleet
 from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import KeyValue

@@ -13,8 +13,8 @@ from datetime import datetime
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.entries import Job, occurrence_text
+from jobguard.celery.beat.leader import Leader, OwnMessage, Sent
 from jobguard.celery.beat.leader_transactions import AFTER_FAILURE, LeadershipEnded
-from jobguard.celery.beat.plan_and_publish import Leader, OwnMessage, Sent
 from jobguard.runs.records.run import Open
 
 logger = get_logger("jobguard.beat")

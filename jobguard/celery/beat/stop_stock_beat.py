@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import celery.beat
@@ -27,8 +27,9 @@ from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.worker.other_beats import BEAT_HEADER
 from jobguard.client import Client
 from jobguard.doctor import named
-from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import RangeRequest
+from jobguard.host.background import BackgroundWork
 from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.locks import election_leaders
 from jobguard.runs.keys import Keys
@@ -108,7 +109,7 @@ class StockBeat:
 
     def start(self) -> None:
         self._scheduler.tick = self.tick
-        threading.Thread(target=self._look_on, name="jobguard-stock-beat", daemon=True).start()
+        BackgroundWork("stock-beat").every(LOOK_S, self._look, first_s=0.0).start()
         self._looked.wait(_FIRST_LOOK_S)
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
@@ -154,22 +155,19 @@ class StockBeat:
 
     # --- the thread ---
 
-    def _look_on(self) -> None:
-        with Client.from_settings(self._settings, timeout=_FIRST_LOOK_S) as client:
-            while True:
-                leading = None
-                try:
-                    leading = leading_schedule(client)
-                    if leading is not None and not self._reaches_our_workers(client, leading):
-                        leading = None
-                except JobguardError as error:
-                    logger.debug("jobguard: cannot find out whether a jobguard beat leads: %s", error)
-                except Exception:
-                    # Without this thread, each job would be sent twice from the day a beat of ours leads.
-                    logger.exception("jobguard: the check for a jobguard beat failed; trying again")
-                self._leading = leading
-                self._looked.set()
-                time.sleep(LOOK_S)
+    @cached_property
+    def _client(self) -> Client:
+        return Client.from_settings(self._settings, timeout=_FIRST_LOOK_S)
+
+    def _look(self) -> None:
+        found = None
+        try:
+            leading = leading_schedule(self._client)
+            if leading is not None and self._reaches_our_workers(self._client, leading):
+                found = leading
+        finally:
+            self._leading = found
+            self._looked.set()
 
     def _reaches_our_workers(self, client: Client, leading: LeadingSchedule) -> bool:
         """Return whether the messages of the leading jobguard beat reach the workers of this beat.

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from jobguard.celery.beat.changes import Changes
+from jobguard.celery.beat.leader import Leader
 from jobguard.celery.beat.leader_transactions import Stale
-from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.etcd.wire import KeyValue
 from jobguard.history.summarise import last_counted, parts, read_uncounted, summed
 from jobguard.runs import history_transactions

@@ -1,14 +1,18 @@
-"""Delete old verdicts, audit entries and other records while this beat leads."""
+"""Delete old verdicts, audit entries and other records: by number and age, and by the budget of bytes."""
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 
 import msgspec
 
-from jobguard.celery.beat.plan_and_publish import Leader
+from jobguard.celery.beat.leader import Leader
+from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue
+from jobguard.history.budget import Budget
+from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs, remove_finished
 from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.runs import checkpoints, history_transactions
 from jobguard.runs.call_limits import Completed
@@ -16,7 +20,9 @@ from jobguard.runs.history_budget import needed
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import see
+from jobguard.settings import Settings
 
+_ONE_OFFS_EVERY_S = 3600.0
 _STEP = 50
 _ROUND_S = 10.0
 _ALL_S = 600.0
@@ -33,6 +39,29 @@ class HistoryLimits:
     count: int = 1000
     age: timedelta = timedelta(days=400)
     audits: int = 10_000
+
+    @classmethod
+    def of(cls, settings: Settings) -> "HistoryLimits":
+        return cls(settings.history_count, timedelta(days=settings.history_days), settings.audit_count)
+
+
+class BudgetKeeper:
+    """Keeps the budget in every beat, and removes finished one-offs. Both may read thousands of keys."""
+
+    def __init__(self, settings: Settings, leads: Callable[[], object]) -> None:
+        self._age, self._leads = timedelta(days=settings.history_days), leads
+        self._client, self._budget = Client.from_settings(settings), Budget()
+        self._one_offs_at = 0.0
+
+    def round(self) -> float:
+        """Delete what is due, and return the seconds until the next round."""
+        self._budget.keep(self._client)
+        if self._leads() and time.monotonic() >= self._one_offs_at:
+            now = self._client.store_time()
+            remove_finished(self._client, now, REMEMBERED, self._age)
+            forget_ended_jobs(self._client, now)
+            self._one_offs_at = time.monotonic() + _ONE_OFFS_EVERY_S
+        return self._budget.pause_s
 
 
 @dataclass

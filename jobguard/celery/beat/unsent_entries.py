@@ -8,18 +8,18 @@ Invariant: a thread looks for such rows and keys, so a database that is down nev
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from importlib import import_module
-from threading import Event, Thread
 
 import msgspec
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.plan_and_publish import Leader
+from jobguard.celery.beat.allowed_tasks import AllowedTasks
+from jobguard.celery.beat.job_source import JobSource
+from jobguard.celery.beat.leader import Leader
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.schedule import CLEAN_UP, DJANGO_CELERY_BEAT, Unsent
+from jobguard.runs.records.schedule import CLEAN_UP, CODE, DJANGO_CELERY_BEAT, Unsent
 from jobguard.runs.transaction_parts import put_as_leader
-from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
 
@@ -36,13 +36,21 @@ _WHY = {
 class UnsentReport:
     """Keeps the record `Unsent` true during one term of leadership. The scheduler often calls `round`."""
 
-    def __init__(self, leader: Leader, ask: Callable[[], tuple[Mapping[str, str], str]]) -> None:
-        self._leader, self._ask = leader, ask
+    def __init__(self, leader: Leader, source: JobSource, allowed: AllowedTasks, left: "Leftovers") -> None:
+        self._leader, self._source, self._allowed, self._left = leader, source, allowed, left
         self._written = Unsent()
 
+    def _refused(self) -> Iterator[tuple[str, str]]:
+        jobs, source = self._leader.jobs, self._source
+        for name, why in self._allowed.refused(jobs, source.jobs()).items():
+            # A project's own scheduler sends its own entry instead of the stored message.
+            if source.name == CODE or name not in jobs or jobs[name].source != source.name:
+                yield name, why
+
     def round(self) -> None:
-        leader, (reasons, unreadable) = self._leader, self._ask()
-        unsent = Unsent.of({**reasons, **dict.fromkeys(leader.definitions.shadowed, _SHADOWED)})
+        leader, (reasons, unreadable) = self._leader, self._source.unsent()
+        shadowed = dict.fromkeys(leader.definitions.shadowed, _SHADOWED)
+        unsent = Unsent.of({**self._left.found, **reasons, **dict(self._refused()), **shadowed})
         unsent = msgspec.structs.replace(unsent, unreadable=unreadable)
         if unsent == self._written:
             return
@@ -57,35 +65,27 @@ class UnsentReport:
 class Leftovers:
     """Looks for rows and keys of schedulers that this beat has replaced, while it leads."""
 
-    def __init__(self, app: Celery, settings: Settings, leads: Callable[[], bool]) -> None:
-        self._app, self._settings, self._leads = app, settings, leads
-        self._found: dict[str, str] = {}
-        self._thread: Thread | None = None
-        self._closed = Event()
+    def __init__(self, app: Celery, leader: Callable[[], Leader | None]) -> None:
+        self._app, self._leader = app, leader
+        self.found: Mapping[str, str] = {}  # why each is not sent, by name, as of the last look
+        self._has_failed = False
 
-    def found(self) -> Mapping[str, str]:
-        """Return why each is not sent, by name, as of the last look. The first call starts the search."""
-        if self._thread is None and any(_readers(self._app)):
-            self._thread = Thread(target=self._run, name="jobguard-leftovers", daemon=True)
-            self._thread.start()
-        return self._found
+    def are_possible(self) -> bool:
+        return any(_readers(self._app))
 
-    def close(self) -> None:
-        self._closed.set()
-
-    def _run(self) -> None:
-        failed = False
-        with Client.from_settings(self._settings) as client:
-            while not self._closed.is_set():
-                try:
-                    self._found = leftovers(self._app, client) if self._leads() else {}
-                except Exception as error:  # noqa: BLE001 - each database has errors of its own
-                    if not failed:
-                        logger.warning("jobguard: cannot look for entries that no beat sends: %s", error)
-                    failed = True
-                if database := sys.modules.get("django.db"):
-                    database.connections.close_all()  # of this thread
-                self._closed.wait(_LOOK_S)
+    def look(self) -> float | None:
+        if (leader := self._leader()) is None:
+            self.found = {}
+            return None
+        try:
+            self.found = leftovers(self._app, leader.client)
+        except Exception as error:  # noqa: BLE001 - each database has errors of its own
+            if not self._has_failed:
+                logger.warning("jobguard: cannot look for entries that no beat sends: %s", error)
+            self._has_failed = True
+        if database := sys.modules.get("django.db"):
+            database.connections.close_all()  # of this thread
+        return _LOOK_S
 
 
 def leftovers(app: Celery, client: Client) -> dict[str, str]:

@@ -19,8 +19,8 @@ from celery.utils.imports import load_extension_class_names, symbol_by_name
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.any_scheduler import Source, name_of
 from jobguard.celery.kept_scheduler.django_rows import DjangoRows, has_django_rows, with_all_rows
+from jobguard.celery.kept_scheduler.kept_jobs import KeptJobs
 from jobguard.celery.kept_scheduler.main_thread import MainThread
-from jobguard.celery.kept_scheduler.planner import Planner
 from jobguard.celery.startup_errors import in_one_sentence
 from jobguard.errors import ConfigurationError
 from jobguard.settings import is_enabled
@@ -79,7 +79,7 @@ class Service(celery.beat.Service):  # type: ignore[misc]
         self.scheduler_cls = with_all_rows(kind)
         scheduler = super().get_scheduler(**how)
         main = MainThread((DjangoRows if has_django_rows(kind) else Source)(scheduler))
-        main.take_charge(Planner(self.app, main))
+        main.take_charge(Scheduler(self.app, job_source=KeptJobs(main)))
         return scheduler
 
 

@@ -13,7 +13,7 @@ from collections.abc import Container, Iterator
 from datetime import UTC, datetime
 
 from jobguard.celery.beat.entries import Job
-from jobguard.celery.beat.plan_and_publish import Leader
+from jobguard.celery.beat.leader import Leader
 from jobguard.celery.kept_scheduler.main_thread import MainThread
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest
@@ -44,14 +44,12 @@ class RunCounter:
         else:  # no successor could make up for it, so it does not wait
             self._main.note_run(record.job, record.nominal)
 
-    def find_earlier_runs(self, leader: Leader) -> None:
-        """Look for the runs that earlier leaders have sent, and their rows do not have."""
-        if self._main.source.reads_table:
-            self._sent.extend([each for job in leader.jobs.values() for each in _uncounted(leader, job)])
-        self._knows_earlier_runs = True
-
     def round(self, leader: Leader, open_runs: Container[Occurrence]) -> None:
         """Hand in the runs that have ended. `open_runs` was read after the last message was sent."""
+        if not self._knows_earlier_runs and leader.definitions.is_code_current:
+            if self._main.source.reads_table:  # earlier leaders may have sent runs that their rows lack
+                self._sent.extend([each for job in leader.jobs.values() for each in _uncounted(leader, job)])
+            self._knows_earlier_runs = True
         now, waiting = time.monotonic(), set()
         while self._sent:
             self._held.setdefault(self._sent.popleft(), now + _HOLD_S)

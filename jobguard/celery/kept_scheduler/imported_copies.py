@@ -6,8 +6,8 @@ and the job keeps its history and its next planned time.
 
 import msgspec
 
+from jobguard.celery.beat.leader import Leader
 from jobguard.celery.beat.leader_transactions import Stale, send_all
-from jobguard.celery.beat.plan_and_publish import Leader
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.observe.consistent_reads import read, under

@@ -15,7 +15,7 @@ from celery.result import denied_join_result
 from celery.signals import after_task_publish, before_task_publish
 
 from jobguard.celery.beat.broadcast import unguarded_if_broadcast
-from jobguard.celery.beat.plan_and_publish import OwnMessage
+from jobguard.celery.beat.leader import OwnMessage
 from jobguard.celery.kept_scheduler.any_scheduler import Source, copy_of
 from jobguard.celery.worker.other_beats import BEAT_HEADER
 from jobguard.runs.records.header import HEADER

@@ -22,9 +22,9 @@ from celery.utils.log import get_logger
 from jobguard.celery import compat
 from jobguard.celery.protocols import Request
 from jobguard.celery.task.delivered_message import Delivery
-from jobguard.celery.worker.repeat_store_calls import AGAIN_S
 from jobguard.celery.worker.shared import Shared
 from jobguard.etcd.txn import get_op
+from jobguard.host.background import AGAIN_S
 from jobguard.runs import claims
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import Identity

@@ -12,10 +12,10 @@ from celery.utils.log import get_logger
 from jobguard.celery.task.shared_files import Activity, ActivityReport, WorkerLease
 from jobguard.celery.task.stopping import kill_group
 from jobguard.celery.worker.reaper import is_running
-from jobguard.celery.worker.repeat_store_calls import AGAIN_S, LOOK_S
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import START_OR_ASK, JobguardError, Unavailable
+from jobguard.host.background import AGAIN_S, LOOK_S
 from jobguard.host.boot_clock import boottime
 from jobguard.host.threads import native_thread, write_log
 from jobguard.session import Session, State

@@ -20,10 +20,10 @@ from jobguard.celery.worker.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, Outbox
 from jobguard.celery.worker.reaper import Reaper
-from jobguard.celery.worker.repeat_store_calls import LOOK_S
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
+from jobguard.host.background import LOOK_S
 from jobguard.runs.records.worker import Worker
 from jobguard.stack_requests import StackRequests
 

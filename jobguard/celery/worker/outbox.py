@@ -10,11 +10,11 @@ import itertools
 from celery.utils.log import get_logger
 
 from jobguard.celery.task.shared_files import REJECTED_MAX
-from jobguard.celery.worker.repeat_store_calls import LOOK_S
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError, ServerError
 from jobguard.etcd import wire
 from jobguard.etcd.txn import put_op
+from jobguard.host.background import LOOK_S
 
 logger = get_logger(__name__)
 

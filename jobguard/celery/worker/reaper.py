@@ -30,10 +30,10 @@ from jobguard.celery.task.stopping import kill_group
 from jobguard.celery.worker import claim_audit
 from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
 from jobguard.celery.worker.outbox import Outbox
-from jobguard.celery.worker.repeat_store_calls import AGAIN_S
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import delete_op
+from jobguard.host.background import AGAIN_S
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.call_limits import KEY_OF_RUN

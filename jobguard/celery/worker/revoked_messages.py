@@ -6,8 +6,8 @@ from celery.worker.state import revoked
 
 from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task.delivered_message import Delivery
-from jobguard.celery.worker.repeat_store_calls import AGAIN_S
 from jobguard.celery.worker.shared import Shared
+from jobguard.host.background import AGAIN_S
 from jobguard.runs import claims
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.state import RunState, Standing

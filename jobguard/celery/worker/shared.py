@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory, WorkerLease
-from jobguard.celery.worker.repeat_store_calls import BackgroundWork
 from jobguard.client import Client
+from jobguard.host.background import BackgroundWork
 from jobguard.runs.keys import Keys
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.session import Session

@@ -11,10 +11,10 @@ import msgspec
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
-from jobguard.celery.worker.repeat_store_calls import AGAIN_S, LOOK_S
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import delete_op, put_op
+from jobguard.host.background import AGAIN_S, LOOK_S
 from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Identity

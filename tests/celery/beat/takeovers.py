@@ -16,10 +16,9 @@ from threading import Event, Thread
 
 import click
 
-from jobguard.celery.beat.campaign import Campaign
 from jobguard.settings import Settings
 from tests.harness import redis_broker
-from tests.harness.beats import BeatProcess, Beats, beats
+from tests.harness.beats import BeatProcess, Beats, beats, campaigning
 from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind, eventually, leader_of, running
 from tests.harness.workers import Bench
 
@@ -83,14 +82,14 @@ def leaderships(cluster: Cluster, count: int) -> Iterator[list[int]]:
     settings = (
         Settings(endpoints=tuple(cluster.endpoints), namespace=f"lead {number}") for number in range(count)
     )
-    campaigns = [Campaign(each) for each in settings]
+    campaigns = [campaigning(each) for each in settings]
     won, ended = [0] * count, Event()
 
     def turns() -> None:
         before = [None] * count
         while not ended.wait(0.05):
             for number, campaign in enumerate(campaigns):
-                campaign.turn_finished()
+                campaign.tick_finished()
                 fence = campaign.fence()
                 won[number] += fence is not None and fence != before[number]
                 before[number] = fence or before[number]  # type: ignore[call-overload]

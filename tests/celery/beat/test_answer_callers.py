@@ -9,7 +9,7 @@ from celery.result import AsyncResult
 
 from jobguard import observe
 from jobguard.celery.beat.answer_callers import Callers
-from jobguard.celery.beat.plan_and_publish import Leader
+from jobguard.celery.beat.leader import Leader
 from jobguard.operate.audited import Actor
 from jobguard.operate.release_holders import release
 from jobguard.runs.keys import Occurrence, task_id
@@ -32,12 +32,9 @@ def call(app: Celery, stage: Stage, n: int = 1) -> AsyncResult:
 
 
 def answer(app: Celery, leader: Leader) -> None:
-    callers = Callers(app, leader)
+    callers = Callers(app, lambda: leader)
     for _ in range(2):
-        callers._next = 0.0
         callers.round()
-    if callers._thread is not None:
-        callers._thread.join(30)
 
 
 def lose(stage: Stage, leader: Leader) -> None:

@@ -36,7 +36,7 @@ def port() -> int:
 
 @pytest.fixture
 def scheduler(bench: Bench, port: int, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scheduler]:
-    monkeypatch.setattr("jobguard.celery.beat.plan_and_publish._WITHOUT_BROKER", TRY_AGAIN)
+    monkeypatch.setattr("jobguard.celery.beat.leader._WITHOUT_BROKER", TRY_AGAIN)
     with Celery("beats", broker=f"redis://127.0.0.1:{port}/0", set_as_current=False) as app:
         app.conf.jobguard_endpoints = [bench.store.url]
         app.conf.jobguard_namespace = bench.namespace
@@ -46,8 +46,7 @@ def scheduler(bench: Bench, port: int, monkeypatch: pytest.MonkeyPatch) -> Itera
             yield found
         finally:
             found.close()
-            if found._term is not None:
-                found._term.end()
+            found._loop.end_term()
 
 
 @pytest.mark.covers("B4")

@@ -16,6 +16,7 @@ from jobguard.celery.beat.leader_transactions import LeadershipEnded
 from jobguard.client import Client
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
+from tests.harness.beats import campaigning
 from tests.harness.ports import refusing_port
 from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.workers import PATIENCE_S, Bench, until
@@ -28,7 +29,7 @@ def candidate(bench: Bench) -> Iterator[Campaign]:
     settings = Settings(
         endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=TTL_S, beat_ttl=TTL_S
     )
-    campaign = Campaign(settings)
+    campaign = campaigning(settings)
     try:
         yield campaign
     finally:
@@ -91,7 +92,7 @@ def test_a_beat_that_is_closed_before_its_election_does_not_campaign(bench: Benc
     with candidate(bench) as first:
         wait_for_lead(first)
         settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=TTL_S)
-        second = Campaign(settings, objection)
+        second = campaigning(settings, objection)
         assert asked.wait(PATIENCE_S)
         second.close()
         told.set()
@@ -106,7 +107,7 @@ def test_a_leader_that_is_unsure_of_its_namespace_soon_checks_again(
     monkeypatch.setattr("jobguard.celery.beat.campaign._OWNER_CHECK_S", 3600.0)
     answers = iter([""] * 3)  # before the election, and twice as the leader
     settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=TTL_S)
-    campaign = Campaign(settings, lambda _: next(answers, "another store"), lambda: True)
+    campaign = campaigning(settings, lambda _: next(answers, "another store"), lambda: True)
     try:
         until(lambda: campaign.stands_back, "it has found the other store")
         assert campaign.fence() is None
@@ -214,7 +215,7 @@ def test_a_leader_that_finishes_no_turn_resigns_for_the_next_beat(
             assert stuck.fence() is None
             assert "has not finished a tick for" in caplog.text
             for _ in range(3):  # while it works it leads
-                other.turn_finished()
+                other.tick_finished()
                 clock.move(IDLE_LIMIT_S / 2)
                 clock.wait_for_looks(2)
                 assert other.fence() == fence
@@ -263,7 +264,7 @@ def test_a_bug_in_the_campaign_does_not_end_it(
 @pytest.mark.covers("B3")
 def test_without_a_store_it_says_so_once_and_goes_on_trying(caplog: pytest.LogCaptureFixture) -> None:
     urls = tuple(f"http://127.0.0.1:{refusing_port()}" for _ in range(2))
-    campaign = Campaign(Settings(endpoints=urls, timeout=0.2))
+    campaign = campaigning(Settings(endpoints=urls, timeout=0.2))
     until(lambda: "cannot stand for election" in caplog.text or None, "it says so")
     assert all(f"{url}: Connection refused" in caplog.text for url in urls)
     assert "start the store, or ask `jobguard doctor`" in caplog.text
@@ -307,7 +308,7 @@ def test_a_dead_beat_is_followed_sooner_than_a_dead_worker_unless_told_otherwise
 ) -> None:
     for name, value in {"ENDPOINTS": bench.store.url, "NAMESPACE": bench.namespace, **chosen}.items():
         monkeypatch.setenv(f"JOBGUARD_{name}", value)
-    campaign = Campaign(Settings.from_environment())
+    campaign = campaigning(Settings.from_environment())
     try:
         wait_for_lead(campaign)
         assert campaign._election.session.ttl == ttl

@@ -13,7 +13,7 @@ from celery import Celery
 
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.beat.install_definitions import Definitions
-from jobguard.celery.beat.plan_and_publish import Leader, Sent
+from jobguard.celery.beat.leader import Leader, Sent
 from jobguard.celery.beat.recover_runs import OpenRuns
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client
@@ -26,6 +26,7 @@ from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Cursor, Deploy, Identity
 from jobguard.runs.state import RunState
 from jobguard.runs.transaction_parts import TOGETHER, Fence, Seen
+from tests.celery.stage import publish
 from tests.harness.ports import REFUSING
 from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.stores import PLUGINS_KINDS, Kind, running
@@ -199,12 +200,12 @@ def test_a_turn_compares_no_entry_that_nobody_touched(monkeypatch: pytest.Monkey
     monkeypatch.setattr(app, "send_task", lambda *args, **how: None)
     sent = Open(n=1, r=0, job="job 3", nominal=START, task="t")
     # Celery puts a new entry in the place of each that was sent.
-    assert scheduler._publish(sent, scheduler._jobs["job 3"]) is Sent.YES
+    assert publish(scheduler, sent) is Sent.YES
     scheduler.tick()
     assert compared == []
     scheduler.schedule["job 7"] = scheduler.Entry(name="job 7", task="t", schedule=5, app=app)
     scheduler.tick()
-    assert scheduler._jobs["job 7"].times == Every(timedelta(seconds=5))
+    assert scheduler._loop.source.jobs()["job 7"].times == Every(timedelta(seconds=5))
     scheduler.close()
     app.close()
 

@@ -8,7 +8,7 @@ import pytest
 
 from jobguard import schedules
 from jobguard.celery.beat.entries import Job, PlainMessage
-from jobguard.celery.beat.plan_and_publish import Leader
+from jobguard.celery.beat.leader import Leader
 from jobguard.jobs.message_times import timing_of
 from jobguard.runs import claims
 from jobguard.runs.records.run import Verdict

@@ -11,7 +11,6 @@ from jobguard.celery.beat.heartbeat import Heartbeat
 from tests.harness.beats import beats
 from tests.harness.ports import REFUSING
 from tests.harness.receiver import Receiver, receiver
-from tests.harness.stores import eventually
 from tests.harness.workers import Bench, until
 
 
@@ -22,14 +21,11 @@ def service() -> Iterator[Receiver]:
 
 
 def test_each_call_follows_a_finished_turn(service: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(heartbeat, "_LOOK_S", 0.01)
     monkeypatch.setattr(heartbeat, "EVERY_S", 0.0)
-    beat = Heartbeat(f"{service.url}/ping/secret")
-    beat.start()
-    for count in (1, 2, 3):
-        beat.turn_finished()
-        eventually(lambda count=count: len(service.requests) == count, 10, "the call")  # type: ignore[misc]
-    beat.close()
+    beat = Heartbeat(f"{service.url}/ping/secret", iter([0, 1, 1, 1, 3, 4]).__next__)
+    for calls in (0, 1, 1, 1, 2, 3):
+        beat.look()
+        assert len(service.requests) == calls
     assert {(each.method, each.path) for each in service.requests} == {("GET", "/ping/secret")}
 
 
@@ -43,7 +39,7 @@ def test_no_redirect_is_followed(service: Receiver) -> None:
 def test_a_url_that_does_not_answer_is_logged_without_its_secret_path(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    beat = Heartbeat(f"http://{REFUSING}/ping/secret")
+    beat = Heartbeat(f"http://{REFUSING}/ping/secret", lambda: 1)
     beat._call()
     beat._call()
     (record,) = caplog.records

@@ -192,7 +192,7 @@ def test_a_beat_warns_of_more_jobs_than_were_tested(
 ) -> None:
     text_after_lead(stage, monkeypatch, every_s=60)
     assert "several namespaces" not in caplog.text
-    monkeypatch.setattr("jobguard.celery.beat.scheduler.JOBS_MAX", 0)
+    monkeypatch.setattr("jobguard.celery.beat.term.JOBS_MAX", 0)
     text_after_lead(stage, monkeypatch, every_s=60)
     assert "several namespaces" in caplog.text
 
@@ -276,11 +276,11 @@ def text_after_lead(
         app.conf.beat_schedule = {"work": {"task": "t", "schedule": every_s}}
         with monkeypatch.context() as patch:
             started, up_s = datetime.now(UTC) + timedelta(seconds=clock_off_s - age_s), boottime() - age_s
-            patch.setattr("jobguard.celery.beat.scheduler._now", lambda: started)
-            patch.setattr("jobguard.celery.beat.scheduler.boottime", lambda: up_s)
+            patch.setattr("jobguard.celery.beat.publisher._now", lambda: started)
+            patch.setattr("jobguard.celery.beat.job_source.boottime", lambda: up_s)
             scheduler = Scheduler(app)
         first = until(lambda: registered_in_term(scheduler), "it leads")
-        scheduler._end_term()
+        scheduler._loop.end_term()
         assert until(lambda: registered_in_term(scheduler), "it leads again") == first
         scheduler.close()
     return text_in_force(stage)
@@ -288,7 +288,7 @@ def text_after_lead(
 
 def registered_in_term(scheduler: Scheduler) -> datetime | None:
     scheduler.tick()
-    term = scheduler._term
+    term = scheduler._loop.term
     return term.leader.definitions.registered if term and term.begun else None
 
 

@@ -14,8 +14,8 @@ from celery.schedules import BaseSchedule
 from jobguard import schedules
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.entries import Job, job_of
+from jobguard.celery.beat.leader import Leader, Sent
 from jobguard.celery.beat.original_jobs import OTHER_CALL
-from jobguard.celery.beat.plan_and_publish import Leader, Sent
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import prefix_end
 from jobguard.jobs.policy import policy_of

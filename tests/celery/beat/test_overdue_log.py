@@ -8,9 +8,8 @@ import pytest
 from celery import Celery
 
 from jobguard import observe
-from jobguard.celery.beat.campaign import Campaign
-from jobguard.celery.beat.overdue_log import Standby
-from jobguard.celery.beat.plan_and_publish import Sent
+from jobguard.celery.beat.leader import Sent
+from jobguard.celery.beat.overdue_log import OverdueLog
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client
 from jobguard.jobs.message_times import timing_of
@@ -22,6 +21,7 @@ from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.recovery import Workers
 from jobguard.settings import Settings
 from tests.celery.stage import START, Stage, job, operators
+from tests.harness.beats import campaigning
 from tests.harness.workers import Bench, until
 
 pytestmark = pytest.mark.covers("P5")
@@ -117,7 +117,7 @@ def test_each_late_job_is_logged_once_and_so_is_the_end(
     caplog.set_level("INFO")
     leader = stage.term(*(job(f"j{number:02}", every_s=10) for number in range(13)))
     settings = Settings(endpoints=tuple(operator.urls), namespace=operator.namespace, timeout=30)
-    standby = Standby(settings, lambda: False, lambda _: False)
+    standby = OverdueLog(settings, lambda: False, lambda _: False)
     for _ in range(3):
         standby.look_for_late_jobs()
     assert caplog.text.count("is not planned") == 10
@@ -142,7 +142,7 @@ def test_a_standby_beat_reports_a_leader_that_does_nothing(
     settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace)
     with monkeypatch.context() as elsewhere:
         elsewhere.setattr("socket.gethostname", lambda: "elsewhere")
-        idle = Campaign(settings)
+        idle = campaigning(settings)
         until(idle.fence, "somebody leads and does nothing")
     with Celery("beats", broker="memory://", set_as_current=False) as app:
         app.conf.jobguard_endpoints = [bench.store.url]
@@ -179,8 +179,8 @@ def test_a_beat_does_not_name_itself_as_the_other_leader(
     """After an outage of the store, its own old candidate may still be first in the queue."""
     caplog.set_level("INFO")
     settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace)
-    ours = Campaign(settings)
+    ours = campaigning(settings)
     until(ours.fence, "we lead")
-    Standby(settings, lambda: False, lambda _: False).look_for_late_jobs()
+    OverdueLog(settings, lambda: False, lambda _: False).look_for_late_jobs()
     ours.close()
     assert "stands by" not in caplog.text

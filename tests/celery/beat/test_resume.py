@@ -7,7 +7,7 @@ import pytest
 
 from jobguard import schedules
 from jobguard.celery.beat.entries import stored_job
-from jobguard.celery.beat.plan_and_publish import Leader
+from jobguard.celery.beat.leader import Leader
 from jobguard.celery.beat.trim_history import HistoryTrimmer
 from jobguard.observe import run_id
 from jobguard.operate.audited import Actor

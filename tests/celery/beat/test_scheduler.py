@@ -18,13 +18,15 @@ from celery.utils.imports import load_extension_class_names
 from kombu.exceptions import OperationalError
 from redis.exceptions import ResponseError
 
-from jobguard.celery.beat.plan_and_publish import Sent
-from jobguard.celery.beat.scheduler import Scheduler, Term
+from jobguard.celery.beat.leader import Sent
+from jobguard.celery.beat.loop import Loop
+from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.compat import confirm_option
 from jobguard.errors import Unavailable
 from jobguard.runs.keys import task_id
 from jobguard.runs.records.header import read_header
 from jobguard.runs.records.run import Open
+from tests.celery.stage import publish
 from tests.harness.ports import REFUSING
 
 NOON = datetime(2026, 11, 24, 12, tzinfo=UTC)
@@ -54,10 +56,6 @@ def published(app: Celery, monkeypatch: pytest.MonkeyPatch) -> list[dict[str, An
 
     monkeypatch.setattr(app, "send_task", send_task)
     return found
-
-
-def publish(scheduler: Scheduler, open_: Open) -> Sent:
-    return scheduler._publish(open_, scheduler._jobs[open_.job])
 
 
 def test_celery_finds_the_scheduler_under_its_name() -> None:
@@ -113,7 +111,7 @@ def test_no_exception_leaves_a_tick(
     def turn() -> float:
         raise failure
 
-    monkeypatch.setattr(scheduler, "_turn", turn)
+    monkeypatch.setattr(scheduler._loop, "_lead_or_follow", turn)
     assert 0 < scheduler.tick() <= 1
     scheduler.close()
     assert str(failure) in caplog.text
@@ -122,20 +120,20 @@ def test_no_exception_leaves_a_tick(
 def test_only_a_turn_that_succeeded_counts_as_work(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     worked: list[bool] = []
     monkeypatch.setattr(
-        "jobguard.celery.beat.campaign.Campaign.turn_finished", lambda self: worked.append(True)
+        "jobguard.celery.beat.campaign.Campaign.tick_finished", lambda self: worked.append(True)
     )
     scheduler = Scheduler(app)
     turns = iter([0.1, ZeroDivisionError("a bug"), Unavailable("no quorum"), 0.1])
 
-    def lead(term: Any) -> float:
+    def lead(**_: Any) -> float:
         match next(turns):
             case Exception() as error:
                 raise error
             case pause:
                 return float(pause)
 
-    monkeypatch.setattr(scheduler, "_current_term", lambda: Term(None, None, None, None))  # type: ignore[arg-type]
-    monkeypatch.setattr(scheduler, "_lead", lead)
+    term = SimpleNamespace(begun=True, follow_store=lambda: None, plan_and_recover=lead)
+    monkeypatch.setattr(scheduler._loop, "_current_term", lambda: term)
     found = []
     for _ in range(4):
         worked.clear()
@@ -150,10 +148,10 @@ def test_a_beat_that_reaches_the_store_again_stops_sending_offline(
 ) -> None:
     """Another beat may lead by now, and each further look would cost a request."""
     asked, turns = iter(range(9)), []
-    monkeypatch.setattr(Scheduler, "_store_is_away", lambda self: next(asked) == 0)
+    monkeypatch.setattr(Loop, "_store_answers", lambda self: next(asked) != 0)
     scheduler = Scheduler(app)
-    monkeypatch.setattr(scheduler, "_current_term", lambda: None)
-    scheduler._offline = SimpleNamespace(send_due=lambda: turns.append(1))  # type: ignore[assignment]
+    monkeypatch.setattr(scheduler._loop, "_current_term", lambda: None)
+    scheduler._loop._offline = SimpleNamespace(send_due=lambda: turns.append(1))  # type: ignore[assignment]
     for _ in range(4):
         assert scheduler.tick() >= 0
     scheduler.close()
@@ -213,11 +211,11 @@ def test_an_entry_added_later_is_understood_or_refused(app: Celery, caplog: pyte
     for _ in range(3):
         assert scheduler.tick() >= 0
     assert caplog.text.count("beat entry 'late' cannot be planned") == 1
-    assert set(scheduler._jobs) == {"work", "celery.backend_cleanup"}  # planned as before
+    assert set(scheduler._loop.source.jobs()) == {"work", "celery.backend_cleanup"}  # planned as before
     scheduler.add(name="good", task="beats.work", schedule=10.0)
     del scheduler.schedule["late"]
     scheduler.tick()
-    assert "good" in scheduler._jobs
+    assert "good" in scheduler._loop.source.jobs()
     scheduler.close()
 
 
@@ -240,7 +238,7 @@ def test_after_a_rejected_change_the_entries_before_it_are_sent(
     ]
     del scheduler.schedule["late"]
     scheduler.tick()
-    assert "gone" not in scheduler._jobs
+    assert "gone" not in scheduler._loop.source.jobs()
     publish(scheduler, record())
     assert published[-1]["args"] == [2]
     scheduler.close()
@@ -293,20 +291,21 @@ def test_a_message_says_whether_it_was_sent_without_the_store(
     app: Celery, published: list[dict[str, Any]]
 ) -> None:
     scheduler = Scheduler(app)
-    for scheduler._offline in (None, SimpleNamespace()):  # type: ignore[assignment]
-        publish(scheduler, record())
+    scheduler._loop._offline = SimpleNamespace(send_due=lambda: publish(scheduler, record()))  # type: ignore[assignment]
+    scheduler._loop._send_offline()
+    publish(scheduler, record())
     headers = [read_header(message["headers"]["jobguard"]) for message in published]
-    assert [each and each.without_store for each in headers] == [False, True]
+    assert [each and each.without_store for each in headers] == [True, False]
 
 
 def test_a_beat_that_needs_a_restart_has_no_pulse(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     """So its health check fails, and a supervisor restarts it."""
     scheduler, ticks = Scheduler(app), []
-    monkeypatch.setattr(scheduler, "_guarded_turn", lambda: 0.2)
-    monkeypatch.setattr(scheduler._pulse, "tick", lambda *said, **_: ticks.append(said))
-    scheduler._campaign = SimpleNamespace(met_another_cluster=False, trouble="", stands_back=False)  # type: ignore[assignment]
+    monkeypatch.setattr(scheduler._loop, "_survive_errors", lambda: 0.2)
+    monkeypatch.setattr(scheduler._loop._pulse, "tick", lambda *said, **_: ticks.append(said))
+    monkeypatch.setattr(scheduler._loop, "_services", [])
     scheduler.tick()
-    scheduler._campaign.met_another_cluster = True  # type: ignore[union-attr]
+    scheduler._loop._campaign.met_another_cluster = True
     scheduler.tick()
     assert ticks == [("follower", "")]
 
@@ -334,14 +333,14 @@ def test_the_countdown_of_an_entry_begins_when_the_run_is_due(
     """That holds whenever its message is sent or sent again. So its latest start comes later, too."""
     app.conf.beat_schedule["work"]["options"] = option
     scheduler, due = Scheduler(app), datetime(2026, 11, 24, 2, tzinfo=UTC)
-    job = scheduler._jobs["work"]
+    job = scheduler._loop.source.jobs()["work"]
     opened = job.opened(due, due, several=False, planner="")
     start = due + timedelta(seconds=90)
     assert opened.eta == start
     assert opened.deadline is not None
     assert opened.deadline >= start + timedelta(minutes=1)
     for now in (due, due + timedelta(seconds=40), start):
-        monkeypatch.setattr("jobguard.celery.beat.scheduler._now", lambda now=now: now)
+        monkeypatch.setattr("jobguard.celery.beat.publisher._now", lambda now=now: now)
         publish(scheduler, opened)
     assert [(each["countdown"], each["eta"]) for each in published] == [(None, start)] * 2 + [(None, None)]
 
@@ -353,7 +352,7 @@ def test_a_run_started_by_hand_has_its_countdown_from_the_code(
     app.conf.beat_schedule["work"]["options"] = {"countdown": 90}
     due = datetime(2026, 11, 24, 2, tzinfo=UTC)
     for now in (due, due + timedelta(seconds=90)):
-        monkeypatch.setattr("jobguard.celery.beat.scheduler._now", lambda now=now: now)
+        monkeypatch.setattr("jobguard.celery.beat.publisher._now", lambda now=now: now)
         publish(Scheduler(app), record(nominal=due, trigger="backfill"))
     start = due + timedelta(seconds=90)
     assert [(each["countdown"], each["eta"]) for each in published] == [(None, start), (None, None)]
@@ -364,7 +363,7 @@ def test_a_message_that_is_sent_again_expires_with_the_first(
 ) -> None:
     app.conf.beat_schedule["work"]["options"] = {"expires": 40}
     scheduler = Scheduler(app)
-    assert scheduler._jobs["work"].timing.expiry(NOON) == NOON + timedelta(seconds=40)
+    assert scheduler._loop.source.jobs()["work"].timing.expiry(NOON) == NOON + timedelta(seconds=40)
     publish(scheduler, record(expires=NOON))
     assert published[0]["expires"] == NOON
 
@@ -395,7 +394,7 @@ def test_a_hook_around_apply_entry_sees_every_message(
     monkeypatch.setattr(celery.beat.Scheduler, "apply_entry", patched)
     app.conf.beat_schedule["work"]["options"] = {"headers": {"mine": 1}}
     scheduler = Scheduler(app)
-    definition = scheduler._jobs["work"].definition(NOON, 0)
+    definition = scheduler._loop.source.jobs()["work"].definition(NOON, 0)
     before = copy.deepcopy(scheduler.schedule["work"].options)
     assert publish(scheduler, record()) is Sent.YES
     assert seen[0][0] == "work"

@@ -4,7 +4,7 @@ from celery import Celery
 from kombu import Queue
 
 from jobguard import observe
-from jobguard.celery.beat.plan_and_publish import Sent
+from jobguard.celery.beat.leader import Sent
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.runs.recovery import Workers
 from tests.celery.stage import Stage, operators

@@ -13,7 +13,7 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from jobguard.celery.beat.broadcast import why_unguarded
-from jobguard.celery.beat.plan_and_publish import OwnMessage, Sent
+from jobguard.celery.beat.leader import OwnMessage, Sent
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.own_messages import send_through
 from jobguard.runs.records.header import HEADER

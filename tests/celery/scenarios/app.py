@@ -16,7 +16,8 @@ from celery import Celery
 from celery.exceptions import Reject, Retry
 
 import jobguard
-from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.celery.beat.loop import Loop
+from jobguard.celery.beat.publisher import Publisher
 from jobguard.celery.task import guard
 from jobguard.runs.recovery import Pace
 
@@ -51,11 +52,11 @@ def hold(folder: Path, moment: str, job: str) -> None:
 
 def hold_at_moments(folder: Path) -> None:
     """Put a possible halt beside the steps of beats and pool processes."""
-    publish, claim, finish = Scheduler._publish, guard.claim, guard.ClaimedRun._finish
+    publish, claim, finish = Publisher.publish, guard.claim, guard.ClaimedRun._finish
 
-    def publishing(self: Any, record: Any, job: Any) -> Any:
+    def publishing(self: Any, send: Any, record: Any, job: Any) -> Any:
         hold(folder, PLANNED, record.job)
-        sent = publish(self, record, job)
+        sent = publish(self, send, record, job)
         hold(folder, SENT, record.job)
         return sent
 
@@ -69,10 +70,10 @@ def hold_at_moments(folder: Path) -> None:
         finish(self, *outcome, **more)
         hold(folder, RECORDED, self.delivery.header.job)
 
-    Scheduler._publish = publishing  # type: ignore[method-assign]
+    Publisher.publish = publishing  # type: ignore[method-assign]
     guard.claim = claiming
     guard.ClaimedRun._finish = finishing  # type: ignore[method-assign]
-    Scheduler.pace = Pace(ask_after=timedelta(seconds=1), again_s=(3, 6, 600))
+    Loop.pace = Pace(ask_after=timedelta(seconds=1), again_s=(3, 6, 600))
 
 
 def prepare(app: Celery, folder: Path) -> None:

@@ -288,7 +288,7 @@ def test_a_leading_beat_knows_of_a_pause_before_the_job_is_due(stage: Stage) -> 
         def is_paused() -> bool | None:
             """Whether the beat would not send the job without the store. None if it does not lead yet."""
             scheduler.tick()
-            if (term := scheduler._term) is None or not term.begun:
+            if (term := scheduler._loop.term) is None or not term.begun:
                 return None
             control = term.leader.definitions.controls["work"]
             return control is not None and control.record.paused
@@ -300,7 +300,7 @@ def test_a_leading_beat_knows_of_a_pause_before_the_job_is_due(stage: Stage) -> 
         schedules.resume(client, "work", actor=ann)
         until(lambda: is_paused() is False, "it knows that the pause is over")
         scheduler.close()
-        scheduler._end_term()
+        scheduler._loop.end_term()
 
 
 def test_a_schedule_that_cannot_be_asked_holds_up_no_other(

@@ -36,13 +36,13 @@ from jobguard.celery.task.shared_files import (
 from jobguard.celery.worker import claim_audit, reaper, revoked_messages
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.celery.worker.repeat_store_calls import BackgroundWork
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.client import Client
 from jobguard.errors import ServerError, Unavailable
 from jobguard.etcd.wire import LeaseTimeToLiveResponse, TxnRequest, encode, int64
+from jobguard.host.background import BackgroundWork
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Claimed
@@ -707,7 +707,7 @@ def test_an_outcome_waits_for_a_store_that_is_full(
 
 def test_background_work_with_a_bug_is_not_dropped(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
     """It may be the work that keeps the lease. Without that the worker would never run anything again."""
-    monkeypatch.setattr("jobguard.celery.worker.repeat_store_calls.AFTER_BUG_S", 0.05)
+    monkeypatch.setattr("jobguard.host.background.AFTER_BUG_S", 0.05)
     background = BackgroundWork()
     outcomes = iter([ZeroDivisionError("a bug"), None])
     done = threading.Event()

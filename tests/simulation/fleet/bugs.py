@@ -78,13 +78,13 @@ _BUGS = [
         "lets_retries_expire",
         "A retry that is due after the start deadline expires in its queue, and the run is lost.",
         "c89fcde Let retries outlive a deadline, and no beat send a successor that it does not know",
-        "jobguard.celery.beat.scheduler",
-        "Scheduler._timed",
+        "jobguard.celery.beat.publisher",
+        "timed_options",
         r"""
-         if record.expires:
-             changed["expires"] = record.expires
-+        if record.deadline and not record.claimed:
-+            changed.setdefault("expires", record.deadline)
+     if record.expires:
+         changed["expires"] = record.expires
++    if record.deadline and not record.claimed:
++        changed.setdefault("expires", record.deadline)
 """,
         Temper(faults=("kill",), pause_s=40, habits=("retries",), policy={"start_deadline": 5}),
     ),
@@ -230,7 +230,7 @@ _BUGS = [
         "forgets_a_pause_that_is_over",
         "No beat led during a pause. The next one starts the runs that were due in it.",
         "9559461 Skip what was due during a pause also if no beat led until it was over",
-        "jobguard.celery.beat.plan_and_publish",
+        "jobguard.celery.beat.leader",
         "Leader._open_or_end",
         r"""
 -            elif control.skips(nominal + job.delay):
@@ -271,10 +271,10 @@ _BUGS = [
         "misses_a_pause",
         "An operator pauses a job, and the store goes away. The beat that led sends the job all the same.",
         "01cb4c9 Send no paused job without the store, even if it was paused just before",
-        "jobguard.celery.beat.scheduler",
-        "Scheduler._begin",
+        "jobguard.celery.beat.term",
+        "Term.begin",
         r"""
--            self._keys.prefix("controls"): True,  # `OfflineSender` cannot ask whether a job is paused
+-            keys.prefix("controls"): True,  # `OfflineSender` cannot ask whether a job is paused
 """,
         Temper(
             faults=("pause", "lose_quorum"),
@@ -288,7 +288,7 @@ _BUGS = [
         "With `overlap: queue-one`, a run that is in progress counts as the one that waits, so the next one "
         "is skipped.",
         "",
-        "jobguard.celery.beat.plan_and_publish",
+        "jobguard.celery.beat.leader",
         "Leader._has_waiting_run",
         r"""
 -        return any(not each.begun and not (each.open and each.open.record.unguarded) for each in states)
@@ -373,11 +373,11 @@ _BUGS = [
         "sends_a_first_retry_as_a_copy",
         "The beat sends a lost first retry again, but the message does not say that it is a retry.",
         "",
-        "jobguard.celery.beat.scheduler",
-        "Scheduler._timed",
+        "jobguard.celery.beat.publisher",
+        "timed_options",
         r"""
--        if record.r:
-+        if record.r > 1:
+-    if record.r:
++    if record.r > 1:
 """,
         Temper(faults=("lose_messages",), pause_s=3, habits=("retries",), every_s=10),
     ),
@@ -413,8 +413,8 @@ _BUGS = [
         "jobguard.celery.beat.answer_callers",
         "Callers.round",
         r"""
--        if due:
-+        if not due:
+-        for kv in due:
++        for kv in ():
 """,
         Temper(faults=("kill",), pause_s=5, policy={"on_lost": "fail"}, every_s=5),
     ),
@@ -434,11 +434,11 @@ _BUGS = [
         "starts_before_the_countdown",
         "The message of a run does not say that the run starts some seconds after it was due.",
         "",
-        "jobguard.celery.beat.scheduler",
-        "Scheduler._timed",
+        "jobguard.celery.beat.publisher",
+        "timed_options",
         r"""
--            changed |= {"countdown": None, "eta": record.eta if record.eta > _now() else None}
-+            changed |= {"countdown": None, "eta": None}
+-        changed |= {"countdown": None, "eta": record.eta if record.eta > _now() else None}
++        changed |= {"countdown": None, "eta": None}
 """,
         Temper(faults=("kill",), pause_s=40, message={"countdown": 2}),
     ),

@@ -11,8 +11,8 @@ import pytest
 from jobguard import observe, schedules
 from jobguard.celery.beat import install_definitions
 from jobguard.celery.beat.entries import Job, PlainMessage
+from jobguard.celery.beat.leader import Sent
 from jobguard.celery.beat.leader_transactions import LeadershipEnded, Stale
-from jobguard.celery.beat.plan_and_publish import Sent
 from jobguard.celery.beat.recover_runs import Upkeep
 from jobguard.celery.beat.summarise_jobs import Summaries
 from jobguard.celery.beat.trim_history import HistoryLimits, HistoryTrimmer
@@ -76,7 +76,7 @@ def test_after_a_downtime_the_last_run_starts_and_the_others_are_missed(stage: S
 
 def test_a_turn_ends_though_due_runs_take_long_to_find(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """After weeks without a beat, a few polled schedules took half a minute, and the leader resigned."""
-    monkeypatch.setattr("jobguard.celery.beat.plan_and_publish._TURN_S", 0)
+    monkeypatch.setattr("jobguard.celery.beat.leader._TICK_S", 0)
     leader = stage.term(job("a"), job("b"), job("c"))
     stage.at(60)
     for turn in (1, 2, 3):

@@ -47,11 +47,11 @@ T = TypeVar("T")
 MessageKey = tuple[str, datetime, int, int]  # job, planned time, attempt, retry
 
 _WITHOUT_BROKER = timedelta(seconds=5)
-_TURN = 1000
-"""Jobs planned in one turn. Ten thousand may be due after a downtime, and a leader whose turn takes too long
+_TICK = 1000
+"""Jobs planned in one tick. Ten thousand may be due after a downtime, and a leader whose tick takes too long
 resigns."""
-_TURN_S = 5.0
-"""After so long, a turn takes up no further job. A schedule that can only be polled may take seconds."""
+_TICK_S = 5.0
+"""After so long, a tick takes up no further job. A schedule that can only be polled may take seconds."""
 
 
 class Sent(Enum):
@@ -76,6 +76,11 @@ class OwnMessage:
     task_id: str = ""
     unguarded: str = ""  # why no worker can claim the run
     refused: str = ""  # why this beat must not send any message for the run
+
+
+def has_left(sent: Sent | OwnMessage) -> bool:
+    """Return whether a run counts as sent, with or without our header."""
+    return not sent.refused if isinstance(sent, OwnMessage) else sent is Sent.YES
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,8 +231,8 @@ class Leader:
 
     def plan_due(self) -> datetime | None:
         """Plan and publish due runs of a limited number of jobs. Return when the next job is due."""
-        now, until = self.clock(), time.monotonic() + _TURN_S
-        due = deque(self._agenda.take(now, _TURN))
+        now, until = self.clock(), time.monotonic() + _TICK_S
+        due = deque(self._agenda.take(now, _TICK))
         while due:
             planned = self._plan_part(due, now, until)
             for position in range(0, len(planned), TOGETHER):

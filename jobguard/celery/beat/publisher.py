@@ -1,0 +1,211 @@
+"""Publish the message of a run as Celery's own beat would, and find out what became of it.
+
+Other libraries hook into Celery's `apply_entry` and `apply_async`, so each message still leaves through
+these. Our header and the task id are added last.
+
+A subclass of the scheduler may send an entry several times, such as once for each tenant. The first message
+is the run. The others are ordinary calls, so they are left out when the run is sent again.
+"""
+
+import copy
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+import celery.beat
+import msgspec
+from celery.result import denied_join_result
+from celery.utils.log import get_logger
+from kombu.exceptions import OperationalError
+
+from jobguard.celery import compat
+from jobguard.celery.beat.allowed_tasks import AllowedTasks
+from jobguard.celery.beat.broadcast import unguarded_if_broadcast
+from jobguard.celery.beat.entries import Job, stored_entry
+from jobguard.celery.beat.leader import OwnMessage, Sent
+from jobguard.celery.beat.sent_queues import SentQueues
+from jobguard.celery.message_header import header_kept
+from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.masking import error_text
+from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.records.run import Open
+from jobguard.settings import Settings
+
+logger = get_logger("jobguard.beat")
+
+Send = Callable[["Publisher", Open, Job], Sent | OwnMessage]
+
+_CONFIRM_S = 3.0
+"""How long to wait for RabbitMQ's confirmation. A broker without memory never sends one, and the leader would
+wait forever."""
+_REMEMBERED_MAX = 10_000
+_ERROR_MAX = 300
+
+
+@dataclass
+class _Dispatch:
+    """The run whose message is being published, and what became of the message."""
+
+    record: Open
+    is_repeat: bool  # a message of this run has left before
+    sent: Sent = Sent.MAYBE
+    calls: int = 0  # of `apply_async`
+    broadcast: str = ""  # if the message was one, the reason for the run's verdict
+
+
+class Publisher:
+    """Publishes through `scheduler`, whose `apply_async` calls `apply`."""
+
+    def __init__(self, scheduler: Any, settings: Settings, own_jobs: Callable[[], Mapping[str, Job]]) -> None:
+        self._scheduler, self._namespace, self._own_jobs = scheduler, settings.namespace, own_jobs
+        self.allowed = AllowedTasks(settings.allowed_tasks)
+        self.identity = ""  # of the namespace, when this beat last led
+        self.without_store = False
+        self.errors: dict[str, str] = {}  # by job, why its last message failed
+        self._sent_queues = SentQueues()
+        self.queues = self._sent_queues.by_job
+        self._dispatch: _Dispatch | None = None
+        # Runs that had unguarded messages, with `_Dispatch.broadcast`. The store may not know of them.
+        self._sent_unguarded: dict[Occurrence, str] = {}
+
+    def publish(self, send: Send, record: Open, job: Job) -> Sent | OwnMessage:
+        """Connect to the broker, let the source `send` a run's message, and return what became of it."""
+        self.errors.pop(record.job, None)
+        if record.eta is None:  # an operator started it, and the store does not have the message's options
+            record = msgspec.structs.replace(record, eta=job.timing.start(record.nominal))
+        try:
+            _ = self._scheduler.producer
+        except Exception as error:  # noqa: BLE001 - each transport has errors of its own
+            logger.error(
+                "jobguard: no connection to the broker; %s is published later: %s", record.job, error
+            )
+            return Sent.NO
+        return send(self, record, job)
+
+    def refusal(self, job: Job) -> str:
+        """Return why `jobguard_allowed_tasks` forbids sending this job, or an empty string."""
+        return self.allowed.refusal(job, self._own_jobs())
+
+    def send_entry(self, record: Open, job: Job, entry: Any) -> Sent | OwnMessage:
+        """Send a run through Celery's `apply_entry`. Without an `entry`, send the job's stored definition."""
+        if refusal := self.refusal(job):
+            return OwnMessage(refused=refusal)
+        before = self._sent_unguarded.get(record.occurrence)
+        if before:
+            return OwnMessage(unguarded=before)
+        scheduler = self._scheduler
+        if entry is None:
+            assert job.stored is not None, "a job has an entry or a stored definition"
+            entry = scheduler.Entry(**stored_entry(job.stored), app=scheduler.app)
+        entry = copy.copy(entry)
+        entry.options = _copied(entry.options)
+        is_repeat = before is not None or (record.published, record.n, record.r) != (0, 1, 0)
+        dispatch = self._dispatch = _Dispatch(record, is_repeat)
+        try:
+            scheduler.apply_entry(entry, producer=scheduler.producer)
+        finally:
+            self._dispatch = None
+        if dispatch.sent is not Sent.YES:
+            return dispatch.sent
+        if dispatch.broadcast or dispatch.calls > 1:
+            self._sent_unguarded[record.occurrence] = dispatch.broadcast
+            if len(self._sent_unguarded) > _REMEMBERED_MAX:
+                del self._sent_unguarded[next(iter(self._sent_unguarded))]
+        return OwnMessage(unguarded=dispatch.broadcast) if dispatch.broadcast else Sent.YES
+
+    def apply(self, entry: Any, apply_async: Callable[..., Any]) -> Any:
+        """Call Celery's `apply_async` for an entry, with the options of the run that is being sent."""
+        dispatch = self._dispatch
+        # A beat reads no results. Otherwise Celery would subscribe to each, and wait while Redis is down.
+        with denied_join_result():
+            if dispatch is None:
+                return apply_async(entry)
+            dispatch.calls += 1
+            is_run = dispatch.calls == 1
+            # If the run's own message has failed, the run is sent again, and further messages leave then.
+            if not is_run and (dispatch.is_repeat or dispatch.sent is not Sent.YES):
+                return None
+            entry = copy.copy(entry)
+            # Only now, because hooks may have changed the options until here.
+            entry.options = self._options(dispatch.record, entry.options, is_run=is_run)
+            return (
+                self._apply_run(dispatch, entry, apply_async) if is_run else apply_async(entry, advance=False)
+            )
+
+    def _apply_run(self, dispatch: _Dispatch, entry: Any, apply_async: Callable[..., Any]) -> Any:
+        ours = entry.options
+        try:
+            with (
+                header_kept(ours["task_id"], lambda: ours["headers"][HEADER]),
+                unguarded_if_broadcast(self._scheduler.app, ours["headers"][HEADER]) as reasons,
+            ):
+                result = apply_async(entry, advance=False)
+        except Exception as error:
+            dispatch.sent = self.after_failure(dispatch.record.job, error)
+            raise
+        dispatch.sent, dispatch.broadcast = Sent.YES, reasons[0] if reasons else ""
+        return result
+
+    def after_failure(self, job: str, error: Exception) -> Sent:
+        """Note why a job's message has failed, and return what that means for the message."""
+        wrapped = error.__context__ if isinstance(error, celery.beat.SchedulingError) else None
+        self.errors[job] = error_text(wrapped or error)[:_ERROR_MAX]
+        connection_errors = self._scheduler.connection.connection_errors
+        return Sent.UNANSWERED if _is_unanswered(error, connection_errors) else Sent.MAYBE
+
+    def _options(self, record: Open, options: dict[str, Any], *, is_run: bool) -> dict[str, Any]:
+        changed = timed_options(record, options)
+        changed["headers"] = {
+            **(options.get("headers") or {}),
+            HEADER: self.header(record) if is_run else None,
+        }
+        if is_run:
+            changed["task_id"] = task_id(self._namespace, record.occurrence, record.n)
+        changed.setdefault(compat.confirm_option(), changed.pop("confirm_timeout", _CONFIRM_S))
+        return changed
+
+    def header(self, record: Open) -> dict[str, Any]:
+        return header(
+            self._namespace,
+            record.occurrence,
+            record.n,
+            record.overlap,
+            identity=self.identity,
+            published=record.published,
+            without_store=self.without_store,
+        )
+
+
+def timed_options(record: Open, options: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of an entry's options, with the times and the retry of this run."""
+    changed = _copied(options)
+    if record.r:
+        changed["retries"] = record.r
+    if record.eta:  # a countdown would start again with each message
+        changed |= {"countdown": None, "eta": record.eta if record.eta > _now() else None}
+    if record.expires:
+        changed["expires"] = record.expires
+    return changed
+
+
+def _copied(options: dict[str, Any]) -> dict[str, Any]:
+    # Hooks may change the options and headers of a message. The job must not change with them.
+    headers = options.get("headers")
+    return {**options, "headers": {**headers}} if headers else {**options}
+
+
+def _is_unanswered(error: BaseException | None, connection_errors: tuple[type[Exception], ...]) -> bool:
+    """Return whether an error means that the broker is down or silent, not that it rejected one message."""
+    while error is not None:
+        if isinstance(error, TimeoutError):
+            return True
+        # Kombu wraps the broker's errors. A task's own `apply_async` may raise others, as from a database.
+        if isinstance(error, OperationalError) and isinstance(error.__cause__, connection_errors):
+            return True
+        error = error.__cause__ or error.__context__
+    return False
+
+
+def _now() -> datetime:
+    return datetime.now(UTC)

@@ -1,0 +1,96 @@
+"""One term of leadership: read the schedule and follow its changes, plan what is due, recover open runs."""
+
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime
+
+from celery.utils.log import get_logger
+
+from jobguard.celery.beat.changes import Changes
+from jobguard.celery.beat.leader import Leader
+from jobguard.celery.beat.leader_transactions import isolated
+from jobguard.celery.beat.recover_runs import Upkeep
+from jobguard.celery.beat.summarise_jobs import Summaries
+from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
+
+logger = get_logger("jobguard.beat")
+
+_UPKEEP_S, _UPKEEP_S_MAX = 0.5, 5.0
+_OPEN_RUNS_PER_S = 250
+_IDLE_S = 1.0
+
+
+class Term:
+    """What this beat knows while it leads, from one election until it loses the lead.
+
+    The beat keeps it through a short outage of the store, because the store may not know yet which messages
+    were sent.
+    """
+
+    def __init__(self, leader: Leader, upkeep: Upkeep) -> None:
+        self.leader, self.upkeep = leader, upkeep
+        self.begun = False  # False: read the store before the next step
+        self._summaries = Summaries(leader)
+        # Short steps that follow each round of the upkeep, by what they keep up to date.
+        self.duties: dict[str, Callable[[], None]] = {"the summaries of the jobs": self._summaries.round}
+        self._changes = Changes(leader.client)
+        self._upkeep_at = 0.0
+
+    def begin(self) -> None:
+        """Read the whole schedule from the store, and watch it from then on."""
+        leader, keys = self.leader, self.leader.keys
+        self.end()
+        leader.begin()
+        watched = {
+            keys.prefix("schedules"): True,
+            keys.prefix("controls"): True,  # `OfflineSender` cannot ask whether a job is paused
+            keys.deploy(): False,
+        }
+        self._changes = Changes(leader.client)
+        self._changes.start(watched, leader.definitions.revision)
+        self.begun, count = True, len(leader.jobs)
+        logger.info("jobguard: this beat leads and plans %d %s", count, "job" if count == 1 else "jobs")
+        if count > JOBS_MAX:
+            logger.warning("jobguard: the schedule has %d jobs. %s: %s", count, TOO_MANY_JOBS, SPLIT_THE_JOBS)
+        if leader.definitions.is_code_current and not leader.jobs.keys() - {CLEAN_UP}:
+            logger.warning(
+                "jobguard: the schedule has no jobs; is this the right app, and the right scheduler?"
+            )
+
+    def end(self) -> None:
+        self._summaries.close()
+        self._changes.close()
+
+    def follow_store(self) -> None:
+        """Apply the pauses and definitions that have changed in the store."""
+        if not self.begun:
+            return
+        new, definitions, keys = [], self.leader.definitions, self.leader.keys
+        for kv in self._changes.take():
+            if kv.key.startswith(keys.prefix("controls")):
+                definitions.note_control(kv)
+            elif not definitions.has_seen(kv):
+                new.append(kv)
+        if self._changes.missed_some() or any(kv.key == keys.deploy() for kv in new):
+            self.begun = False
+        else:
+            self.leader.reload_jobs(*dict.fromkeys(keys.parts(kv.key)[1] for kv in new))
+
+    def plan_and_recover(self, *, store_was_away: bool) -> float:
+        """Plan and publish due runs, and look after the open ones. Return the seconds until more is due."""
+        upcoming = self.leader.plan_due()
+        if time.monotonic() >= self._upkeep_at:
+            self.upkeep.round(store_was_away=store_was_away)
+            self._upkeep_at = time.monotonic() + _upkeep_pause_s(len(self.upkeep.open_runs))
+            for name, duty in self.duties.items():
+                with isolated(name):
+                    duty()
+        pause = self._upkeep_at - time.monotonic()
+        if upcoming is not None:
+            pause = min(pause, (upcoming - datetime.now(UTC)).total_seconds())
+        return max(pause, 0.0)
+
+
+def _upkeep_pause_s(open_runs: int) -> float:
+    """A round reads all open runs. After a large burst, frequent rounds would slow the workers down."""
+    return min(max(_UPKEEP_S, open_runs / _OPEN_RUNS_PER_S), _UPKEEP_S_MAX) if open_runs else _IDLE_S
