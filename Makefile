@@ -8,6 +8,7 @@ BIN    := $(VENV)/bin
 READY  := $(VENV)/.ready
 BENCH  := $(VENV)/.bench
 NEWER  := $(VENV)/python3.14
+PYTEST := $(BIN)/python -m tests.harness.process_tree $(BIN)/python -m pytest
 ARGS   ?=
 SECONDS ?= 60
 TIMES  ?= 20
@@ -83,14 +84,14 @@ demo: $(READY)
 quick test bounds: export PYTHONHASHSEED = 0
 
 quick: $(READY)
-	@$(BIN)/python -m pytest -p tests.harness.quick --quiet --numprocesses 4 --dist loadfile $(ARGS)
+	@$(PYTEST) -p tests.harness.quick --quiet --numprocesses 4 --dist loadfile $(ARGS)
 
 # The first time, one process compiles the tests while the packages arrive. Otherwise each of the eight does.
 test: $(READY)
 	@test -d tests/__pycache__ || $(BIN)/python -m pytest --collect-only >/dev/null & \
 		$(BIN)/python -m tests.harness.debian && $(BIN)/python -m tests.harness.releases && wait
 	@echo "Running the tests (about 20 minutes on two cores: real nodes, workers and brokers are started and killed)"
-	@$(BIN)/python -m pytest --numprocesses 8 --dist loadfile --no-loadscope-reorder $(ARGS)
+	@$(PYTEST) --numprocesses 8 --dist loadfile --no-loadscope-reorder $(ARGS)
 
 bounds: $(READY)
 	@$(BIN)/python -m tests.harness.debian

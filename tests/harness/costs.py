@@ -8,10 +8,11 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Generator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
+
+from tests.harness.process_tree import family
 
 TABLE = Path(__file__).parents[2] / "build" / "costs.tsv"
 SHOWN = 40
@@ -19,16 +20,8 @@ SHOWN = 40
 
 def cpu_seconds() -> float:
     """Return the CPU time of this process and all below it, including those that have been reaped."""
-    ticks, children = {}, defaultdict(list)
-    for pid in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError), open(f"/proc/{pid}/stat") as stat:  # it may have ended meanwhile
-            fields = stat.read().rpartition(")")[2].split()
-            children[fields[1]].append(pid)
-            ticks[pid] = sum(map(int, fields[11:15]))
-    family = [str(os.getpid())]
-    for pid in family:
-        family += children[pid]
-    return sum(ticks[pid] for pid in family) / os.sysconf("SC_CLK_TCK")
+    ticks = sum(int(each) for fields in family().values() for each in fields[11:15])
+    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,0 +1,59 @@
+"""Find the processes below this one, and run a command so that none of them outlives it.
+
+    python -m tests.harness.process_tree COMMAND…
+
+Tests start nodes, brokers and workers, some in sessions of their own. Their fixtures end them, but a test run
+that is interrupted may not get that far.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+
+from jobguard.host.command_watchdog import adopt_orphans
+
+
+def family() -> dict[int, list[str]]:
+    """Return this process and all below it, each with the fields of /proc/PID/stat after its name."""
+    children: dict[int, dict[int, list[str]]] = defaultdict(dict)
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError), open(f"/proc/{pid}/stat") as stat:  # it may have ended meanwhile
+            fields = stat.read().rpartition(")")[2].split()
+            children[int(fields[1])][int(pid)] = fields
+    found = {os.getpid(): children[os.getppid()][os.getpid()]}
+    parents = list(found)
+    for pid in parents:
+        found |= children[pid]
+        parents += children[pid]
+    return found
+
+
+def run_and_clean_up(command: Sequence[str]) -> int:
+    """Run a command, kill whatever it has left behind, and return its exit code."""
+    adopt_orphans()
+    signal.signal(signal.SIGINT, lambda *_: None)  # the terminal sends it to the command, too
+    process = subprocess.Popen(command)
+
+    def pass_on(number: int, _: object) -> None:
+        if process.returncode is None:
+            os.kill(process.pid, number)
+
+    signal.signal(signal.SIGTERM, pass_on)
+    signal.signal(signal.SIGHUP, pass_on)
+    while (ended := os.wait())[0] != process.pid:
+        pass  # an orphan, which would otherwise look alive to the test that has killed it
+    code = process.returncode = os.waitstatus_to_exitcode(ended[1])
+    while left := family().keys() - {os.getpid()}:
+        for pid in left:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        os.wait()
+    return code if code >= 0 else 128 - code
+
+
+if __name__ == "__main__":
+    sys.exit(run_and_clean_up(sys.argv[1:]))
