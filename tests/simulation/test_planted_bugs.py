@@ -6,6 +6,7 @@ to the scenarios that arrange them.
 """
 
 import inspect
+import traceback
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,11 +16,10 @@ from jobguard_store.raft import Limits, Raft
 from jobguard_store.raft.core import DataGone
 from tests.raft.test_scenarios import SCENARIOS, play
 from tests.simulation import bugs
+from tests.simulation.invariants import Broken
 from tests.simulation.node import Node
 from tests.simulation.temper import Temper
 from tests.simulation.world import World
-
-NOTICED = (AssertionError, DataGone)  # an invariant broke, or the core noticed the mistake itself
 
 CALM = Temper(
     voters=3,
@@ -144,6 +144,12 @@ BY_SCENARIO: list[tuple[type[Raft], str]] = [
 ]
 
 
+def is_noticed(error: Exception) -> bool:
+    """Whether an invariant broke, or the core saw the mistake. Any other error is a fault of the test."""
+    raised_in = Path(traceback.extract_tb(error.__traceback__)[-1].filename)
+    return isinstance(error, Broken) or raised_in.parent == Path(inspect.getfile(Raft)).parent
+
+
 def named(value: object) -> str:
     return value.__name__ if isinstance(value, type) else ""
 
@@ -159,7 +165,9 @@ def test_a_planted_bug_is_caught(bug: type[Raft] | type[Node], temper: Temper | 
     for seed in (NOTICED_AT.get(bug, 0), *range(histories)):
         try:
             world(seed, bug, temper).run()
-        except NOTICED:
+        except (AssertionError, DataGone) as error:
+            if not is_noticed(error):
+                raise
             return
     pytest.fail(f"{histories} histories went by, and nobody noticed {bug.__name__}")
 
@@ -173,8 +181,10 @@ def test_a_planted_bug_changes_the_story(bug: type[Raft], scenario: str) -> None
 def told_by(bug: type[Raft], path: Path) -> str:
     try:
         return play(path.read_text(), bug)
-    except NOTICED as broken:
-        return repr(broken)
+    except (AssertionError, DataGone) as error:
+        if not is_noticed(error):
+            raise
+        return repr(error)
 
 
 @pytest.mark.parametrize("temper", sorted({t for _, t, _ in CAUGHT if t}, key=repr), ids=named)
