@@ -65,6 +65,14 @@ def plant(bug: Bug) -> None:
     inspect.unwrap(function).__code__ = bug.code()  # type: ignore[attr-defined]
 
 
+_DEPLOYS = Temper(
+    faults=("roll_out", "stop_warmly"),
+    pause_s=6,
+    habits=("resumes",),
+    options={"soft_time_limit": None, "time_limit": None, "jobguard": None},
+    policy={"overlap": "queue-one"},
+    every_s=10,
+)
 _HANGING = Temper(
     faults=("set_config",),
     habits=("hangs",),
@@ -490,6 +498,30 @@ _BUGS = [
 +    return not job.troubled
 """,
         replace(_HANGING, faults=("release",), pause_s=10),
+    ),
+    Bug(
+        "strands_the_run_of_a_removed_job",
+        "A deploy removes an entry while its run is handed over. No beat sends the next attempt.",
+        "83ab947d",
+        "jobguard.celery.beat.install_definitions",
+        "Definitions.job_of",
+        r"""
+-        return self.originals.job_of(opened, present)
++        return present and self.originals.job_of(opened, present)
+""",
+        _DEPLOYS,
+    ),
+    Bug(
+        "resumes_with_new_arguments",
+        "A deploy changes an entry's arguments while its run is handed over. The next attempt gets them.",
+        "83ab947d",
+        "jobguard.celery.beat.install_definitions",
+        "Definitions.job_of",
+        r"""
+-        return self.originals.job_of(opened, present)
++        return present or self.originals.job_of(opened, present)
+""",
+        _DEPLOYS,
     ),
 ]
 BUGS = {bug.name: bug for bug in _BUGS}

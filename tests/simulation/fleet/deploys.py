@@ -128,16 +128,22 @@ class Deploys:
     # --- what happens ---
 
     def roll_out(self) -> None:
-        """Deploy new code, in which some jobs are due at other times, some are gone and some are new."""
+        """Deploy new code, in which some jobs have other times or arguments, or are gone, renamed or new."""
         version, project = max(self.schedules) + 1, self.world.project
         new = [project.another_job(1000 * version + number) for number in range(self.random.randrange(2))]
         for job in self.schedules[self.wanted]:
             if self.random.random() < 0.8:
                 every_s = self.random.choice((job.every_s, 5, 10, 15, 30))
-                new.append(replace(job, every_s=every_s))
+                new.append(self._changed(replace(job, every_s=every_s), version))
         self.schedules[version] = new or [project.another_job(1000 * version)]
-        project.jobs.update({job.name: job for job in self.schedules[version]})
         self._roll(version)
+
+    def _changed(self, job: PlannedJob, version: int) -> PlannedJob:
+        project, change = self.world.project, self.random.choice(("", "edit", "edit", "rename"))
+        if change == "rename":
+            job = replace(job, name=f"{job.name} v{version}")
+            project.jobs[job.name] = job
+        return project.edited(job) if change else job
 
     def roll_back(self) -> None:
         """Go back to an earlier version, as an operator does: first its schedule, then the processes."""

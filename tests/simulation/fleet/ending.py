@@ -158,7 +158,8 @@ class History:
 
     def _begin(self, occurrence: Occurrence, event: ChangeEvent, due: list[Occurrence]) -> None:
         together = [each for each in due if each.job == occurrence.job]
-        schedule, job = self._schedules[occurrence.job], self.world.project.jobs[occurrence.job]
+        schedule = self._schedules[occurrence.job]
+        job = self.world.project.edition_of(schedule)  # whatever happens to the job later
         tasks = self.world.project.tasks.planned
         task = next(each for each in tasks if each.name == job.task)
         nominal = occurrence.nominal.timestamp() - EPOCH
@@ -296,6 +297,9 @@ def check_ending(world: "World") -> Counter[str]:
         )
         others = [each for each in runs.values() if each.job.name == run.job.name and each is not run]
         broken += [f"{text}: {run}" for text in broken_promises(run, others, slack, CALM)]
+        if not world.ledger.was_sent_without_store(occurrence):  # by a beat that may have missed a change
+            mixed = (each for each in run.bodies if each.edition not in (None, run.job.edition))
+            broken += [f"{each} has other arguments than its run began with: {run}" for each in mixed]
         if run.done is None and world.kernel.now > _latest_end(world, run, others):
             broken.append(f"it is still open: {run}")
     broken += _kept_keys(world)
@@ -315,12 +319,11 @@ def _kept_keys(world: "World") -> Iterator[str]:
 
 def _latest_end(world: "World", run: PlannedRun, others: list[PlannedRun]) -> float:
     """Return until when a run may be without a verdict."""
-    keys, opened = world.store.machine.keys, run.open
+    opened = run.open
     if opened is None:
         return run.planned + MOMENT
-    known = any(keys.get(key(run.job.name)) for key in (KEYS.schedule, KEYS.removed))
-    if not known or opened.unguarded:
-        # No beat sends its message again. A deploy has removed the job, or an old worker may have run it.
+    if opened.unguarded:
+        # No beat sends its message again, because an old worker may have run it.
         return run.planned + DAY if run.claims else run.latest_start + MOMENT
     lost = world.callers.has_lost(opened.occurrence)
     lost |= (opened.occurrence, opened.n, opened.r) in world.ledger.ran_on_old_worker

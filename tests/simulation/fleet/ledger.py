@@ -60,6 +60,7 @@ class Body(Work):
     run: Run
     retry: int
     continues: bool  # when it has lost its claim, by the policy `on_suspect`
+    edition: int | None = None  # of its job, by its arguments; None if the task has chosen them itself
 
     def may_go_on(self, now: float) -> bool:
         return self.continues or self.stood_still(now)
@@ -92,6 +93,9 @@ class Ledger:
         self._beats.setdefault(occurrence, set()).add(beat.pid)
         if without_store:
             self._offline.add(occurrence)
+
+    def was_sent_without_store(self, occurrence: Occurrence) -> bool:
+        return occurrence in self._offline
 
     def receive(
         self, start: Start, worker: SimProcess, sent: float, *, guarded: bool, repeated: bool

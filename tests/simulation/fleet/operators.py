@@ -2,11 +2,9 @@
 
 import logging
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
-
-import msgspec
 
 from jobguard import observe, schedules
 from jobguard.client import Client
@@ -21,6 +19,7 @@ from jobguard.runs.records.run import Done
 from jobguard.runs.records.schedule import RUN_TIME, Cursor, StoredSchedule
 from tests.simulation.fleet import store
 from tests.simulation.fleet.ledger import Broken
+from tests.simulation.fleet.project import PlannedJob
 from tests.simulation.fleet.records import KEYS, records
 from tests.simulation.fleet.standard_library import EPOCH
 
@@ -156,25 +155,15 @@ class Operators:
 
         def add(client: Client, act: Act) -> object:
             act.job = job.name
-            of_code = ("on_suspect", "no_quorum")  # workers know no others
-            policy = {name: value for name, value in job.policy.items() if name not in of_code}
-            definition = schedules.Definition(
-                task=job.task, every_seconds=job.every_s, policy=policy, options=job.options
-            )
-            return schedules.add(client, job.name, definition, actor=self._actor())
+            return schedules.add(client, job.name, _definition(job), actor=self._actor())
 
         self._begin(add)
 
     def change_schedule(self) -> None:
         def change(client: Client, act: Act) -> object:
-            every_s = self.random.choice((5, 10, 15, 30))
-
-            def other_times(definition: schedules.Definition) -> schedules.Definition:
-                return msgspec.structs.replace(definition, every_seconds=every_s)
-
-            return schedules.change(
-                client, self._job(client, act, RUN_TIME), other_times, actor=self._actor()
-            )
+            project, every_s = self.world.project, self.random.choice((5, 10, 15, 30))
+            job = project.edited(replace(project.jobs[self._job(client, act, RUN_TIME)], every_s=every_s))
+            return schedules.change(client, job.name, _definition(job), actor=self._actor())
 
         self._begin(change)
 
@@ -199,6 +188,15 @@ class Operators:
             return put_config(client, "colour", len(self.acts), actor=self._actor())
 
         self._begin(configure)
+
+
+def _definition(job: PlannedJob) -> schedules.Definition:
+    of_code = ("on_suspect", "no_quorum")  # workers know no others
+    policy = {name: value for name, value in job.policy.items() if name not in of_code}
+    kwargs = {"edition": job.edition}
+    return schedules.Definition(
+        task=job.task, every_seconds=job.every_s, kwargs=kwargs, policy=policy, options=job.options
+    )
 
 
 # --- what they were promised ----------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """The project that a simulated fleet runs: its schedule, the policies of its jobs, and its settings."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from random import Random
 from typing import Any
@@ -9,6 +9,7 @@ from typing import Any
 from celery import Celery
 from celery.canvas import Signature
 
+from jobguard.runs.records.schedule import StoredSchedule
 from tests.simulation.fleet import clock_changes, fleet
 from tests.simulation.fleet.ledger import Ledger
 from tests.simulation.fleet.records import KEYS
@@ -34,6 +35,7 @@ class PlannedJob:
     task: str
     policy: dict[str, Any]
     options: dict[str, Any] = field(default_factory=dict)  # of its messages
+    edition: int = 0  # an argument of its task, which changes with each edit
 
 
 def some_job(random: Random, task: str, number: int) -> PlannedJob:
@@ -62,12 +64,23 @@ class Project:
             temper.job(some_job(random, each.name, number)) for number, each in enumerate(tasks)
         ]  # by the code
         self.jobs = {job.name: job for job in self.planned}
+        self._editions: list[PlannedJob] = []
         self.beat_ttl_s = random.choice((BEAT_TTL_S, SESSION_TTL_S))
 
     def another_job(self, number: int) -> PlannedJob:
         job = some_job(self.random, self.random.choice(self.tasks.planned).name, number)
         self.jobs[job.name] = job
         return job
+
+    def edited(self, job: PlannedJob) -> PlannedJob:
+        """Return a job with other arguments, and perhaps another `on_lost`."""
+        policy = job.policy | self.random.choice(({}, {"on_lost": "fail"}, {"on_lost": "rerun"}))
+        self._editions.append(replace(job, policy=policy, edition=len(self._editions) + 1))
+        return self._editions[-1]
+
+    def edition_of(self, schedule: StoredSchedule) -> PlannedJob:
+        edition = schedule.kwargs["edition"]
+        return self._editions[edition - 1] if edition else self.jobs[schedule.job]
 
     def make_app(
         self,
@@ -92,7 +105,7 @@ class Project:
         return {
             "task": job.task,
             "schedule": timedelta(seconds=job.every_s),
-            "kwargs": {"customer": CUSTOMERS[-1]},
+            "kwargs": {"customer": CUSTOMERS[-1], "edition": job.edition},
             # As JSON gives it back. Otherwise, only beats with this version of the code can plan the job.
             "options": {**job.options, "link": {**Signature(LINK, immutable=True), "args": []}},
         }

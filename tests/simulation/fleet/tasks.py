@@ -129,7 +129,7 @@ class Tasks:
 
     def _add(self, app: Celery, planned: PlannedTask) -> None:
         @app.task(name=planned.name, bind=True, shared=False, **planned.options)
-        def run(task: Any, customer: str = CUSTOMERS[0], number: int = 0) -> Any:
+        def run(task: Any, customer: str = CUSTOMERS[0], number: int = 0, edition: int = 0) -> Any:
             return self._run(planned, task)
 
     def _run(self, planned: PlannedTask, task: Any) -> Any:
@@ -190,6 +190,7 @@ class Tasks:
             policy, token = self.policy_of(run.job), run.fencing_token
             continues = policy.get("on_suspect") == "continue"
             body = Body(system.running, system.kernel.now, run, int(task.request.retries), continues)
+            body.edition = task.request.kwargs.get("edition")
             if token:
                 self.ledger.begin(body, may_overlap=policy.get("overlap") == "allow")
                 yield body
