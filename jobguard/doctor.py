@@ -22,19 +22,17 @@ from jobguard.etcd.http import NotConnected
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Member
 from jobguard.jobs.preview import at_clock_changes
-from jobguard.jobs.times import CLOCK_LIMIT_S, Times, times_of
+from jobguard.jobs.times import CLOCK_LIMIT_S, Times
 from jobguard.observe.consistent_reads import readable
 from jobguard.observe.duration_text import duration
+from jobguard.observe.duration_text import named as named
 from jobguard.observe.facts import real_etcd
 from jobguard.observe.facts.alarms import alarms
 from jobguard.observe.facts.cluster import make_room
-from jobguard.observe.facts.emptied_store import EMPTIED
 from jobguard.observe.facts.open_store import open_ports
-from jobguard.observe.facts.schedulers import schedulers
-from jobguard.observe.facts.store_notices import RENEW
-from jobguard.observe.health.status import STORE_FIRST
+from jobguard.observe.health.store import store_concerns
+from jobguard.observe.problems import RENEW, STORE, Kind
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode, decode_known
 from jobguard.runs.records.run import Active, Done
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import Worker
@@ -43,11 +41,9 @@ from jobguard.runs.webhook_events import JobEvent
 NO_BEAT_NEEDED = "no beat leads, and none is needed: hosts start all jobs themselves"
 CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is meant"
 
-_UNCHECKED = "cannot be checked"
 _PATIENCE_S = 2.0
 _RUNS_MAX = 2000
-_NAMED_MAX = 5
-_PROBLEMS_MAX = 20
+_PROBLEMS_MAX = 20  # of jobs
 _BALANCED_ASKS = 6
 _FULL = 0.8
 _TAKEN_WITHIN_S = 60.0
@@ -101,14 +97,13 @@ def run_check(check: str, look: Check) -> Iterator[Finding]:
         yield from look()
     except JobguardError as error:
         fix = kind_of(error).next_step or "see the other findings"
-        yield failed(check, f"{_UNCHECKED}: {error}", fix)
+        yield failed(check, f"cannot be checked: {error}", fix)
 
 
-def named(names: Iterable[str]) -> str:
-    """Join the first few names, and say how many more there are."""
-    every = sorted(names)
-    more = f" and {len(every) - _NAMED_MAX} more" if len(every) > _NAMED_MAX else ""
-    return ", ".join(every[:_NAMED_MAX]) + more
+def _finding(concern: observe.Concern) -> Finding:
+    names = f" ({named(concern.jobs)})" if len(concern.jobs) > 1 else ""
+    text = f"{concern.headline}{names}: {' '.join(concern.text.split())}"
+    return (failed if concern.is_trouble else warned)(concern.kind.row.check, text, concern.fix)
 
 
 # --- the store ----------------------------------------------------------------------------------
@@ -141,11 +136,7 @@ def check_store(client: Client) -> Iterator[Finding]:
     if is_down and (unreadable := list(run_check("jobs", lambda: _try_to_read(client)))):
         yield from unreadable  # each further check would wait for the same timeout
         return
-    no_writes = any(each.status == "fail" and not each.text.startswith(_UNCHECKED) for each in about_cluster)
-    yield from run_check("beats", lambda: _check_beats(client, store_is_down=no_writes))
-    yield from run_check("schedulers", lambda: _check_other_beats(client))
-    yield from run_check("entries", lambda: _check_entries(client))
-    yield from run_check("jobs", lambda: _check_jobs(client))
+    yield from run_check("jobs", lambda: _check_problems(client))
     yield from run_check("webhook", lambda: _check_webhook(client))
     yield from run_check("notify", lambda: _check_notify(client))
     yield from run_check("dst", lambda: _check_clock_changes(client))
@@ -201,15 +192,11 @@ def _is_balanced(client: Client) -> bool:
 
 def _check_quorum(client: Client) -> Iterator[Finding]:
     cluster = observe.cluster(client)
-    fix = "; ".join(cluster.advice)
-    if cluster.health == "down":
-        yield failed("quorum", cluster.summary, fix)
-    elif cluster.health == "degraded" or fix:
-        yield warned("quorum", cluster.summary, fix)
-    else:
-        yield passed("quorum", cluster.summary)
-    for each in cluster.notices:
-        yield warned(each.check, each.text, each.fix)
+    found = [_finding(each) for each in store_concerns(cluster)]
+    if not any(each.check == "quorum" for each in found):
+        fix = "; ".join(cluster.advice)
+        yield warned("quorum", cluster.summary, fix) if fix else passed("quorum", cluster.summary)
+    yield from found
     yield from _check_access(client, cluster)
     yield _check_versions(cluster)
     yield from _check_space(client, cluster)
@@ -292,75 +279,29 @@ def _check_clock(client: Client) -> Iterator[Finding]:
         yield passed("clock", "this host's clock agrees with the store's")
 
 
-def _check_beats(client: Client, *, store_is_down: bool) -> Iterator[Finding]:
-    leader = next((each for each in observe.leaders(client).items if each.election == "beat"), None)
-    keys = Keys(client.namespace)
-    if leader is None and _has(client, keys.prefix("once")) and not _has(client, keys.prefix("schedules")):
+def _check_problems(client: Client) -> Iterator[Finding]:
+    """Report what `jobguard status` does. The check `quorum` has reported what the nodes themselves say."""
+    view = observe.overview(client)
+    beat = next((each for each in view.leaders if each.election == "beat"), None)
+    if beat is None and not view.needs_beat:
         yield passed("beats", NO_BEAT_NEEDED)
-    elif store_is_down:
-        yield failed("beats", "no beat can plan a run", STORE_FIRST)
-    elif leader is None:
-        yield failed(
-            "beats",
-            "no beat leads: nothing is planned",
-            "start beats with JOBGUARD_ENABLED=1; if some are running, their log says why none leads",
-        )
-    elif not leader.standing_by:
-        yield warned(
-            "beats", f"{leader.where} leads and no other stands by", "start a second beat on another host"
-        )
-    else:
-        count = len(leader.standing_by)
-        yield passed("beats", f"{leader.where} leads, {count} stand{'s' * (count == 1)} by")
-
-
-def _has(client: Client, prefix: str | bytes) -> bool:
-    return bool(client.range(prefix, prefix_end(prefix), limit=1, keys_only=True).kvs)
-
-
-def _check_entries(client: Client) -> Iterator[Finding]:
-    found = schedulers(client)
-    unsent = found.unsent
-    if found.others:
-        yield failed("entries", found.difference, "start all beats with the same scheduler and settings")
-    if unsent.unreadable:
-        text = f"the leading beat cannot read {found.leading}: {unsent.unreadable}"
-        yield failed("entries", text, "check that its database is up")
-    by_reason: dict[str, list[str]] = {}
-    for name, why in unsent.reasons.items():
-        by_reason.setdefault(why, []).append(name)
-    for why, names in by_reason.items():
-        yield failed("entries", f"no beat sends {named(names)}", why)
-    if more := unsent.count - len(unsent.reasons):
-        yield failed("entries", f"{more} more entries are not sent", "fix those above, and run this again")
-
-
-def _check_jobs(client: Client) -> Iterator[Finding]:
-    """Report what `jobguard status` says about jobs and lost data. Other checks cover the rest."""
-    found = observe.status(client)
-    yield from (failed("data", each.text, each.fix) for each in found.attention if each.state == EMPTIED)
-    problems = [each for each in found.attention if each.is_about_jobs and each.needs_attention]
-    for each in problems[:_PROBLEMS_MAX]:
-        names = f" ({named(each.jobs)})" if len(each.jobs) > 1 else ""
-        yield failed("jobs", f"{each.headline}{names}: {' '.join(each.text.split())}", each.fix)
-    if more := problems[_PROBLEMS_MAX:]:
-        yield failed("jobs", f"{len(more)} more problems", "jobguard status lists them all")
-
-
-def _check_other_beats(client: Client) -> Iterator[Finding]:
-    for beat in observe.other_beats(client):
-        yield failed(
-            "schedulers",
-            beat.text,
-            "stop that process; this finding disappears after the next run that it does not send",
-        )
+    elif view.cluster.health == "down":
+        yield failed("beats", "no beat can plan a run", "fix the store first")
+    elif beat and (count := len(beat.standing_by)):
+        yield passed("beats", f"{beat.where} leads, {count} stand{'s' * (count == 1)} by")
+    found = [each for each in view.attention if each.kind.row.part is not STORE or each.kind is Kind.EMPTIED]
+    of_jobs = [each for each in found if each.is_about_jobs]
+    yield from map(_finding, [each for each in found if not each.is_about_jobs] + of_jobs[:_PROBLEMS_MAX])
+    if more := of_jobs[_PROBLEMS_MAX:]:
+        report = failed if any(each.is_trouble for each in more) else warned
+        yield report("jobs", f"{len(more)} more problems", "jobguard status lists them all")
 
 
 def _check_webhook(client: Client) -> Iterator[Finding]:
     """Warn if events about jobs wait for the webhook's receiver."""
     now = datetime.now(UTC)
     events = client.prefix(Keys(client.namespace).prefix("events")).kvs
-    ages = [(now - each.at).total_seconds() for each in decode_known((kv.value for kv in events), JobEvent)]
+    ages = [(now - each.at).total_seconds() for each in readable(events, JobEvent)]
     # Older ones are left from a webhook that was turned off.
     waiting = [age for age in ages if _TAKEN_WITHIN_S < age < _EVENT_KEPT_S]
     if waiting:
@@ -388,20 +329,13 @@ def _check_clock_changes(client: Client) -> Iterator[Finding]:
     ambiguous = {
         each.job: f"{each.job} ({each.text}): {note}"
         for each in made
-        if "dst" not in each.policy and (note := _next_clock_change(each))
+        if "dst" not in each.policy and each.times and (note := clock_change(each.times))
     }
     for job, text in ambiguous.items():
         fix = f"{CONFIRM_DST}: jobguard schedules change {job} --dst once"
         yield warned("dst", text, fix)
     if made and not ambiguous:
         yield passed("dst", "no schedule created at run time is ambiguous when the clocks change")
-
-
-def _next_clock_change(schedule: StoredSchedule) -> str:
-    try:
-        return clock_change(times_of(schedule.fingerprint))
-    except ValueError:
-        return ""  # a later version of jobguard wrote these times
 
 
 def clock_change(times: Times) -> str:
@@ -444,13 +378,8 @@ def tasks_of_made(client: Client) -> dict[str, str]:
 
 
 def _made_at_run_time(client: Client) -> Iterator[StoredSchedule]:
-    for kv in client.prefix(Keys(client.namespace).prefix("schedules")).kvs:
-        try:
-            schedule = decode(kv.value, StoredSchedule)
-        except msgspec.DecodeError:
-            continue  # a later version of jobguard wrote it
-        if schedule.made_at_run_time:
-            yield schedule
+    found = readable(client.prefix(Keys(client.namespace).prefix("schedules")).kvs, StoredSchedule)
+    return (each for each in found if each.made_at_run_time)
 
 
 def guarding_workers(client: Client) -> dict[str, Worker]:

@@ -12,13 +12,11 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from jobguard.alarms.job_events import AGAIN, EVENTS, is_alarming
-from jobguard.observe.facts.emptied_store import EMPTIED
+from jobguard.alarms.incidents import AGAIN, Change, Present, Reported, changes, is_alarming
+from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.overdue import LATE
-from jobguard.observe.health.recovery import has_recovered
-from jobguard.observe.health.status import Trouble
-from jobguard.observe.health.store import STORE
+from jobguard.observe.problems import KINDS, STORE, Kind
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Sighting
 
 QUIET = timedelta(seconds=5)
@@ -36,7 +34,7 @@ _CLOSED_AT_ONCE = 20  # so that a step fits into a transaction
 class Problem:
     """Report a cause. `jobs` are those of its jobs that raise the alarm."""
 
-    concern: Trouble
+    concern: Concern
     jobs: Sequence[str]
     again: bool
 
@@ -72,7 +70,7 @@ class Causes:
 
     def steps(
         self,
-        concerns: Sequence[Trouble],
+        concerns: Sequence[Concern],
         jobs: Mapping[str, JobHealth],
         alarms: Mapping[str, Alarm],
         now: datetime,
@@ -85,28 +83,32 @@ class Causes:
         `unended` has the ids of the runs that have not ended.
         """
         before, self._gathering = self._gathering, {}
-        alarming = list(_alarming(concerns, jobs))
-        causes = {concern.cause for concern, _ in alarming}
-        system = [concern for concern, names in alarming if not names and concern.state != EMPTIED]
-        troubled = {name for _, names in alarming for name in names}
-        ending = (_without_newcomers(each, troubled) for each in alarms.values())
-        over = {
-            each.cause: each
-            for each in ending
-            if _have_recovered(each, jobs, unended)
-            or (not each.jobs and each.cause not in causes and _is_over(each, system, settled))
+        alarming = {concern.cause: (concern, names) for concern, names in _alarming(concerns, jobs)}
+        system = [each for each, names in alarming.values() if not names and each.kind is not Kind.EMPTIED]
+        troubled = {name for _, names in alarming.values() for name in names}
+        ending = {cause: _without_newcomers(each, troubled) for cause, each in alarms.items()}
+        reported = {
+            cause: Reported(each.at, cause, each.runs, each.jobs, _is_hidden(each, system, settled))
+            for cause, each in ending.items()
         }
-        lingering = [each for cause, each in alarms.items() if cause not in causes and cause not in over]
+        present = {
+            cause: Present(cause, _runs(names, jobs), _is_muted(concern, names, jobs))
+            for cause, (concern, names) in alarming.items()
+        }
+        found = list(changes(reported, present, jobs, unended, now, REMIND))
+        over = {cause: ending[cause] for cause, change in found if change is Change.RECOVERED}
+        lingering = [each for cause, each in alarms.items() if cause not in alarming and cause not in over]
         steps = list(_recoveries([*over.values()]))
-        for concern, names in alarming:
-            if concern.cause not in over and (alarm := alarms.get(concern.cause)):
-                steps += _follow_up(alarm, concern, names, jobs, now)
+        for cause, change in found[len(over) :]:
+            concern, names = alarming[cause]
+            if change is not Change.NEW:
+                steps += _follow_up(alarms[cause], concern, names, jobs, now, again=change is Change.REPEATED)
             elif (settled or concern.state not in LATE) and self._has_gathered(before, concern, names, now):
                 steps += _first_report(concern, names, jobs, lingering, now)
         return steps
 
     def _has_gathered(
-        self, before: Mapping[str, _Gathering], concern: Trouble, names: Sequence[str], now: datetime
+        self, before: Mapping[str, _Gathering], concern: Concern, names: Sequence[str], now: datetime
     ) -> bool:
         seen = before.get(concern.cause, _Gathering(now, now, len(names)))
         if len(names) > seen.jobs:
@@ -118,29 +120,29 @@ class Causes:
 
 
 def _alarming(
-    concerns: Sequence[Trouble], jobs: Mapping[str, JobHealth]
-) -> Iterator[tuple[Trouble, list[str]]]:
+    concerns: Sequence[Concern], jobs: Mapping[str, JobHealth]
+) -> Iterator[tuple[Concern, list[str]]]:
     """Yield the concerns that are worth an alarm, each with the jobs that raise it.
 
     A problem of the system, that is of the store, the beats or the schedule, has no such jobs.
     """
     for concern in concerns:
-        if concern.state in EVENTS:
+        if concern.is_about_jobs:
             if names := [name for name in concern.jobs if is_alarming(jobs[name])]:
                 yield concern, names
-        elif concern.subject == STORE or (concern.urgent and jobs):
+        elif concern.kind.row.part is STORE or (concern.urgent and jobs):
             yield concern, []
 
 
 def _first_report(
-    concern: Trouble,
+    concern: Concern,
     names: Sequence[str],
     jobs: Mapping[str, JobHealth],
     lingering: Sequence[Alarm],
     now: datetime,
 ) -> Iterator[Step]:
     # A job whose error differs each time has a new cause with each run. It gets one message an hour, too.
-    alike = [each for each in lingering if names and EVENTS.get(each.state) == EVENTS[concern.state]]
+    alike = [each for each in lingering if names and _event(each) == concern.kind.row.event]
     if names and {name for each in alike if now - each.at < AGAIN for name in each.jobs} >= {*names}:
         return
     replaced = [each for each in alike if {*each.jobs} <= {*names}][:_CLOSED_AT_ONCE]
@@ -151,25 +153,28 @@ def _first_report(
         headline=concern.headline,
         began=min([now, *(each.began for each in replaced)]),
         at=now,
-        runs=_digest(names, jobs),
+        runs=_runs(names, jobs),
         jobs=_sightings(names[:JOBS_KEPT], jobs, now),
     )
     yield Step(alarm, [each.cause for each in replaced], Problem(concern, names, again=False))
 
 
 def _follow_up(
-    alarm: Alarm, concern: Trouble, names: Sequence[str], jobs: Mapping[str, JobHealth], now: datetime
+    alarm: Alarm,
+    concern: Concern,
+    names: Sequence[str],
+    jobs: Mapping[str, JobHealth],
+    now: datetime,
+    *,
+    again: bool,
 ) -> Iterator[Step]:
     """Add the jobs that have joined a reported cause, and repeat its message if that is due."""
     new = _sightings(
         [name for name in names if name not in alarm.jobs][: JOBS_KEPT - len(alarm.jobs)], jobs, now
     )
     grown = replace(alarm, jobs=alarm.jobs | new) if new else alarm
-    runs = _digest(names, jobs)
-    is_due = now - alarm.at >= (REMIND if runs == alarm.runs else AGAIN)
-    is_paused = bool(names) and all(jobs[name].paused for name in names)
-    if is_due and not concern.acknowledged and not is_paused:
-        reported = replace(grown, at=now, runs=runs, headline=concern.headline)
+    if again:
+        reported = replace(grown, at=now, runs=_runs(names, jobs), headline=concern.headline)
         yield Step(reported, report=Problem(concern, names, again=True))
     elif grown is not alarm:
         yield Step(grown)
@@ -185,21 +190,20 @@ def _without_newcomers(alarm: Alarm, troubled: set[str]) -> Alarm:
     return replace(alarm, jobs=jobs)
 
 
-def _have_recovered(alarm: Alarm, jobs: Mapping[str, JobHealth], unended: Container[str]) -> bool:
-    """Whether an alarm is about jobs, and each of them has recovered or was removed."""
-    return bool(alarm.jobs) and all(
-        name not in jobs
-        or has_recovered(jobs[name], unended, run_id=seen.run_id, since=seen.since, at=seen.at)
-        for name, seen in alarm.jobs.items()
-    )
+def _is_muted(concern: Concern, names: Sequence[str], jobs: Mapping[str, JobHealth]) -> bool:
+    return bool(concern.acknowledged or (names and all(jobs[name].paused for name in names)))
 
 
-def _is_over(alarm: Alarm, system: Sequence[Trouble], settled: bool) -> bool:
-    """Whether a problem of the system has ended, and has not merely been hidden."""
+def _is_hidden(alarm: Alarm, system: Sequence[Concern], settled: bool) -> bool:
+    """Whether a problem of the system may last although it is not listed any more."""
     if any(each.subject == alarm.subject and (each.urgent or each.state == alarm.state) for each in system):
-        return False  # it has only changed, perhaps for the worse
+        return True  # it has only changed, perhaps for the worse
     # Only a beat that has led for a moment knows what is wrong with the schedule.
-    return alarm.subject == STORE or (settled and not any(each.state == "no leader" for each in system))
+    return alarm.subject != STORE and (not settled or any(each.kind is Kind.NO_LEADER for each in system))
+
+
+def _event(alarm: Alarm) -> str:
+    return KINDS[alarm.state].row.event if alarm.state in KINDS else ""  # a newer build may have stored it
 
 
 def _recoveries(over: Sequence[Alarm]) -> Iterator[Step]:
@@ -207,11 +211,11 @@ def _recoveries(over: Sequence[Alarm]) -> Iterator[Step]:
     covered: set[str] = set()
     for alarm in sorted(over, key=lambda each: (len(each.jobs), each.at), reverse=True):
         # The warning about lost data ends although nothing has come back.
-        is_news = not covered >= {*alarm.jobs} if alarm.jobs else alarm.state != EMPTIED
+        is_news = not covered >= {*alarm.jobs} if alarm.jobs else alarm.state != Kind.EMPTIED
         covered |= {*alarm.jobs}
         yield Step(close=[alarm.cause], report=Recovery(alarm) if is_news else None)
 
 
-def _digest(names: Sequence[str], jobs: Mapping[str, JobHealth]) -> str:
+def _runs(names: Sequence[str], jobs: Mapping[str, JobHealth]) -> str:
     runs = sorted(f"{name} {jobs[name].nominal_time}" for name in names)
     return sha256("\n".join(runs).encode()).hexdigest()[:16]

@@ -15,8 +15,8 @@ from jobguard.alarms.routing import incident_of, is_shared, receivers_of
 from jobguard.client import Client
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp
+from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.status import Trouble, status_of
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
 from jobguard.runs.keys import Keys
@@ -58,7 +58,7 @@ class Notify:
             cause: each if each.incident else replace(each, incident=cause, receivers=[*self._tags])
             for cause, each in self._stored.records.items()
         }
-        concerns, jobs = status_of(view).attention, {each.job: each for each in view.health}
+        concerns, jobs = view.attention, {each.job: each for each in view.health}
         for step in self._causes.steps(
             concerns, jobs, self._open, view.at, settled=settled, unended=view.unended
         ):
@@ -94,7 +94,7 @@ class Notify:
         for cause in step.close:
             yield from (delete_op(self._keys.alarm(cause)), delete_op(self._keys.acknowledged(cause)))
 
-    def _tell_new_owners(self, concern: Trouble, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
+    def _tell_new_owners(self, concern: Concern, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
         """Send an open alarm to the receivers of jobs that have joined it since its last message."""
         alarm = self._open[concern.cause]
         names = [name for name in concern.jobs if name in alarm.jobs]
@@ -103,7 +103,7 @@ class Notify:
             yield from self._put(self._writer.message(Problem(concern, names, False), jobs, now), alarm, new)
             yield self._keep(replace(alarm, receivers=sorted([*alarm.receivers, *new])))
 
-    def _announce_acknowledgement(self, concern: Trouble, now: datetime) -> Iterator[RequestOp]:
+    def _announce_acknowledgement(self, concern: Concern, now: datetime) -> Iterator[RequestOp]:
         alarm, said = self._open[concern.cause], concern.acknowledged
         if said and said.at != alarm.acknowledged_at:
             yield from self._put(self._writer.acknowledged(alarm, said, now), alarm, self._told(alarm))

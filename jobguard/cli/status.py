@@ -6,9 +6,9 @@ import click
 
 from jobguard import observe
 from jobguard.cli.command import Invocation, command, one_line, utc
+from jobguard.observe.duration_text import named
 
 _EXIT_CODES = {"well": 0, "trouble": 1, "down": 6}
-_NAMED_MAX = 10
 
 
 @command(epilog="Example: jobguard status || jobguard status | mail -s 'jobs' ops@example.org")
@@ -29,8 +29,7 @@ def _print_status(found: observe.Status) -> None:
         since = f" since {utc(each.since)}" if each.since else ""
         click.echo(f"\n{one_line(each.subject)}: {each.state}{since}\n  {one_line(each.text)}")
         if len(each.jobs) > 1:
-            more = f" and {len(each.jobs) - _NAMED_MAX} more" if len(each.jobs) > _NAMED_MAX else ""
-            click.echo(f"  jobs: {one_line(', '.join(each.jobs[:_NAMED_MAX]))}{more}")
+            click.echo(f"  jobs: {one_line(named(each.jobs, 10))}")
         if said := each.acknowledged:
             note = f": {said.note}" if said.note else ""
             click.echo(one_line(f"  acknowledged by {said.by} at {utc(said.at)}{note}"))

@@ -12,7 +12,7 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp
-from jobguard.runs.keys import Occurrence
+from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import R, decode_known
 
 T = TypeVar("T")
@@ -73,6 +73,11 @@ def under(prefix: bytes) -> RangeRequest:
 def readable(kvs: Iterable[KeyValue], kind: type[R]) -> Iterator[R]:
     """Yield the records that this version can read, so that one newer or damaged record hides no other."""
     return decode_known((kv.value for kv in kvs), kind)
+
+
+def readable_by_name(keys: Keys, kvs: Iterable[KeyValue], kind: type[R]) -> dict[str, R]:
+    """Return the readable records of keys such as schedules/<name>."""
+    return {keys.parts(kv.key)[1]: each for kv in kvs for each in readable([kv], kind)}
 
 
 def first_readable(kvs: Iterable[KeyValue | None], kind: type[R]) -> R | None:

@@ -1,4 +1,12 @@
-"""Format durations for people."""
+"""Format durations and lists of names for people."""
+
+from collections.abc import Iterable
+
+
+def named(names: Iterable[str], most: int = 5) -> str:
+    """Join the first few names in their alphabetical order, and say how many more there are."""
+    every = sorted(names)
+    return ", ".join(every[:most]) + (f" and {len(every) - most} more" if len(every) > most else "")
 
 
 def duration(seconds: float | None) -> str:

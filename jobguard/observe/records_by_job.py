@@ -6,7 +6,6 @@ there are fewer than are known, some were deleted. Counting the keys part by par
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -14,9 +13,9 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import ConsistentRead, read, under
+from jobguard.observe.consistent_reads import ConsistentRead, read, readable_by_name, under
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import Record, decode
+from jobguard.runs.records.encoding import Record
 
 R = TypeVar("R", bound=Record)
 
@@ -39,6 +38,11 @@ class RecordsByJob(Generic[R]):
         self._known = (0, 0)  # the cluster, and the revision up to which all changes are known
         self._rest: RangeRequest | None = self._all  # what was never read
         self._has_deleted = False
+
+    @property
+    def unreadable(self) -> set[str]:
+        """The names of the records that are damaged, or that newer code has written."""
+        return set() if len(self.revisions) == len(self.records) else self.revisions.keys() - self.records
 
     def asked(self) -> RangeRequest:
         if self._rest is not None:
@@ -91,8 +95,7 @@ class RecordsByJob(Generic[R]):
         job = self._keys.parts(kv.key)[1]
         self.revisions[job] = int(kv.mod_revision)
         self.records.pop(job, None)
-        with suppress(msgspec.DecodeError):
-            self.records[job] = decode(kv.value, self._kind)
+        self.records.update(readable_by_name(self._keys, [kv], self._kind))
 
 
 def _spanning(keys: Sequence[bytes], *, count_only: bool = False, keys_only: bool = False) -> RangeRequest:

@@ -10,9 +10,9 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.etcd.wire import RequestOp
-from jobguard.observe.facts.emptied_store import EMPTIED
 from jobguard.observe.health.acknowledged import LASTS
 from jobguard.observe.health.concern import Acknowledged
+from jobguard.observe.problems import Kind
 from jobguard.operate.audited import Actor, commit
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import JOBS_KEPT, Acknowledgement
@@ -34,7 +34,7 @@ def acknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concer
     jobs = concern.jobs[:JOBS_KEPT] if concern.is_about_jobs else []
     said = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=jobs)
     writes = [put_op(keys.acknowledged(concern.cause), encode(said)), *_sweep(client, concerns, now)]
-    if concern.state == EMPTIED:  # nothing else would end it
+    if concern.kind is Kind.EMPTIED:  # nothing else would end it
         writes = [delete_op(keys.emptied())]
     # `before` and `after` stay empty, because released builds read them as schedules for an unknown action.
     commit(client, actor.audit("acknowledge", concern.headline), (), writes)
@@ -52,7 +52,9 @@ def unacknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Conc
 
 def _find(concerns: Sequence[observe.Concern], problem: str) -> observe.Concern:
     found = [
-        each for each in concerns if problem in (each.cause, *each.jobs) or problem == each.state == EMPTIED
+        each
+        for each in concerns
+        if problem in (each.cause, *each.jobs) or problem == each.kind == Kind.EMPTIED
     ]
     if not found:
         raise observe.NotFound(f"{problem!r} names no current problem, and no job that has one")

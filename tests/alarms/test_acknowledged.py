@@ -6,17 +6,20 @@ from typing import Any
 from jobguard.observe.health.acknowledged import applies
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.problems import Kind
 from jobguard.runs.records.alarm import Acknowledgement
-from tests.harness.sample_records import NOW
+from tests.harness.sample_records import NOW, health
 
 
 def test_an_acknowledgement_ends_with_its_problem() -> None:
     hour = timedelta(hours=1)
-    card = Concern(urgent=True, subject="digest", state="hanging", text="", jobs=["digest"])
+    card = Concern(
+        kind=Kind.HANGING, urgent=True, subject="digest", state="hanging", text="", jobs=["digest"]
+    )
     said = Acknowledgement(by="ann", at=NOW, jobs=["digest"])
 
-    def holds(**health: Any) -> bool:
-        return applies(said, card, {"digest": JobHealth(job="digest", **health)}, NOW + 1000 * hour)
+    def holds(**facts: Any) -> bool:
+        return applies(said, card, {"digest": health("digest", **facts)}, NOW + 1000 * hour)
 
     assert holds(state="failed", succeeded_at=NOW - hour)
     assert not holds(state="failed", succeeded_at=NOW + hour)
@@ -27,7 +30,9 @@ def test_an_acknowledgement_ends_with_its_problem() -> None:
 
 
 def test_a_job_that_stayed_failed_does_not_silence_the_next_outage() -> None:
-    card = Concern(urgent=True, subject="2 jobs", state="failed", text="", jobs=["hourly", "monthly"])
+    card = Concern(
+        kind=Kind.FAILED, urgent=True, subject="2 jobs", state="failed", text="", jobs=["hourly", "monthly"]
+    )
     said = Acknowledgement(by="ann", at=NOW, jobs=["monthly"])
     monthly = JobHealth(job="monthly", state="failed")
     for minutes, holds in ((-1, True), (1, False)):

@@ -10,8 +10,10 @@ from jobguard.jobs.about import About
 from jobguard.observe import run_id
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.status import Trouble
+from jobguard.observe.problems import KINDS
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm
+from tests.harness.sample_records import health
 
 NIGHT = datetime(2026, 12, 24, 2, 30, tzinfo=UTC)
 HOUR, DAY = 3600, 86400
@@ -24,15 +26,15 @@ def at(second: float) -> datetime:
 def bad(
     name: str, second: float = 0, cause: str = "database", state: str = "failed", **more: Any
 ) -> JobHealth:
-    return JobHealth(job=name, state=state, error=cause, since=at(second), nominal_time=at(second), **more)
+    return health(name, state, error=cause, since=at(second), nominal_time=at(second), **more)
 
 
 def well(name: str, second: float) -> JobHealth:
-    return JobHealth(job=name, state="well", last_run=at(second), last_succeeded=True)
+    return health(name, "well", last_run=at(second), last_succeeded=True)
 
 
 def system(cause: str, state: str, subject: str = "The beats", urgent: bool = True) -> Trouble:
-    return Trouble(cause=cause, urgent=urgent, subject=subject, state=state, text="")
+    return Trouble(cause=cause, kind=KINDS[state], urgent=urgent, subject=subject, state=state, text="")
 
 
 class Person:
@@ -86,7 +88,7 @@ def test_a_job_that_joins_later_adds_no_message_but_must_recover_too() -> None:
     person = Person()
     assert person.learns(0, bad("a")) == ["database 1"]
     assert person.learns(100, bad("a"), bad("b", 100)) == []
-    stopped = JobHealth(job="b", state="well", last_run=at(150))
+    stopped = health("b", "well", last_run=at(150))
     assert person.learns(200, well("a", 150), stopped) == []
     assert person.learns(300, well("a", 150), well("b", 250)) == ["recovered database 2"]
     assert person.alarms == {}

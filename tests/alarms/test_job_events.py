@@ -3,13 +3,12 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from jobguard.alarms.job_events import EVENTS, news
+from jobguard.alarms.job_events import news
 from jobguard.observe import run_id
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.overdue import LATE
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.run import FINE, Verdict
 from jobguard.runs.webhook_events import JobEvent
+from tests.harness.sample_records import health
 
 NIGHT = datetime(2026, 12, 24, 2, 30, tzinfo=UTC)
 
@@ -38,7 +37,7 @@ def planned(run: float) -> datetime:
 def digest(state: str, run: str = "", **more: Any) -> JobHealth:
     """`run` is the minute for which the run was planned."""
     id = run and run_id(Occurrence("digest", planned(int(run))))
-    return JobHealth(job="digest", state=state, run_id=id, **more)
+    return health("digest", state, run_id=id, **more)
 
 
 def after(verdict: str, run: int, state: str = "well", **more: Any) -> JobHealth:
@@ -135,15 +134,9 @@ def test_an_event_that_is_found_again_has_the_same_id() -> None:
     assert first.id == again.id
 
 
-def test_each_state_of_trouble_has_an_event() -> None:
-    assert EVENTS.keys() == {"hanging", *LATE, *Verdict} - FINE
-
-
 def test_a_verdict_is_not_sent_again_when_an_older_late_run_starts() -> None:
     def job(state: str, since: datetime, running: int = 0) -> JobHealth:
-        return JobHealth(
-            job="digest", state=state, since=since, running=running, last_run=NIGHT, last_verdict="missed"
-        )
+        return health("digest", state, since=since, running=running, last_run=NIGHT, last_verdict="missed")
 
     receiver = Receiver()
     assert receiver.hears(job("missed", NIGHT)) == [("digest", "missed")]

@@ -170,7 +170,7 @@ def test_an_acknowledged_alarm_is_not_repeated(
     desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(causes, "AGAIN", timedelta())
-    monkeypatch.setattr("jobguard.alarms.job_events.AGAIN", timedelta())
+    monkeypatch.setattr("jobguard.alarms.incidents.AGAIN", timedelta())
     desk.add("digest")
     both = desk.sender(notify=(chat_url(service),)), desk.sender(webhook=service.url)
     for _ in range(2):

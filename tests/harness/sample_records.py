@@ -3,11 +3,14 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import msgspec
 
 from jobguard import Client
 from jobguard.etcd.txn import put_op
+from jobguard.observe import JobHealth
+from jobguard.observe.problems import KINDS
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode
 from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
@@ -75,6 +78,15 @@ def done(job: str, seconds_ago: float, verdict: Verdict = Verdict.RAN, reason: s
         pid=4242 if ran else 0,
         token=77 if ran else 0,
         started=run.nominal if ran else None,
+    )
+
+
+def health(job: str, state: str, **facts: Any) -> JobHealth:
+    """Return the health of a job. If `state` names a kind of problem, the job has that problem."""
+    plain = JobHealth(job=job, state=state)
+    return msgspec.structs.replace(
+        plain.having(KINDS[state], "") if state in KINDS else plain,
+        **{"detail": facts.get("error", "")} | facts,
     )
 
 

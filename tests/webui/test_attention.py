@@ -9,14 +9,13 @@ from flask.testing import FlaskClient
 from jobguard import Client, observe, schedules
 from jobguard.observe import Cluster, Holder, Leader, Member
 from jobguard.observe.health.attention import attention, headline
-from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Done, Open, Verdict
 from jobguard.runs.records.schedule import StoredSchedule, Unsent
-from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of, worker
+from tests.harness.sample_records import NOT_SOON, NOW, done, ended, health, put, run_of, worker
 
 ANN = Actor(by="ann", via="test", reason="asked for")
 YEARLY = schedules.Definition(task="t", cron=NOT_SOON)
@@ -83,14 +82,15 @@ def test_without_a_leading_beat_late_jobs_are_no_concerns_of_their_own(client: C
 
 def test_the_store_comes_first_then_what_goes_on(client: Client) -> None:
     lost = Member(id="3", name="s3", state="unreachable", client_urls=[])
+    up = [Member(id=id, name=f"s{id}", state="follower", client_urls=[]) for id in "12"]
     told = "2 of 3 nodes answer: reads and writes work, no other may fail."
-    store = Cluster(health="degraded", summary=told, leader="s1", term=1, members=[lost], revision=9)
+    store = Cluster(health="degraded", summary=told, leader="s1", term=1, members=[*up, lost], revision=9)
     jobs = [
-        JobHealth(job="a", state="failed", urgent=True, since=NOW - timedelta(days=1)),
-        JobHealth(job="b", state="failed", urgent=True, since=NOW, error="b"),
-        JobHealth(job="c", state="hanging", urgent=True, since=NOW - timedelta(days=1)),
-        JobHealth(job="d", state="missed", since=NOW),
-        JobHealth(job="e", state="well"),
+        health("a", "failed", urgent=True, since=NOW - timedelta(days=1)),
+        health("b", "failed", urgent=True, since=NOW, error="b"),
+        health("c", "hanging", urgent=True, since=NOW - timedelta(days=1)),
+        health("d", "missed", since=NOW),
+        health("e", "well"),
     ]
     leader = Leader(
         election="beat",

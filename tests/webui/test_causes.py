@@ -19,7 +19,7 @@ from jobguard.runs.records.run import BROADCAST, Active, Open, Verdict
 from jobguard.runs.records.schedule import Unsent
 from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED, with_send_error
-from tests.harness.sample_records import NOT_SOON, NOW, done, ended, occurrence, put
+from tests.harness.sample_records import NOT_SOON, NOW, done, ended, health, occurrence, put
 
 ANN = Actor(by="ann", via="test", reason="asked for")
 STORE = Cluster(health="well", summary="", leader="s1", term=1, members=[], revision=9)
@@ -62,7 +62,7 @@ def test_rows_addresses_and_times_do_not(one: str, other: str) -> None:
 
 def test_a_customer_number_is_no_status_code() -> None:
     def failed(number: int, error: str) -> JobHealth:
-        return JobHealth(job=f"customer-{number}", state="failed", error=error.format(number))
+        return health(f"customer-{number}", "failed", error=error.format(number))
 
     jobs = [failed(number, "customer {}: refused") for number in (7, 404, 500)]
     jobs += [failed(number, "HTTP 503 for customer {}") for number in (8, 503)]
@@ -72,9 +72,7 @@ def test_a_customer_number_is_no_status_code() -> None:
 
 def command(job: str, code: int, printed: str = "") -> JobHealth:
     error = f"the command ended with exit code {code}"
-    return JobHealth(
-        job=job, state="failed", by_hosts=True, started_by="command", error=error, printed=printed
-    )
+    return health(job, "failed", by_hosts=True, started_by="command", error=error, printed=printed)
 
 
 def test_commands_share_a_concern_only_if_they_printed_the_same_error() -> None:
@@ -99,8 +97,7 @@ def test_one_busy_or_missing_worker_is_one_cause_however_many_queues_it_has() ->
             for name, queues in workers.items()
         ]
         jobs = [
-            JobHealth(job=queue, state="not started", why="It waits.", route=route("t", queue, entries))
-            for queue in "abc"
+            health(queue, "not started", why="It waits.", route=route("t", queue, entries)) for queue in "abc"
         ]
         return [each for each in attention(STORE, [], jobs) if each.is_about_jobs]
 
@@ -251,7 +248,7 @@ def test_runs_that_cannot_be_sent_have_one_cause_for_each_error(client: Client) 
 
 def test_more_jobs_than_were_tested_get_advice() -> None:
     def advice(count: int) -> list[observe.Concern]:
-        jobs = [JobHealth(job="digest", state="well")] * count
+        jobs = [health("digest", "well")] * count
         return [each for each in attention(STORE, [], jobs) if each.state == "too large"]
 
     assert advice(100_000) == []

@@ -4,16 +4,17 @@ Invariant: it gives no stale numbers. If the store confirms no read, the answer 
 end, and an alert on their absence fires.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from importlib.metadata import version
 
 from flask import Blueprint, Response
 
-from jobguard import Client
-from jobguard.observe.health.job_health import HealthCheck, JobHealth, need_beat
+from jobguard import observe
+from jobguard.observe.problems import Kind
 from jobguard_webui.freshness import store
-from jobguard_webui.shared_reading import shared
+from jobguard_webui.shared_reading import first_page
 
 bp = Blueprint("metrics", __name__)
 
@@ -27,24 +28,21 @@ _ESCAPED = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 @bp.get("/metrics")
 def show() -> Response:
     """Return the state of all jobs, in Prometheus's text format."""
-    beat_leads, jobs = shared("metrics", lambda: _reading(store().client))()
-    return Response("".join(_lines(jobs, beat_leads=beat_leads)), content_type=CONTENT_TYPE)
+    return Response("".join(_lines(first_page(store().client))), content_type=CONTENT_TYPE)
 
 
-def _reading(client: Client) -> Callable[..., tuple[bool, list[JobHealth]]]:
-    health = HealthCheck(client)
-
-    def look(*, stale: bool) -> tuple[bool, list[JobHealth]]:
-        jobs = health.look(stale=stale).items
-        return health.leader != "" or not need_beat(jobs), jobs
-
-    return look
-
-
-def _lines(jobs: Sequence[JobHealth], *, beat_leads: bool) -> Iterator[str]:
-    now = datetime.now(UTC)
+def _lines(view: observe.Overview) -> Iterator[str]:
+    now, jobs = datetime.now(UTC), view.health
+    beat_leads = all(each.kind is not Kind.NO_LEADER for each in view.attention)
     yield from _family(
         "jobguard_beat_has_leader", "gauge", "1 if a beat leads, or if none is needed.", [({}, beat_leads)]
+    )
+    counts = Counter((each.kind, each.is_trouble) for each in view.attention)
+    yield from _family(
+        "jobguard_problems",
+        "gauge",
+        "How many problems of each kind jobguard status lists. Trouble makes it fail.",
+        [({"kind": kind, "trouble": str(bad).lower()}, count) for (kind, bad), count in counts.items()],
     )
     yield from _family(
         "jobguard_schedule_trouble",

@@ -5,11 +5,10 @@ from datetime import datetime
 import msgspec
 
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.consistent_reads import read, readable_by_name, under
 from jobguard.observe.facts.locks import contender, holder
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import NOTIFY, WEBHOOK, Delivery
-from jobguard.runs.records.encoding import decode_known
 
 
 class AlarmReceiver(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,10 +42,7 @@ def alarms(client: Client, *, stale: bool = False) -> Alarms:
     asked = [under(keys.prefix(part)) for part in ("delivered", "undelivered")]
     asked += [under(keys.prefix("elections", name)) for name in ("beat", NOTIFY, WEBHOOK)]
     found = read(client, asked, stale=stale).ranges
-    delivered, failing = (
-        {keys.parts(kv.key)[1]: each for kv in kvs for each in decode_known([kv.value], Delivery)}
-        for kvs in found[:2]
-    )
+    delivered, failing = (readable_by_name(keys, kvs, Delivery) for kvs in found[:2])
     beat, notify, webhook = (min(kvs, key=lambda kv: kv.create_revision, default=None) for kvs in found[2:])
     older_beat = beat is not None and not contender(beat).level
     receivers = [

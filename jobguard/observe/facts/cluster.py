@@ -3,6 +3,7 @@
 This works without a leader, too. No function here waits longer than PATIENCE_S for a dead member.
 """
 
+import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -45,7 +46,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
     `clock_error_s` is by how much its clock is ahead of the majority's, or 0 if they agree. At `open_urls`
     other hosts need no password and no certificate. At `open_peer_urls` peers need no certificate although
-    users need passwords. Both are null if the member does not report them.
+    users need passwords. Both are null if the member does not report them. `alarms` are etcd's, such as
+    NOSPACE. An `empty` member is new, and waits for the other founders.
     """
 
     id: str
@@ -65,6 +67,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     clock_error_s: float = 0.0
     open_urls: list[str] | None = None
     open_peer_urls: list[str] | None = None
+    alarms: list[str] = []
+    empty: bool = False
 
 
 class Cluster(msgspec.Struct, frozen=True, kw_only=True):
@@ -157,13 +161,11 @@ def _of_one_cluster(
     kept: list[StatusResponse | str] = []
     strays = []
     for each, answer in zip(listed, answers, strict=True):
-        if isinstance(answer, str) or answer.cluster_id == ours != 0:
+        if isinstance(answer, str) or answer.cluster_id in (0, ours):
             kept.append(answer)
-        elif answer.cluster_id:
+        else:
             kept.append(f"belongs to cluster {answer.cluster_id:x}, not to {ours:x}")
             strays.append(each.name)
-        else:
-            kept.append(replace(answer, errors=(_EMPTY,)))
     known = {int(each.ID) for each in listed}
     unlisted = {url: answer for url, answer in at_endpoints.items() if answer.member_id not in known}
     strays += [url for url, answer in unlisted.items() if ours and answer.cluster_id not in (0, ours)]
@@ -184,7 +186,13 @@ def _with_host(known: Member, answer: StatusResponse | str, usual_offset: float)
         own_alarm = f"memberID:{answer.member_id} alarm:NOSPACE"
         troubles = ["its disk is full", *(each for each in troubles if not each.startswith(own_alarm))]
     # Each member repeats the alarms of all members.
-    troubles = list(dict.fromkeys(_FULL if "alarm:NOSPACE" in each else each for each in troubles))
+    alarms = sorted({*re.findall(r"alarm:(\w+)", " ".join(troubles))})
+    known = replace(known, alarms=alarms, empty=not answer.cluster_id)
+    troubles = (
+        [_EMPTY]
+        if known.empty
+        else list(dict.fromkeys(_FULL if "alarm:NOSPACE" in each else each for each in troubles))
+    )
     if offset is not None and abs(offset - usual_offset) > _CLOCK_ERROR_S:
         known = replace(known, clock_error_s=float(round(offset - usual_offset)))
         troubles.append(f"its clock is {offset_text(known.clock_error_s)} the majority's")
@@ -202,7 +210,7 @@ def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
             yield f"The disk of {name_or_id(each)} is full."
         if each.clock_error_s:
             yield f"The clock of {name_or_id(each)} is {offset_text(each.clock_error_s)} the majority's."
-        if each.trouble.startswith(_EMPTY):
+        if each.empty:
             yield f"{each.name} {_EMPTY}."
         if not each.name:
             yield f"The new member at {', '.join(each.peer_urls)} has not started yet."
@@ -340,7 +348,7 @@ def assess(
         return "degraded", f"{counted} from here: reads and writes work."
     if following < alive:
         counted += f", {following} of them follow{'s' * (following == 1)} the leader"
-    left = following - full - needed
+    left = spare_voters(members)
     spare = f"{left} more may fail" if left > 0 else "no other may fail"
     unwell = any(each.trouble or each.state == "no leader" for each in voters)
     awaits_third = size == 2 and not all(each.name for each in members)
@@ -348,11 +356,18 @@ def assess(
         return "degraded", f"{counted}: reads and writes work, {spare}."
     if size == 1:
         return "well", "The store's only node is up. If it fails, no job can start."
-    return "well", f"{counted}, {spare.replace('other', 'node').replace(' more', '')}."
+    return "well", f"{counted}, {left or 'no node'} may fail."
+
+
+def spare_voters(members: Sequence[Member]) -> int:
+    """Return how many more voters may fail. It is negative if too few are known to work."""
+    voters = [each for each in members if not each.learner]
+    working = sum(each.state in ("leader", "follower", "unknown") and not each.disk_full for each in voters)
+    return working - (len(voters) // 2 + 1)
 
 
 def has_alarm(members: Sequence[Member], kind: Literal["CORRUPT", "NOSPACE"]) -> bool:
-    return any(f"alarm:{kind}" in each.trouble for each in members)
+    return any(kind in each.alarms for each in members)
 
 
 def advice(members: Sequence[Member], strays: Sequence[str] = ()) -> Iterator[str]:
@@ -368,7 +383,7 @@ def advice(members: Sequence[Member], strays: Sequence[str] = ()) -> Iterator[st
         yield _MAKE_ROOM
     if silent := [each.name for each in members if each.state == "unreachable" and each.name]:
         yield f"start {', '.join(silent)} again, or fix the network"
-    with_data = [each for each in voters if each.state != "unreachable" and _EMPTY not in each.trouble]
+    with_data = [each for each in voters if each.state != "unreachable" and not each.empty]
     if 2 * len(with_data) <= len(voters):
         yield (
             "if most of them are permanently lost, or have lost their data, keep the data of the others, and "

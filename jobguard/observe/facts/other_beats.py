@@ -10,17 +10,15 @@ from datetime import datetime, timedelta
 import msgspec
 
 from jobguard.client import Client
-from jobguard.jobs.times import DAY, Every, times_of
-from jobguard.observe.consistent_reads import read, under
+from jobguard.jobs.times import DAY, Every
+from jobguard.observe.consistent_reads import read, readable, under
+from jobguard.observe.duration_text import named
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 
 _MARGIN = timedelta(minutes=1)
 """A message may wait that long for a worker, and the worker reports to the store some seconds later."""
-
-_NAMED_MAX = 5
 
 
 class OtherBeat(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,10 +33,8 @@ class OtherBeat(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def text(self) -> str:
-        named = ", ".join(self.jobs[:_NAMED_MAX])
-        more = f" and {len(self.jobs) - _NAMED_MAX} more" if len(self.jobs) > _NAMED_MAX else ""
-        last = f"{self.last_at:%H:%M:%S} UTC"
-        return f"a beat without jobguard ({self.where}) sends {named}{more} a second time, last at {last}"
+        jobs, last = named(self.jobs), f"{self.last_at:%H:%M:%S} UTC"
+        return f"a beat without jobguard ({self.where}) sends {jobs} a second time, last at {last}"
 
 
 def other_beats(
@@ -51,11 +47,9 @@ def other_beats(
         return []
     if schedules is None:
         (planned,) = read(client, [under(keys.prefix("schedules"))], stale=stale).ranges
-        schedules = list(decode_known((kv.value for kv in planned), StoredSchedule))
+        schedules = list(readable(planned, StoredSchedule))
     now = client.store_time()
-    messages = [
-        message for each in decode_known((kv.value for kv in noted), OtherBeats) for message in each.messages
-    ]
+    messages = [message for each in readable(noted, OtherBeats) for message in each.messages]
     return still_sending(schedules, messages, now)
 
 
@@ -86,9 +80,7 @@ def _same_call(message: BeatMessage, schedule: StoredSchedule) -> bool:
 
 def _next_message(schedule: StoredSchedule, last: datetime) -> datetime:
     """Return when Celery's own beat sends a job again, after a message at `last`."""
-    try:
-        times = times_of(schedule.fingerprint)
-    except ValueError:
+    if (times := schedule.times) is None:
         return last + DAY  # only the job's code can tell
     return last + times.period if isinstance(times, Every) else next(times.after(last), last)
 

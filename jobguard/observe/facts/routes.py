@@ -4,17 +4,16 @@ The leading beat notes the queue when it publishes a run. Each worker lists its 
 Release 0.1.0 does neither, so each of these facts may be unknown.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Literal
 
 import msgspec
 
 from jobguard.client import Client
 from jobguard.observe.consistent_reads import readable
+from jobguard.observe.duration_text import named
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.worker import Worker
-
-_NAMED_MAX = 3
 
 Problem = Literal["no worker", "no consumer", "unknown task", ""]
 
@@ -59,19 +58,14 @@ def _explained(found: Route, workers: int) -> tuple[Problem, str]:
     if not workers:
         return "no worker", f"No worker with jobguard is connected to consume {queue}."
     if able := sorted({*found.consumers} & {*found.knowing}):
-        return "", f"The {queue} is consumed by {_named(able)}, which may be busy."
+        return "", f"The {queue} is consumed by {named(able)}, which may be busy."
     if found.silent:
-        older = f"jobguard on {_named(found.silent)} is too old to report that"
+        older = f"jobguard on {named(found.silent)} is too old to report that"
         return "", f"It is unknown whether a worker consumes {queue} and knows {task}: {older}."
     if not found.knowing:
         return "unknown task", f"No worker knows {task}."
     if not found.queue:
-        return "", f"The {task} is known to {_named(found.knowing)}, but its queue was not recorded."
+        return "", f"The {task} is known to {named(found.knowing)}, but its queue was not recorded."
     if not found.consumers:
         return "no consumer", f"No worker consumes {queue}."
-    return "unknown task", f"The {task} is unknown to each worker of {queue}: {_named(found.consumers)}."
-
-
-def _named(workers: Sequence[str]) -> str:
-    more = len(workers) - _NAMED_MAX
-    return ", ".join(workers[:_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+    return "unknown task", f"The {task} is unknown to each worker of {queue}: {named(found.consumers)}."

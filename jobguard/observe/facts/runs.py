@@ -33,7 +33,6 @@ from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals,
 from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.masking import masked
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
-from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.run import FINE, NOT_STARTED, Active, Attempt, Checkpoint, Done, Open, Verdict
 from jobguard.runs.recovery import with_send_error
 from jobguard.runs.state import Phase, RunState, states_of
@@ -144,6 +143,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     lock_id: str | None = None
     blocked_by: str | None = None
     queue: str = ""
+    abandoned: bool = False  # its host is gone, and only the job's next start will end it
     progress: RunProgress | None = None
     history: list[RunAttempt] | msgspec.UnsetType = msgspec.UNSET
     refusals: list[Refusal] | msgspec.UnsetType = msgspec.UNSET
@@ -329,7 +329,7 @@ def with_progress(client: Client, runs: Sequence[Run], *, stale: bool = False) -
 
 
 def _progress(run: Run, kvs: Iterable[KeyValue]) -> RunProgress | None:
-    last = next(decode_known((kv.value for kv in kvs), Checkpoint), None)
+    last = first_readable(kvs, Checkpoint)
     if last is None or run.verdict == Verdict.RAN:  # an older worker leaves the checkpoint of a run that ran
         return None
     return RunProgress.of(last)
@@ -361,9 +361,6 @@ def open_run(keys: Keys, state: RunState, record: Open) -> Run:
     )
 
 
-ABANDONED = "Its host died or was shut down, and no other host stood by."
-
-
 def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValue]) -> Iterator[Run]:
     there: dict[str, list[KeyValue]] = {}
     for kv in hosts:
@@ -376,10 +373,11 @@ def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValu
 
 def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, has_hosts: bool) -> Run:
     holder = first_readable([held], OnceHolder)
+    abandoned = bool(not holder and run.holder and not run.gave_up and not has_hosts)
     if holder:
         why = f"{holder.where} has been running it since {clock(holder.since)}."
-    elif run.holder and not run.gave_up and not has_hosts:
-        why = ABANDONED
+    elif abandoned:
+        why = "Its host died or was shut down, and no other host stood by."
     elif run.holder:
         why = "Its last try has ended; a host that waits for it takes over, or the next start ends it."
     else:
@@ -391,6 +389,7 @@ def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, 
         verdict=str(Phase.RUNNING if holder else Phase.WAITING),
         ended=False,
         why=why,
+        abandoned=abandoned,
         task=job.task,
         trigger="host",
         attempts=run.tries + 1,

@@ -5,10 +5,9 @@ from dataclasses import dataclass
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest
-from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.consistent_reads import read, readable, under
 from jobguard.observe.facts.locks import contender
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.schedule import CODE, Unsent
 
 
@@ -48,6 +47,6 @@ def schedulers_of(candidates: Iterable[KeyValue], reports: Iterable[KeyValue]) -
     if not queue:
         return Schedulers()
     leading, *others = (contender(kv).value or CODE for kv in queue)
-    found = decode_known((kv.value for kv in reports), Unsent)
+    found = readable(reports, Unsent)
     unsent = next((each for each in found if each.leader == queue[0].create_revision), Unsent())
     return Schedulers(leading, tuple(sorted(set(others) - {leading})), unsent)

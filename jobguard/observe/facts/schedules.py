@@ -243,19 +243,16 @@ def _control(said: KeyValue | None) -> Control:
 
 
 def _words(definition: StoredSchedule) -> str:
-    try:
-        return in_words(times_of(definition.fingerprint), definition.text)
-    except ValueError:
-        return ""
+    return in_words(definition.times, definition.text) if definition.times else ""
 
 
 def _due_next(definition: StoredSchedule, planned_until: datetime, since: datetime | None) -> datetime | None:
     """Return the planned time of the first run that starts after `since`."""
-    if since is None:
+    if since is None or definition.times is None:
         return None
     try:
         held_from = max(since - definition.delay, min(planned_until, since))
-        fires = preview(times_of(definition.fingerprint), held_from, 1)
+        fires = preview(definition.times, held_from, 1)
     except (ValueError, OverflowError):  # paused until the year 9999, for example
         return None
     return fires[0].nominal if fires else None

@@ -1,19 +1,23 @@
-"""Warn of what does not hurt the store yet, but will: certificates that expire, and backups that stopped."""
+"""Warn of what does not stop the store: certificates that expire, backups that stopped, and lost data."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Literal
+from typing import Any, Literal, cast
 
 import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.expiry import expiries
-from jobguard.etcd.wire import BackupStatus, StatusResponse
+from jobguard.etcd.wire import BackupStatus, KeyValue, StatusResponse
+from jobguard.observe.consistent_reads import readable
 from jobguard.observe.duration_text import duration
+from jobguard.observe.problems import URGENT, Kind
+from jobguard.runs.keys import cluster_name
+from jobguard.runs.records.alarm import Emptied
 
 WARN_BEFORE = timedelta(days=30)
 URGENT_BEFORE = timedelta(days=7)
-RENEW = "renew the certificate (jobguard cluster renew, if init made it), and replace its file"
+EMPTIED_FOR = timedelta(days=1)
 
 
 class Notice(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,6 +29,11 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True):
     text: str
     fix: str
 
+    @classmethod
+    def of(cls, kind: Kind, *, urgent: bool = False, **facts: object) -> "Notice":
+        urgent |= kind.row.level is URGENT
+        return cls(check=cast(Any, kind.value), urgent=urgent, **kind.row.sentences(facts))
+
 
 def notices(client: Client, nodes: Mapping[str, StatusResponse], now: datetime) -> Iterator[Notice]:
     """`nodes` has the status of each node that answers, by its name."""
@@ -32,16 +41,18 @@ def notices(client: Client, nodes: Mapping[str, StatusResponse], now: datetime) 
     yield from _stopped({name: each.backups for name, each in sorted(nodes.items()) if each.backups})
 
 
+def emptied(kvs: Iterable[KeyValue], cluster_id: int, now: datetime) -> Iterator[Notice]:
+    """Warn that the store has come back empty, for a day or until an operator acknowledges it."""
+    for each in readable(kvs, Emptied):
+        if each.cluster == cluster_name(cluster_id) and now - each.at < EMPTIED_FOR:
+            yield Notice.of(Kind.EMPTIED, at=each.at, cluster=each.cluster, former=each.former)
+
+
 def _stopped(backups: Mapping[str, BackupStatus]) -> Iterator[Notice]:
     stopped = {name: each for name, each in backups.items() if each.stopped}
     if stopped:
-        yield Notice(
-            check="backups",
-            urgent=len(stopped) == len(backups),
-            headline=f"The backups of {' and '.join(stopped)} have stopped",
-            text=" ".join(_last_backup(name, each) for name, each in stopped.items()),
-            fix="check that the node can write to its backup folder; its log has each failure",
-        )
+        text = " ".join(_last_backup(name, each) for name, each in stopped.items())
+        yield Notice.of(Kind.BACKUPS, urgent=stopped == backups, nodes=" and ".join(stopped), text=text)
 
 
 def _last_backup(name: str, backups: BackupStatus) -> str:
@@ -71,10 +82,5 @@ def _expiring(certificates: Mapping[str, datetime], now: datetime) -> Iterator[N
     files = "; ".join(
         f"{where} {'expires' if at > now else 'expired'} on {at:%Y-%m-%d %H:%M} UTC" for at, where in soon
     )
-    yield Notice(
-        check="certificates",
-        urgent=left <= URGENT_BEFORE,
-        headline=f"A certificate {when if left > timedelta() else 'has expired'}",
-        text=f"New connections fail once a certificate has expired: {files}.",
-        fix=RENEW,
-    )
+    expires = when if left > timedelta() else "has expired"
+    yield Notice.of(Kind.CERTIFICATES, urgent=left <= URGENT_BEFORE, expires=expires, files=files)

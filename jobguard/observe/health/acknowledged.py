@@ -10,12 +10,12 @@ from datetime import datetime, timedelta
 from msgspec.structs import replace
 
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.consistent_reads import read, readable_by_name, under
 from jobguard.observe.health.concern import Acknowledged, Concern
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.problems import Kind
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Acknowledgement
-from jobguard.runs.records.encoding import decode_known
 
 LASTS = timedelta(days=1)
 """For how long a problem of the beats or the store stays acknowledged. It is not known when one began."""
@@ -26,7 +26,7 @@ def with_acknowledgements(
 ) -> list[Concern]:
     keys = Keys(client.namespace)
     kvs = read(client, [under(keys.prefix("acknowledged"))], stale=stale).ranges[0] if concerns else ()
-    said = {keys.parts(kv.key)[1]: each for kv in kvs for each in decode_known([kv.value], Acknowledgement)}
+    said = readable_by_name(keys, kvs, Acknowledgement)
     by_name = {each.job: each for each in jobs} if said else {}
     now = client.store_time()
     return [
@@ -47,6 +47,6 @@ def applies(said: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHealt
 
 
 def _has_lasted(job: JobHealth, since: datetime) -> bool:
-    if job.state == "hanging":  # other runs may succeed next to it, and the next run that hangs is news
+    if job.kind is Kind.HANGING:  # other runs may succeed next to it, and the next run that hangs is news
         return job.since is not None and job.since <= since
-    return job.state == "slower" or job.succeeded_at is None or job.succeeded_at <= since
+    return job.kind is Kind.SLOWER or job.succeeded_at is None or job.succeeded_at <= since

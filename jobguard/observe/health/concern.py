@@ -1,14 +1,13 @@
 """One thing that needs an operator's attention."""
 
+from collections.abc import Sequence
 from datetime import datetime
+from hashlib import sha256
 
 import msgspec
 
 from jobguard.observe.facts.routes import Route
-from jobguard.runs.records.run import Verdict
-
-ENDED = frozenset(map(str, Verdict))
-"""The states of concerns about runs that have ended."""
+from jobguard.observe.problems import JOB, UNDONE, URGENT, Kind
 
 
 class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,10 +27,12 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     and `route` are as in JobHealth. `fix` says what to do. The `paused_` fields are set if all of its jobs
     are paused.
 
-    `cause` identifies the concern for as long as its cause lasts, also while jobs join and leave it.
+    `cause` identifies the concern for as long as its cause lasts, also while jobs join and leave it. Programs
+    should go by `kind`, or by the coarser `state`, because the sentences may change.
     """
 
     cause: str = ""
+    kind: Kind
     urgent: bool
     subject: str
     state: str
@@ -55,9 +56,40 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_about_jobs(self) -> bool:
         """Whether the problem is the jobs' own, and not one of the store, the beats or the schedule."""
-        return self.subject in (self.job, f"{len(self.jobs)} jobs")
+        return self.kind.row.part is JOB
 
     @property
     def needs_attention(self) -> bool:
         """Whether it is urgent, or a job's work was not done. Any other concern is only advice."""
-        return self.urgent or self.state in ENDED
+        return self.urgent or self.kind.row.level is UNDONE
+
+    @property
+    def is_trouble(self) -> bool:
+        """Whether it makes `status` and `doctor` fail. No job suffers from a degraded store."""
+        return self.needs_attention and self.state != Kind.DEGRADED
+
+
+def system_concern(
+    kind: Kind,
+    key: object = "",
+    *,
+    urgent: bool = False,
+    since: datetime | None = None,
+    jobs: Sequence[str] = (),
+    **facts: object,
+) -> Concern:
+    """Return a concern that is not a job's own. `key` tells it from others of its kind."""
+    return Concern(
+        cause=digest(kind.value, key),
+        kind=kind,
+        urgent=urgent or kind.row.level is URGENT,
+        subject=kind.row.part.value,
+        state=kind.state,
+        since=since,
+        jobs=list(jobs),
+        **kind.row.sentences(facts),
+    )
+
+
+def digest(*parts: object) -> str:
+    return sha256(repr(parts).encode()).hexdigest()[:16]

@@ -10,21 +10,20 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.about import NOTHING, About
-from jobguard.jobs.times import times_of
 from jobguard.observe.consistent_reads import Page, run_id, under
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.job_summaries import JobSummaries
 from jobguard.observe.facts.routes import Route, route
-from jobguard.observe.facts.runs import ABANDONED, Run, ending, open_ranges, open_runs
+from jobguard.observe.facts.runs import Run, ending, open_ranges, open_runs
 from jobguard.observe.facts.schedules import no_such_job
 from jobguard.observe.health.overdue import Late, Lateness
+from jobguard.observe.problems import KINDS, URGENT, Kind
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.job_summary import JobSummary, Pace, usual
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.run import URGENT, Done, Open, Verdict
+from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import Control, StoredSchedule
 from jobguard.runs.records.worker import Worker
-from jobguard.runs.recovery import NO_WORKER
 
 KNOWN_MIN = 3
 """From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""
@@ -49,11 +48,13 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     names the run that is the cause, which was due at `nominal_time`. `lock_id` releases it if it is running.
     `host` has it, or had it. `error` is what its task or its verdict says. If `by_hosts`, hosts start the job
     themselves, so no beat can start or repeat it. `started_by` is then "command", "function" or
-    "apscheduler", if it is known. `route` explains why no worker starts a run, or has started it.
+    "apscheduler", if it is known. `route` explains why no worker starts a run, or has started it. `kind`
+    names the problem more exactly than `state`. `detail` is the error without the process that had it.
     """
 
     job: str
     state: str
+    kind: Kind | None = None
     urgent: bool = False
     why: str = ""
     since: datetime | None = None
@@ -62,6 +63,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     lock_id: str = ""
     host: str = ""
     error: str = ""
+    detail: str = ""
     by_hosts: bool = False
     started_by: str = ""
     printed: str = ""  # the last line of a command that has failed
@@ -92,7 +94,14 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def troubled(self) -> bool:
-        return self.state not in ("well", "new", "paused")
+        return self.kind is not None
+
+    def having(self, kind: Kind, why: str, run: Occurrence | None = None, **facts: Any) -> "JobHealth":
+        """Return this job with a problem, whose cause may be a `run`."""
+        if run:
+            facts = {"run_id": run_id(run), "nominal_time": run.nominal, "since": run.nominal} | facts
+        urgent = kind.row.level is URGENT
+        return msgspec.structs.replace(self, kind=kind, state=kind.state, urgent=urgent, why=why, **facts)
 
 
 class HealthCheck:
@@ -119,6 +128,11 @@ class HealthCheck:
         """The overdue runs that a worker without jobguard may have taken, as of the last look."""
         return self._lateness.unguarded
 
+    @property
+    def unknown_times(self) -> list[str]:
+        """The jobs of hosts whose times cannot be read here, so that they never count as late."""
+        return [job for job, record in self._lateness.once.records.items() if record.times is None]
+
     def definition(self, job: str) -> StoredSchedule | None:
         return self._lateness.definition(job)
 
@@ -141,7 +155,7 @@ class HealthCheck:
         behind: dict[str, list[Late]] = {}
         for each in lateness.found(opened, running, elections, now):
             behind.setdefault(each.job, []).append(each)
-        abandoned = {run.job: run for run in self.runs if run.why == ABANDONED}
+        abandoned = {run.job: run for run in self.runs if run.abandoned}
         told = summaries.found(mark, ended, snapshot.cluster, snapshot.revision)
         busy = going.keys() | behind.keys() | abandoned.keys() | lateness.controls.revisions.keys()
         before, self._idle = self._idle, {}
@@ -164,12 +178,7 @@ class HealthCheck:
         return Page(items=items, revision=snapshot.revision, stale=stale)
 
     def _unreadable(self, opened: Sequence[KeyValue]) -> list[str]:
-        jobs = {
-            job
-            for each in self._lateness.known
-            if len(each.revisions) > len(each.records)
-            for job in each.revisions.keys() - each.records.keys()
-        }
+        jobs = {job for each in self._lateness.known for job in each.unreadable}
         if len(opened) > sum(run.trigger != "host" for run in self.runs):
             shown = {self._keys.open(Occurrence(run.job, run.nominal_time)) for run in self.runs}
             jobs |= {self._keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
@@ -180,9 +189,8 @@ class HealthCheck:
         if not any(each.route for each in jobs):
             return jobs
         read_again(self._client, [self._workers], [], stale=stale)
-        unreadable = self._workers.revisions.keys() - self._workers.records.keys()
         workers = [*self._workers.records.values()]
-        workers += [Worker(worker=name, host="", pid=0, since=_NEVER) for name in unreadable]
+        workers += [Worker(worker=name, host="", pid=0, since=_NEVER) for name in self._workers.unreadable]
         find = cache(lambda task, queue: route(task, queue, workers))
         return [
             _routed(each, find(each.route.task, each.route.queue)) if each.route else each for each in jobs
@@ -263,76 +271,54 @@ def _hanging(facts: JobHealth, summary: JobSummary, run: Run, now: datetime) -> 
     if run.progress:
         age = duration((now - run.progress.at).total_seconds())
         why += f" Its last checkpoint is {age} old: {run.progress.text}."
-    return msgspec.structs.replace(
-        facts,
-        state="hanging",
-        urgent=True,
-        why=why,
-        since=run.started_at,
-        run_id=run.id,
-        nominal_time=run.nominal_time,
-        lock_id=run.lock_id or "",
-        host=run.host,
+    cause = Occurrence(run.job, run.nominal_time)
+    return facts.having(
+        Kind.HANGING, why, cause, since=run.started_at, lock_id=run.lock_id or "", host=run.host
     )
 
 
 def _abandoned(facts: JobHealth, run: Run) -> JobHealth:
     """A run of hosts gets its verdict only from the next start, which may be a month away."""
-    return msgspec.structs.replace(
-        facts,
-        state=str(Verdict.LOST),
-        urgent=True,
-        why=run.why,
-        since=run.nominal_time,
-        run_id=run.id,
-        nominal_time=run.nominal_time,
-        error=run.why,
-        printed="",
-    )
+    cause = Occurrence(run.job, run.nominal_time)
+    return facts.having(Kind.ABANDONED, run.why, cause, error=run.why, detail="", printed="")
 
 
 def _routed(job: JobHealth, found: Route) -> JobHealth:
     # What the workers do now says nothing about a run that has ended, unless they still could not start it.
-    explains = found.problem or job.state == "not started"
+    explains = found.problem or job.kind is Kind.NOT_STARTED
     return msgspec.structs.replace(job, route=found, why=f"{job.why} {found.text}" if explains else job.why)
 
 
 def _late(facts: JobHealth, late: Late) -> JobHealth:
-    planned = late.state != "not planned" and not facts.by_hosts
-    return msgspec.structs.replace(
-        facts,
-        state=late.state,
-        urgent=True,
-        why=f"{late.why[0].upper()}{late.why[1:]}.",
-        since=late.nominal_time,
-        run_id=run_id(Occurrence(late.job, late.nominal_time)) if planned else "",
-        nominal_time=late.nominal_time,
-        route=Route(task=late.task, queue=late.queue) if planned and late.state == "not started" else None,
-    )
+    why = f"{late.why[0].upper()}{late.why[1:]}."
+    if late.kind in (Kind.NOT_PLANNED, Kind.NO_HOST):  # there is no run yet
+        return facts.having(late.kind, why, since=late.nominal_time, nominal_time=late.nominal_time)
+    sent_to = Route(task=late.task, queue=late.queue) if late.kind is Kind.NOT_STARTED else None
+    cause = Occurrence(late.job, late.nominal_time)
+    return facts.having(late.kind, why, cause, route=sent_to, detail=late.error)
 
 
 def _ended_badly(facts: JobHealth, last: Done, since: datetime | None) -> JobHealth:
-    dropped = last.verdict is Verdict.LATE
+    ground, detail = last.read_reason()
     printed = last.output.strip().rpartition("\n")[2][:_PRINTED_MAX] if last.verdict is Verdict.FAILED else ""
-    return msgspec.structs.replace(
-        facts,
-        state=str(last.verdict),
-        urgent=dropped or last.verdict in URGENT,
-        why=ending(last),
+    return facts.having(
+        Kind.NEVER_SENT if ground is Ground.NOT_PUBLISHED else KINDS[last.verdict],
+        ending(last),
+        last.occurrence,
         since=since,
-        run_id=run_id(last.occurrence),
-        nominal_time=last.nominal,
         host=last.host,
         error=last.error or last.reason,
+        detail=last.error or detail,
         printed=printed,
-        route=Route(task=last.task, queue=last.queue) if dropped and NO_WORKER in last.reason else None,
+        route=Route(task=last.task, queue=last.queue) if ground is Ground.NO_WORKER else None,
     )
 
 
 def _slower(facts: JobHealth, pace: Pace) -> JobHealth:
     lately, before = duration(pace.lately), duration(pace.before)
-    why = f"A run takes {lately} this week. In the month before, it took {before}."
-    return msgspec.structs.replace(facts, state="slower", why=why)
+    return facts.having(
+        Kind.SLOWER, f"A run takes {lately} this week. In the month before, it took {before}."
+    )
 
 
 def _hangs_from(
@@ -343,10 +329,7 @@ def _hangs_from(
     if len(summary.took) >= KNOWN_MIN:
         usual_at_most = timedelta(seconds=FAR_LONGER * max(summary.took))
         return moved + max(usual_at_most, SHORTEST_HANG)
-    try:
-        times = times_of(schedule.fingerprint) if schedule else None
-    except ValueError:
-        times = None  # only the beat knows the times of this job
+    times = schedule.times if schedule else None
     following = next(times.after(run.nominal_time), None) if times else None
     if following is None:
         return _NEVER

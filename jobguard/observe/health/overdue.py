@@ -12,9 +12,10 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue
-from jobguard.jobs.times import next_look, times_of
+from jobguard.jobs.times import next_look
 from jobguard.observe.consistent_reads import Page, under
 from jobguard.observe.facts.locks import election_leaders
+from jobguard.observe.problems import Kind
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceJob
@@ -35,24 +36,25 @@ HOSTS_PATIENCE = timedelta(minutes=2)
 LATE = ("not planned", "not published", "not started")
 """How a late run can stand."""
 
-UNCONFIRMED = "no beat has confirmed that it was sent"
-
 _BY_HAND = ("manual", "backfill")
 
 
 class Late(msgspec.Struct, frozen=True, kw_only=True):
     """A run that is late. Its `state` is one of LATE. `seconds` count from its planned time.
 
-    `task` and `queue` are those of its message, if it was published and they are known.
+    `task` and `queue` are those of its message, if it was published and they are known. `error` says why it
+    could not be sent.
     """
 
     job: str
     nominal_time: datetime
+    kind: Kind
     state: str
     seconds: int
     why: str
     task: str = ""
     queue: str = ""
+    error: str = ""
 
 
 class Lateness:
@@ -122,35 +124,32 @@ class Lateness:
                 and now - due > self._patience
                 and now - due > self._patience + self.schedules.records[job].delay
             ):
-                yield _late(Occurrence(job, due), "not planned", who, now - due)
+                yield _late(Occurrence(job, due), Kind.NOT_PLANNED, who, now - due)
         for job, revision in self.once.revisions.items():
             known = before.get(job)
             if known is None or known[:2] != (0, revision):
                 known = (0, revision, self._due_at_hosts(job))
             self._next[job] = known
             if (due := self._unpaused(job, known[2])) and now - due > HOSTS_PATIENCE:
-                yield _late(Occurrence(job, due), "not started", "no host has started it", now - due)
+                yield _late(Occurrence(job, due), Kind.NO_HOST, "no host has started it", now - due)
 
     def _due_at_hosts(self, job: str) -> datetime | None:
         record = self.once.records.get(job)
-        return next(times_of(record.fingerprint).after(record.latest_run), None) if record else None
+        return next(record.times.after(record.latest_run), None) if record and record.times else None
 
     def _unpaused(self, job: str, due: datetime | None) -> datetime | None:
         """Return when hosts first have to start a job that is due, because a pause may cover that time."""
         control, record = self.controls.records.get(job), self.once.records.get(job)
-        if due is None or record is None or control is None or not control.skips(due):
+        if due is None or record is None or record.times is None or control is None or not control.skips(due):
             return due
         end = control.until
-        return end and next(times_of(record.fingerprint).after(end - timedelta(microseconds=1)), None)
+        return end and next(record.times.after(end - timedelta(microseconds=1)), None)
 
     def _due(self, job: str) -> datetime | None:
         definition, cursor = self.schedules.records.get(job), self.cursors.records.get(job)
-        if definition is None or (cursor is None and job in self.cursors.revisions):
-            return None  # written by newer code
-        try:
-            times = times_of(definition.fingerprint)
-        except ValueError:
-            return None  # only the beat knows the times of this job
+        times = definition and definition.times
+        if not definition or not times or (cursor is None and job in self.cursors.revisions):
+            return None
         return next_look(times, max(cursor.nominal, definition.since) if cursor else definition.since)
 
     def _unstarted(
@@ -170,22 +169,24 @@ class Lateness:
                 continue
             if not record.unguarded:
                 late = _late(record.occurrence, *self._why_unstarted(record), now - due)
-                yield msgspec.structs.replace(late, task=record.task, queue=record.queue)
+                yield msgspec.structs.replace(
+                    late, task=record.task, queue=record.queue, error=record.send_error
+                )
             elif record.job in self.schedules.revisions:
                 self.unguarded.append(record)
 
-    def _why_unstarted(self, record: Open) -> tuple[str, str]:
+    def _why_unstarted(self, record: Open) -> tuple[Kind, str]:
         if record.r or (record.claimed and record.published):
-            return "not started", f"no worker has started {attempt_text(record)}"
+            return Kind.NOT_STARTED, f"no worker has started {attempt_text(record)}"
         if record.published:
             times = "once" if record.published == 1 else f"{record.published} times"
             queue = f" to queue {record.queue!r}" if record.queue else ""
-            return "not started", f"published {times + queue}, and no worker has started it"
+            return Kind.NOT_STARTED, f"published {times + queue}, and no worker has started it"
         schedule = self.schedules.records.get(record.job)
         through = f" through {schedule.source}" if schedule and schedule.is_from_scheduler else ""
         if record.planner and not record.send_error:  # that beat may have died just after sending it
-            return "not published", UNCONFIRMED + through
-        return "not published", with_send_error(f"the leading beat has not sent it{through}", record)
+            return Kind.UNCONFIRMED, f"no beat has confirmed that it was sent{through}"
+        return Kind.NOT_PUBLISHED, with_send_error(f"the leading beat has not sent it{through}", record)
 
 
 def _could_start(record: Open) -> datetime:
@@ -202,11 +203,12 @@ def late(client: Client, *, stale: bool = False) -> Page[Late]:
     return Lateness(client).look(stale=stale)
 
 
-def _late(occurrence: Occurrence, state: str, why: str, behind: timedelta) -> Late:
+def _late(occurrence: Occurrence, kind: Kind, why: str, behind: timedelta) -> Late:
     return Late(
         job=occurrence.job,
         nominal_time=occurrence.nominal,
-        state=state,
+        kind=kind,
+        state=kind.state,
         seconds=int(behind.total_seconds()),
         why=why,
     )

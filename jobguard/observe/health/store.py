@@ -4,11 +4,10 @@ from collections.abc import Iterator
 
 from jobguard.client import Client
 from jobguard.errors import JobguardError
-from jobguard.observe.facts.cluster import PATIENCE_S, Cluster, Member, name_or_id
+from jobguard.observe.facts.cluster import PATIENCE_S, Cluster, Member, name_or_id, spare_voters
 from jobguard.observe.facts.cluster import cluster as ask_cluster
-from jobguard.observe.health.concern import Concern
-
-STORE = "The store"
+from jobguard.observe.health.concern import Concern, digest, system_concern
+from jobguard.observe.problems import KINDS, STORE, Kind
 
 
 def why_unreadable(client: Client) -> list[Concern]:
@@ -22,22 +21,21 @@ def why_unreadable(client: Client) -> list[Concern]:
 
 
 def store_concerns(cluster: Cluster) -> Iterator[Concern]:
-    state, headline = _diagnosis(cluster)
-    if headline:
-        no_spare = "no other may fail" in cluster.summary or _has_two_voters(cluster)
-        wrong_clock = any(each.clock_error_s for each in cluster.members)
-        yield Concern(
-            urgent=state in ("down", "split") or no_spare or wrong_clock,
-            subject=STORE,
-            state=state,
-            headline=headline,
-            text=cluster.summary,
-            fix="; ".join(cluster.advice),
+    kind, members = _diagnosis(cluster)
+    if kind:
+        names = sorted(map(name_or_id, members))
+        no_spare = kind is Kind.TWO_VOTERS or spare_voters(cluster.members) == 0
+        urgent = no_spare or any(each.clock_error_s for each in cluster.members)
+        fix = "; ".join(cluster.advice)
+        yield system_concern(
+            kind, names, urgent=urgent, nodes=" and ".join(names), text=cluster.summary, fix=fix
         )
     for each in cluster.notices:
         yield Concern(
+            cause=digest(each.check, each.urgent),  # so that it raises a new alarm when it becomes urgent
+            kind=KINDS[each.check],
             urgent=each.urgent,
-            subject=STORE,
+            subject=STORE.value,
             state=each.check,
             headline=each.headline,
             text=each.text,
@@ -45,28 +43,19 @@ def store_concerns(cluster: Cluster) -> Iterator[Concern]:
         )
 
 
-def _diagnosis(cluster: Cluster) -> tuple[str, str]:
-    """Return the store's state, and a headline. The headline is empty if nothing is wrong."""
+def _diagnosis(cluster: Cluster) -> tuple[Kind | None, list[Member]]:
+    """Return the worst problem of the store, if it has one, and the members that cause it."""
     members = cluster.members
     if cluster.health == "down":
-        return "down", "The store accepts no writes, so no job starts"
+        return Kind.DOWN, []
     if cluster.strays:
-        return "split", "The store's nodes belong to different clusters"
+        return Kind.SPLIT, []
     if gone := [each for each in members if each.state == "unreachable" and each.name]:
-        return "degraded", f"The store has lost {_names(gone)}"
+        return Kind.NODE_LOST, gone
     if full := [each for each in members if each.disk_full]:
-        return "degraded", f"The disk of {_names(full)} is full"
+        return Kind.DISK_FULL, full
     if odd := [each for each in members if each.clock_error_s]:
-        return "degraded", f"The clock of {_names(odd)} is wrong"
-    if _has_two_voters(cluster):
-        return "degraded", "The store has only two voting members"
-    return cluster.health, "" if cluster.health == "well" else "The store is degraded"
-
-
-def _has_two_voters(cluster: Cluster) -> bool:
-    """One node is a choice. Two are no safer than one, so a third is missing."""
-    return sum(not each.learner for each in cluster.members) == 2
-
-
-def _names(members: list[Member]) -> str:
-    return " and ".join(map(name_or_id, members))
+        return Kind.WRONG_CLOCK, odd
+    if sum(not each.learner for each in members) == 2:  # one node is a choice, but two are no safer
+        return Kind.TWO_VOTERS, []
+    return None if cluster.health == "well" else Kind.DEGRADED, []

@@ -15,12 +15,12 @@ from jobguard.jobs.times import times_of, upcoming
 from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.alarms import Alarms, alarms
 from jobguard.observe.facts.cluster import Cluster, cluster
-from jobguard.observe.facts.emptied_store import emptied
 from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_locks, with_leases
 from jobguard.observe.facts.other_beats import other_beats
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.runs import Run
 from jobguard.observe.facts.schedulers import schedulers
+from jobguard.observe.facts.store_notices import emptied
 from jobguard.observe.health.acknowledged import with_acknowledgements
 from jobguard.observe.health.attention import attention, headline
 from jobguard.observe.health.concern import Concern
@@ -138,10 +138,9 @@ class FirstPage:
             schedulers(client, stale=stale),
             self._health.unreadable,
             unguarded=self._health.unguarded,
+            unknown_times=self._health.unknown_times,
             has_workers=snapshot.counts[-1] > 0,
         )
-        if store.health == "down":  # a standby may be running, but it cannot stand for election
-            concerns = [each for each in concerns if each.state != "alone"]
         concerns = with_acknowledgements(client, concerns, health, stale=stale)
         due = {each.job: each.starts_next for each in health if each.troubled}
         past = self._past.get(

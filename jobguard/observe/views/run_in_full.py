@@ -11,6 +11,7 @@ from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.observe.consistent_reads import Page, read, under
 from jobguard.observe.facts.runs import Run, occurrence_of, run
 from jobguard.observe.health.job_health import SHORTEST_HANG, JobHealth, job_health
+from jobguard.observe.problems import Kind
 from jobguard.observe.views.repeats import latest_repeat
 from jobguard.runs.keys import Keys, Occurrence, moment, stamp
 from jobguard.runs.masking import arguments_text
@@ -66,7 +67,7 @@ def _hanging(client: Client, found: Run, health: Callable[..., Page[JobHealth]],
     if found.verdict != "running" or now - (found.started_at or now) < SHORTEST_HANG:
         return ""
     jobs = health(client, stale=stale).items
-    return next((each.why for each in jobs if each.state == "hanging" and each.run_id == found.id), "")
+    return next((each.why for each in jobs if each.kind is Kind.HANGING and each.run_id == found.id), "")
 
 
 def _arguments(

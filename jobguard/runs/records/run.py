@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 from datetime import datetime, timedelta
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from typing import Any
 
 from jobguard.host.struct_types import build_decoders, structs_in
@@ -158,14 +158,21 @@ class Verdict(StrEnum):
 FINE = frozenset((Verdict.RAN, Verdict.SKIPPED, Verdict.RELEASED))
 """Verdicts that nobody needs to look into."""
 
-URGENT = frozenset((Verdict.FAILED, Verdict.LOST))
-"""Verdicts that an operator should look into at once."""
-
 NOT_STARTED = frozenset((Verdict.SKIPPED, Verdict.MISSED, Verdict.LATE, Verdict.EXPIRED, Verdict.UNCLAIMED))
 """Verdicts of runs that no guarded worker has started."""
 
 BROADCAST = "it is a broadcast"
 """How the reason begins if a run is unclaimed only because its message went to all workers."""
+
+
+class Ground(Enum):
+    """Why a run has got its verdict, where the verdict alone does not say enough."""
+
+    OTHER = auto()
+    BROADCAST = auto()  # unclaimed, because it went to all workers
+    NO_WORKER = auto()  # late, because no worker started it
+    NOT_PUBLISHED = auto()  # late, because no beat could send it
+    IN_THE_WAY = auto()  # skipped for another run of its job
 
 
 class Done(Record, frozen=True, kw_only=True):
@@ -201,10 +208,29 @@ class Done(Record, frozen=True, kw_only=True):
     def occurrence(self) -> Occurrence:
         return Occurrence(self.job, self.nominal)
 
+    def read_reason(self) -> tuple[Ground, str]:
+        """Return the ground that `reason` names, and its detail, such as the error without the process.
+
+        Nothing else may look into a reason. Released builds write and read these very phrases, so they are
+        a part of the stored format, and the rest of a reason can be reworded.
+        """
+        match self.verdict:
+            case Verdict.UNCLAIMED if self.reason.startswith("it is a broadcast"):
+                return Ground.BROADCAST, ""
+            case Verdict.LATE if "no worker started it before its start_deadline" in self.reason:
+                return Ground.NO_WORKER, ""
+            case Verdict.LATE if self.reason.startswith("it could not be published"):
+                return Ground.NOT_PUBLISHED, self.reason.partition("; sending failed with ")[2]
+            case Verdict.LOST:
+                return Ground.OTHER, self.reason.partition(" was lost")[2].partition(": ")[2] or self.reason
+            case Verdict.SKIPPED if not self.token and " is " in self.reason:
+                return Ground.IN_THE_WAY, self.reason.partition(" is ")[0]  # the time of the other run
+        return Ground.OTHER, self.reason
+
     @property
     def is_broadcast(self) -> bool:
         """Whether it was sent to all workers. No worker claims such a run, so it cannot end any better."""
-        return self.verdict is Verdict.UNCLAIMED and self.reason.startswith(BROADCAST)
+        return self.read_reason()[0] is Ground.BROADCAST
 
     @property
     def is_fine(self) -> bool:
@@ -212,13 +238,12 @@ class Done(Record, frozen=True, kw_only=True):
 
     @property
     def run_in_the_way(self) -> Occurrence | None:
-        """The run that had not ended when this one was skipped for it."""
+        """The run that had not ended when this one was skipped for it. Release 0.1.0 has no `blocked_by`."""
         if self.blocked_by:
             return Occurrence(self.job, self.blocked_by)
-        if self.verdict is Verdict.SKIPPED and not self.token:
-            # Release 0.1.0 writes and reads it only in the reason, so that keeps beginning with "<time> is ".
-            with suppress(ValueError):
-                return Occurrence(self.job, moment(self.reason.partition(" is ")[0]))
+        ground, due = self.read_reason()
+        with suppress(ValueError):
+            return Occurrence(self.job, moment(due)) if ground is Ground.IN_THE_WAY else None
         return None
 
 

@@ -11,7 +11,7 @@ import msgspec
 from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.jobs.about import NOTHING, READERS, About
 from jobguard.jobs.spread import delay_of
-from jobguard.jobs.times import times_of
+from jobguard.jobs.times import Times, times_of
 from jobguard.runs.records.encoding import Record
 
 CODE, RUN_TIME, HOSTS = "code", "run time", "hosts"
@@ -87,6 +87,14 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         return self.source not in (CODE, RUN_TIME, HOSTS)
 
     @property
+    def times(self) -> Times | None:
+        """When the job is due. None if only its beat knows that, or if this host lacks its zone or form."""
+        try:
+            return times_of(self.fingerprint)
+        except ValueError:
+            return None
+
+    @property
     def delay(self) -> timedelta:
         """How long `spread` holds back each run."""
         return delay_of(self.job, self.spread)
@@ -98,10 +106,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         would be dropped, even by a change that keeps its time, such as another end date.
         """
         since = max(now - self.delay, self.since)
-        try:
-            held = next(times_of(self.fingerprint).after(since), None)
-        except ValueError:
-            return now  # only the beat knows such times, and it holds none of them back
+        held = next(self.times.after(since), None) if self.times else None
         return since if held and held <= now else now
 
     def says_the_same(self, other: "StoredSchedule") -> bool:

@@ -490,10 +490,10 @@ _BUGS = [
         "recovers_without_a_success",
         "An operator stops a hanging run, or a late run starts, and the alarm ends as recovered.",
         "",
-        "jobguard.observe.health.recovery",
+        "jobguard.alarms.incidents",
         "has_recovered",
         r"""
--    if (job.troubled and job.state != "slower") or not job.last_succeeded:
+-    if event_of(job) or not job.last_succeeded:
 -        return False
 +    return not job.troubled
 """,

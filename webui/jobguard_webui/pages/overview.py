@@ -5,6 +5,7 @@ from flask.typing import ResponseReturnValue
 from markupsafe import Markup
 
 from jobguard import observe
+from jobguard.observe.problems import Kind
 from jobguard_webui.freshness import read, stale_because
 from jobguard_webui.shared_reading import first_page
 from jobguard_webui.viewer_zone import viewer_zone
@@ -20,7 +21,7 @@ def show() -> ResponseReturnValue:
 
 def _is_new(view: observe.Overview) -> bool:
     """Return whether no app uses this namespace yet. Then it is no problem that no beat leads."""
-    return not view.jobs and [each.state for each in view.attention] == ["no leader"]
+    return not view.jobs and [each.kind for each in view.attention] == [Kind.NO_LEADER]
 
 
 def _content(view: observe.Overview) -> Markup:

@@ -17,7 +17,7 @@ def index() -> ResponseReturnValue:
     beat = next((each for each in read(observe.leaders).items if each.election == "beat"), None)
     stuck = [
         each
-        for each in observe.status_of(read(first_page)).attention
+        for each in read(first_page).attention
         if each.route and (each.route.problem or each.state == "not started")
     ]
     return render_template(

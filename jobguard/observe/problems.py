@@ -1,0 +1,255 @@
+"""The kinds of problem, in one table: how urgent each is, what it is called, and what to do about it.
+
+`jobguard status`, the doctor, the pages, the metrics, the alarms and the webhook all go by this table.
+
+To add a kind, add a row here, and a case to tests/webui/test_problems.py. Then find it in
+`health.job_health` if it is a job's own, or else in `health.attention`.
+
+Invariant: decisions go by a problem's kind and its facts. Sentences are made last, and are never read again.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, StrEnum, auto
+from typing import Any, Self
+
+from jobguard.runs.records.run import Verdict
+
+_VERDICTS = frozenset(Verdict)
+RENEW = "renew the certificate (jobguard cluster renew, if init made it), and replace its file"
+_CHECK_THE_BROKER = (
+    "the leading beat's log has the error, and celery -A proj jobguard doctor checks the broker and the "
+    "queues"
+)
+
+
+class Part(StrEnum):
+    """What has a problem. Except for jobs, which have names, this is the `subject` in JSON and in alarms."""
+
+    JOB = "job"
+    STORE = "The store"
+    BEATS = "The beats"
+    WORKERS = "The workers"
+    SCHEDULE = "The schedule"
+
+
+class Level(Enum):
+    URGENT = auto()
+    UNDONE = auto()  # it can wait, but a job's work was not done
+    ADVICE = auto()
+
+
+JOB, STORE, BEATS, WORKERS, SCHEDULE = Part
+URGENT, UNDONE, ADVICE = Level
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """All that follows from a problem's kind. The sentences are templates, which its facts fill in."""
+
+    name: str
+    part: Part
+    level: Level
+    headline: str
+    several: str = ""  # the headline if several jobs have this problem
+    text: str = "{text}"
+    fix: str = "{fix}"
+    event: str = ""  # for the webhook. A job's problem raises an alarm only if it has one
+    check: str = "jobs"  # under which the doctor reports it
+    state: str = ""  # the released word for it, if that is not its name
+
+    def sentences(self, facts: Mapping[str, object], *, several: bool = False) -> dict[str, Any]:
+        templates = {
+            "headline": self.several if several else self.headline,
+            "text": self.text,
+            "fix": self.fix,
+        }
+        return {field: template.format_map(facts) for field, template in templates.items()}
+
+
+def _job(
+    name: str, level: Level, event: str, headline: str, several: str, fix: str = "{repeat}", state: str = ""
+) -> Row:
+    return Row(name, JOB, level, headline, several, fix=fix, event=event, state=state)
+
+
+def _degraded(name: str, headline: str) -> Row:
+    return Row(name, STORE, ADVICE, headline, check="quorum", state="degraded")
+
+
+class Kind(StrEnum):
+    """What is wrong. Later releases may add kinds."""
+
+    row: Row
+
+    def __new__(cls, row: Row) -> Self:
+        kind = str.__new__(cls, row.name)
+        kind._value_, kind.row = row.name, row
+        return kind
+
+    @property
+    def state(self) -> str:
+        return self.row.state or self.row.name
+
+    @property
+    def is_verdict(self) -> bool:
+        """Whether it is about a run that is over, and not about one that waits or runs."""
+        return self.state in _VERDICTS
+
+    # --- a run has not ended
+    HANGING = _job(
+        *("hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging"),
+        fix="{where}; to stop it: jobguard runs stop {name}; to end such runs automatically, set {limit}",
+    )
+    NOT_PLANNED = _job(
+        "not planned", URGENT, "late", "{job} is late", "{jobs} are due and not planned", "jobguard doctor"
+    )
+    NOT_PUBLISHED = _job(
+        *("not published", URGENT, "late", "{job} is late", "{jobs} are due, and the beat cannot send them"),
+        fix=_CHECK_THE_BROKER,
+    )
+    UNCONFIRMED = _job(
+        *("unconfirmed", URGENT, "late", "{job} is late", "{jobs} are due, and may not have been sent"),
+        fix="see the leading beat's log, and check the broker with celery -A proj jobguard doctor; after a "
+        "takeover, just wait, because the beat resends them once the queue is empty",
+        state="not published",
+    )
+    NOT_STARTED = _job(
+        *("not started", URGENT, "late", "{job} is late", "{jobs} are due, and no worker starts them"),
+        fix="{route}; to abandon the run: jobguard runs stop {name}",
+    )
+    NO_HOST = _job(
+        *("no host", URGENT, "late", "{job} is late", "{jobs} are due, and no host starts them"),
+        fix="check that cron or its scheduler runs on its hosts; if they no longer start it: "
+        "jobguard schedules remove {name}",
+        state="not started",
+    )
+    ABANDONED = _job(
+        *("abandoned", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason"),
+        fix="{again}; to abandon the run instead: jobguard runs stop {name}",
+        state="lost",
+    )
+
+    # --- a run has ended
+    FAILED = _job("failed", URGENT, "failed", "{job} failed{in_a_row}", "{jobs} failed for one reason")
+    LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason")
+    LATE = _job("late", URGENT, "late", "{job} did not run", "{jobs} did not run")
+    NEVER_SENT = _job(
+        *("never sent", URGENT, "late", "{job} did not run", "{jobs} did not run"),
+        fix=f"{_CHECK_THE_BROKER}; then {{again}}",
+        state="late",
+    )
+    MISSED = _job("missed", UNDONE, "missed", "{job} missed a run", "{jobs} were missed for one reason")
+    EXPIRED = _job("expired", UNDONE, "missed", "{job} did not run", "{jobs} did not run")
+    UNCLAIMED = _job(
+        "unclaimed", UNDONE, "missed", "It is unknown whether {job} ran", "It is unknown whether {jobs} ran"
+    )
+    UNRECORDED = _job(
+        *("unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim"),
+        several="{jobs} finished after they had lost their claims",
+    )
+    SLOWER = _job(
+        *("slower", ADVICE, "", "{job} has become slower", "{jobs} have become slower"),
+        fix="the job's page in the web UI shows the last 90 days",
+    )
+
+    # --- the beats and the workers
+    NO_LEADER = Row(
+        *("no leader", BEATS, URGENT, "No beat leads, so no job is planned"),
+        text="Scheduled runs wait until a beat starts.{due}",
+        fix="{store_first}start a beat with JOBGUARD_ENABLED=1; if one runs, its log says why it does "
+        "not lead",
+        check="beats",
+    )
+    ALONE = Row(
+        *("alone", BEATS, ADVICE, "Only one beat runs"),
+        text="The beat on {beat} has no standby.",
+        fix="start a second beat on another host",
+        check="beats",
+    )
+    SENT_TWICE = Row(
+        *("sent twice", BEATS, URGENT, "A beat without jobguard on {host} sends jobs twice"),
+        fix="stop that process; this problem ends with the next run that it does not send",
+        check="schedulers",
+    )
+    DIFFERENT_SCHEDULERS = Row(
+        *("different schedulers", BEATS, URGENT, "The beats use different schedulers"),
+        fix="start all beats with the same scheduler and the same JOBGUARD_ENABLED",
+        check="entries",
+    )
+    NO_WORKER = Row(
+        *("no worker", WORKERS, ADVICE, "No worker is connected"),
+        text="No worker with jobguard is connected. A Celery job that becomes due waits for one, unless a "
+        "worker without jobguard runs it unguarded.",
+        fix="start a worker with jobguard; if one is running, check that it can reach the store",
+    )
+    UNGUARDED = Row(
+        *("unguarded", WORKERS, URGENT, "It is unknown whether {runs} took place"),
+        text="No worker with jobguard has claimed the run of {job}, and {worker} may have taken it. Such "
+        "runs are not sent again.",
+        fix="look the runs up in that worker's log, and switch jobguard on for all workers",
+    )
+
+    # --- the schedule
+    UNREADABLE = Row(
+        *("unreadable", SCHEDULE, URGENT, "The schedule cannot be read"),
+        text="The leading beat cannot read {scheduler} ({error}). It plans the jobs as it last saw them.",
+        fix="check that the scheduler's database is up; the beat's log has the whole error",
+        check="entries",
+    )
+    NOT_SENT = Row(
+        *("not sent", SCHEDULE, URGENT, "No beat sends {entries}"),
+        fix="correct or disable each of these entries",
+        check="entries",
+    )
+    EMPTY = Row(
+        *("empty", SCHEDULE, ADVICE, "The schedule is empty"),
+        text="A beat leads, but its schedule has no jobs of your own.",
+        fix="check that the beats run with the right app and scheduler",
+        check="entries",
+    )
+    TOO_LARGE = Row("too large", SCHEDULE, ADVICE, "The schedule has {count:,} jobs", check="size")
+    UNREADABLE_RECORDS = Row(  # urgent, because no beat plans a job whose schedule it cannot read
+        *("unreadable records", SCHEDULE, URGENT, "Some records cannot be read"),
+        text="The state of {names} is unknown: a record is damaged, or from a newer version.",
+        fix="upgrade jobguard here; if that does not help, see the leading beat's log; jobguard schedules "
+        "remove deletes a damaged schedule",
+    )
+    UNKNOWN_TIMES = Row(
+        *("unknown times", SCHEDULE, ADVICE, "The times of some jobs cannot be read"),
+        text="This host cannot tell when {names} is due, so it does not notice if no host starts a run.",
+        fix="update the time zone database (tzdata) and jobguard on this host",
+    )
+
+    # --- the store. Its facts say if a problem is more urgent than its row
+    DOWN = Row("down", STORE, URGENT, "The store accepts no writes, so no job starts", check="quorum")
+    SPLIT = Row("split", STORE, URGENT, "The store's nodes belong to different clusters", check="quorum")
+    NODE_LOST = _degraded("node lost", "The store has lost {nodes}")
+    DISK_FULL = _degraded("disk full", "The disk of {nodes} is full")
+    WRONG_CLOCK = _degraded("wrong clock", "The clock of {nodes} is wrong")
+    TWO_VOTERS = _degraded("two voters", "The store has only two voting members")
+    DEGRADED = _degraded("degraded", "The store is degraded")
+    CERTIFICATES = Row(
+        *("certificates", STORE, ADVICE, "A certificate {expires}"),
+        text="New connections fail once a certificate has expired: {files}.",
+        fix=RENEW,
+        check="certificates",
+    )
+    BACKUPS = Row(
+        *("backups", STORE, ADVICE, "The backups of {nodes} have stopped"),
+        fix="check that the node can write to its backup folder; its log has each failure",
+        check="backups",
+    )
+    EMPTIED = Row(
+        *("emptied", STORE, URGENT, "The store has lost its data"),
+        text="It came back empty on {at:%Y-%m-%d %H:%M} UTC, as cluster {cluster} instead of {former}. "
+        "Run-time schedules, pauses, config values and history are gone, and fencing rejects the new tokens.",
+        fix='start the nodes with their old data, or restore a backup: see "The store is suddenly empty" in '
+        "docs/operations.md. To keep the new store, call `move` on each fencing guard, and run: jobguard "
+        "acknowledge emptied",
+        check="data",
+    )
+
+
+KINDS = {kind.row.name: kind for kind in Kind}
+"""Each kind by its name. Every `state` that a released build has stored is such a name."""
