@@ -31,14 +31,13 @@ from jobguard.observe.facts.alarms import alarms
 from jobguard.observe.facts.cluster import make_room
 from jobguard.observe.facts.open_store import open_ports
 from jobguard.observe.health.store import store_concerns
-from jobguard.observe.problems import RENEW, STORE, Kind
+from jobguard.observe.problems import RENEW, STORE, STORE_FIRST, Kind
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Active, Done
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.webhook_events import JobEvent
 
-NO_BEAT_NEEDED = "no beat leads, and none is needed: hosts start all jobs themselves"
 CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is meant"
 
 _PATIENCE_S = 2.0
@@ -89,6 +88,9 @@ def warned(check: str, text: str, fix: str) -> Finding:
 
 def failed(check: str, text: str, fix: str) -> Finding:
     return Finding(check=check, status="fail", text=text, fix=fix)
+
+
+NO_BEAT_NEEDED = passed("beats", "no beat leads, and none is needed: hosts start all jobs themselves")
 
 
 def run_check(check: str, look: Check) -> Iterator[Finding]:
@@ -284,9 +286,9 @@ def _check_problems(client: Client) -> Iterator[Finding]:
     view = observe.overview(client)
     beat = next((each for each in view.leaders if each.election == "beat"), None)
     if beat is None and not view.needs_beat:
-        yield passed("beats", NO_BEAT_NEEDED)
-    elif view.cluster.health == "down":
-        yield failed("beats", "no beat can plan a run", "fix the store first")
+        yield NO_BEAT_NEEDED
+    elif beat and view.cluster.health == "down":
+        yield failed("beats", "no beat can plan a run", STORE_FIRST)
     elif beat and (count := len(beat.standing_by)):
         yield passed("beats", f"{beat.where} leads, {count} stand{'s' * (count == 1)} by")
     found = [each for each in view.attention if each.kind.row.part is not STORE or each.kind is Kind.EMPTIED]

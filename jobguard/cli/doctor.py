@@ -73,7 +73,7 @@ def _print_findings(seen: Diagnosis) -> None:
 def _without_an_app(client: Client) -> Iterable[Finding]:
     uses_celery = True
     for each in check_store(client):
-        uses_celery &= each.text != NO_BEAT_NEEDED
+        uses_celery &= each != NO_BEAT_NEEDED
         yield each
     if not uses_celery:
         return

@@ -17,6 +17,7 @@ from jobguard.runs.records.run import Verdict
 
 _VERDICTS = frozenset(Verdict)
 RENEW = "renew the certificate (jobguard cluster renew, if init made it), and replace its file"
+STORE_FIRST = "fix the store first: no beat can be elected until the store accepts writes"
 _CHECK_THE_BROKER = (
     "the leading beat's log has the error, and celery -A proj jobguard doctor checks the broker and the "
     "queues"
@@ -157,8 +158,7 @@ class Kind(StrEnum):
     NO_LEADER = Row(
         *("no leader", BEATS, URGENT, "No beat leads, so no job is planned"),
         text="Scheduled runs wait until a beat starts.{due}",
-        fix="{store_first}start a beat with JOBGUARD_ENABLED=1; if one runs, its log says why it does "
-        "not lead",
+        fix="start a beat with JOBGUARD_ENABLED=1; if one runs, its log says why it does not lead",
         check="beats",
     )
     ALONE = Row(

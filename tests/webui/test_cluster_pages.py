@@ -52,9 +52,9 @@ def test_the_thread_that_asks_a_hanging_member_ends_soon(monkeypatch: pytest.Mon
         ([LEADER], ["three nodes survive"]),
         ([LEADER, FOLLOWER, FOLLOWER, member("s4", "learner", lag=0)], ["s4 has caught up"]),
         ([LEADER, FOLLOWER, FOLLOWER, member("s4", "learner", lag=7)], []),
-        ([LEADER, FOLLOWER, member("s3", "follower", trouble="memberID:7 alarm:NOSPACE ")], ["make room"]),
+        ([LEADER, FOLLOWER, member("s3", "follower", trouble="an alarm", alarms=["NOSPACE"])], ["make room"]),
         (
-            [LEADER, member("s2", "follower", trouble="memberID:7 alarm:NOSPACE "), GONE],
+            [LEADER, member("s2", "follower", trouble="an alarm", alarms=["NOSPACE"]), GONE],
             ["make room", "start s3 again", "if its data is lost"],
         ),
     ],
@@ -78,8 +78,8 @@ def test_each_member_shows_its_version(answer: StatusResponse | str, release: st
     assert build(answer, release) == runs
 
 
-FULL = member("s3", "follower", trouble="memberID:7 alarm:NOSPACE ")
-ODD = member("s3", "follower", trouble="memberID:7 alarm:CORRUPT ")
+FULL = member("s3", "follower", trouble="an alarm", alarms=["NOSPACE"])
+ODD = member("s3", "follower", trouble="an alarm", alarms=["CORRUPT"])
 
 
 @pytest.mark.parametrize(
@@ -140,5 +140,5 @@ def test_the_page_shows_the_members(pages: FlaskClient) -> None:
 
 def test_the_doctor_says_what_to_do(pages: FlaskClient) -> None:
     page = pages.get("/cluster/doctor").text
-    for words in ("no beat leads: nothing is planned", "What to do:", "start beats with"):
+    for words in ("No beat leads, so no job is planned", "What to do:", "start a beat with"):
         assert words in page

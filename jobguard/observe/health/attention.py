@@ -5,6 +5,8 @@ A concern disappears as soon as its cause is gone.
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from msgspec.structs import replace
+
 from jobguard.observe.duration_text import named
 from jobguard.observe.facts.cluster import Cluster
 from jobguard.observe.facts.locks import Leader
@@ -14,7 +16,7 @@ from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.health.job_concerns import began, job_concerns, shortened
 from jobguard.observe.health.job_health import JobHealth, need_beat
 from jobguard.observe.health.store import store_concerns
-from jobguard.observe.problems import BEATS, Kind
+from jobguard.observe.problems import BEATS, STORE_FIRST, Kind
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 
@@ -82,9 +84,10 @@ def headline(concerns: Sequence[Concern], jobs: int) -> str:
 def _beats(beat: Leader | None, unplanned: Sequence[JobHealth], *, store_is_down: bool) -> Iterator[Concern]:
     if beat is None:
         due = f" {len(unplanned)} job{'s are' if len(unplanned) > 1 else ' is'} due." if unplanned else ""
-        first = "fix the store first, because no beat is elected without it; then " if store_is_down else ""
-        names = [each.job for each in unplanned]
-        yield system_concern(Kind.NO_LEADER, since=began(unplanned), jobs=names, due=due, store_first=first)
+        found = system_concern(
+            Kind.NO_LEADER, since=began(unplanned), jobs=[each.job for each in unplanned], due=due
+        )
+        yield replace(found, fix=STORE_FIRST) if store_is_down else found
     elif not beat.standing_by and not store_is_down:  # without the store, a standby cannot stand for election
         yield system_concern(Kind.ALONE, beat=beat.where)
 

@@ -198,7 +198,7 @@ def test_a_bad_row_is_named_and_affects_no_other(project: Make) -> None:
     assert until(lambda: shop.concern("not sent"), "status says so").headline == "No beat sends 2 entries"
     assert shop.django("row('no json').get().enabled") is False  # by django-celery-beat itself
     code, said = shop.command("doctor")
-    assert (code, "no beat sends bad" in said, "no beat sends odd" in said) == (1, True, True)
+    assert (code, " bad: " in said, " odd: " in said) == (1, True, True)
 
     shop.django("CrontabSchedule.objects.update(hour='23'), row('odd').update(headers='{}')")
     until(lambda: not shop.concern("not sent"), "status is content")

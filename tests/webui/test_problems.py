@@ -1,0 +1,346 @@
+"""Each kind of problem is judged alike by all who read it, and by its facts, not by its wording."""
+
+import json
+import random
+import re
+import string
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from html import unescape
+from types import CodeType, FunctionType
+from typing import Any, get_args
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from flask import Flask
+from flask.testing import FlaskClient
+
+from jobguard import Client, observe
+from jobguard.alarms.causes import Causes, Problem
+from jobguard.alarms.job_events import news
+from jobguard.cli import main
+from jobguard.etcd import wire
+from jobguard.etcd.client import NodeStatus
+from jobguard.jobs.times import Every
+from jobguard.observe.facts import routes
+from jobguard.observe.facts.cluster import State
+from jobguard.observe.problems import KINDS, Kind, Part
+from jobguard.runs import recovery
+from jobguard.runs.job_summary import JobSummary, Pace, add
+from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.once import OnceJob, OnceRun
+from jobguard.runs.records.alarm import Emptied
+from jobguard.runs.records.run import BROADCAST, Active, Attempt, Ground, Open, Verdict
+from jobguard.runs.records.schedule import HOSTS, StoredSchedule, Unsent
+from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
+from jobguard_webui.shared_reading import expire_all
+from tests.harness import stores
+from tests.harness.sample_records import NOW, done, ended, occurrence, put
+
+HOUR = timedelta(hours=1)
+SELDOM, HOURLY = Every(800_000 * HOUR).fingerprint, Every(HOUR).fingerprint
+
+
+@pytest.fixture(scope="session")
+def kind() -> stores.Kind:
+    return "jobguard"
+
+
+class Scene:
+    """A namespace in which all is well: two beats, a worker, and the job digest."""
+
+    def __init__(self, client: Client, patch: pytest.MonkeyPatch) -> None:
+        self.client, self.keys, self.patch = client, Keys(client.namespace), patch
+        self.leader = self.beat("a")
+        self.beat("b")
+        self.worker("celery")
+        self.job()
+
+    def put(self, key: bytes, record: Any) -> None:
+        put(self.client, key, record)
+
+    def beat(self, host: str, scheduler: str = "") -> int:
+        value = json.dumps({"host": host, "value": scheduler})
+        return int(self.client.put(self.client.key("elections", "beat", "1", host), value).revision)
+
+    def without_beats(self, *hosts: str) -> None:
+        for host in hosts:
+            self.client.delete(self.client.key("elections", "beat", "1", host))
+
+    def worker(self, *queues: str) -> None:
+        entry = Worker(worker="w1", host="h", pid=1, since=NOW, queues=queues, tasks=task_digests(["t"]))
+        self.put(self.keys.worker("w1"), entry)
+
+    def job(self, name: str = "digest", times: str = SELDOM, **fields: Any) -> None:
+        record = StoredSchedule(
+            job=name, task="t", text="", fingerprint=times, since=NOW - 9 * HOUR, **fields
+        )
+        self.put(self.keys.schedule(name), record)
+
+    def host_job(self, times: str = SELDOM, **fields: Any) -> None:
+        known: dict[str, Any] = {
+            "task": "t",
+            "text": "",
+            "since": NOW,
+            "latest": NOW - 9 * HOUR,
+            "source": HOSTS,
+        }
+        self.put(self.keys.once("backup"), OnceJob(job="backup", fingerprint=times, **known, **fields))
+
+    def waits(self, seconds: float = 3600, job: str = "digest", **fields: Any) -> Open:
+        record = Open(n=1, r=0, job=job, nominal=occurrence(job, seconds).nominal, task="t", queue="celery")
+        record = msgspec.structs.replace(record, **fields)
+        self.put(self.keys.open(record.occurrence), record)
+        return record
+
+    def runs(self, seconds: float, **fields: Any) -> None:
+        run = self.waits(seconds, published=1, **fields)
+        claim = Active(n=run.n, r=0, host="h", pid=1, nonce="x", since=run.nominal)
+        for key in (self.keys.active, self.keys.running):
+            self.put(key(run.occurrence), claim)
+
+    def hangs(self) -> None:
+        ended(self.client, *(done("digest", 86400 * day) for day in (3, 2, 1)))
+        self.runs(3600)
+
+    def ends(self, verdict: Verdict, reason: str = "") -> None:
+        ended(self.client, done("digest", 60, verdict, reason))
+
+    def nodes(self, *nodes: dict[str, Any] | None) -> None:
+        """Let the store's members answer with these fields in their status. None does not answer."""
+        ids = [wire.int64(each + 1) for each in range(len(nodes))]
+        members = [wire.Member(ID=id, name=f"s{id}") for id in ids]
+        answers: list[wire.StatusResponse | str] = []
+        for id, node in zip(ids, nodes, strict=True):
+            fields = {"leader": 1, "clock_offset": 0.0, "cluster": self.client.cluster_id()} | (node or {})
+            header = wire.ResponseHeader(cluster_id=fields.pop("cluster"), member_id=id)
+            answers.append("refused" if node is None else NodeStatus(header=header, **fields))
+        self.patch.setattr("jobguard.observe.facts.cluster._members", lambda _: members)
+        self.patch.setattr("jobguard.observe.facts.cluster.ask_all", lambda *_: (answers, {}))
+
+
+@dataclass(frozen=True)
+class Case:
+    """How a problem comes about, and what must follow. That is not taken from the table."""
+
+    stage: Callable[[Scene], object]
+    event: str = ""
+    exit_code: int = 1
+    urgent: bool = True
+    alarm: bool = True
+
+
+def advice(stage: Callable[[Scene], object], *, alarm: bool = False) -> Case:
+    return Case(stage, exit_code=0, urgent=False, alarm=alarm)
+
+
+SLOW = add(JobSummary(pace=Pace(lately=960, before=480, at_most=500)), done("digest", 60))
+TWICE = OtherBeats(worker="w1", messages=(BeatMessage(task="t", call="", origin="gen7@old", at=NOW),))
+SOON = wire.NodeReport(certificates={"node.pem": int(NOW.timestamp()) + 86400})
+
+CASES = {
+    Kind.HANGING: Case(Scene.hangs, "hanging"),
+    Kind.NOT_PLANNED: Case(lambda s: s.job(times=HOURLY), "late"),
+    Kind.NOT_PUBLISHED: Case(lambda s: s.waits(send_error="refused"), "late"),
+    Kind.UNCONFIRMED: Case(lambda s: s.waits(planner="gone"), "late"),
+    Kind.NOT_STARTED: Case(lambda s: s.waits(published=1, queue="other"), "late"),
+    Kind.NO_HOST: Case(lambda s: s.host_job(HOURLY), "late"),
+    Kind.ABANDONED: Case(lambda s: s.host_job(runs=(OnceRun(nominal=NOW, holder="x"),)), "lost"),
+    Kind.FAILED: Case(lambda s: s.ends(Verdict.FAILED), "failed"),
+    Kind.LOST: Case(lambda s: s.ends(Verdict.LOST, "attempt 1 on h pid 1 was lost: killed"), "lost"),
+    Kind.LATE: Case(lambda s: s.ends(Verdict.LATE, recovery.NO_WORKER), "late"),
+    Kind.NEVER_SENT: Case(lambda s: s.ends(Verdict.LATE, recovery.NOT_PUBLISHED), "late"),
+    Kind.MISSED: Case(lambda s: s.ends(Verdict.MISSED), "missed", urgent=False),
+    Kind.EXPIRED: Case(lambda s: s.ends(Verdict.EXPIRED), "missed", urgent=False),
+    Kind.UNCLAIMED: Case(lambda s: s.ends(Verdict.UNCLAIMED), "missed", urgent=False),
+    Kind.UNRECORDED: Case(lambda s: s.ends(Verdict.UNRECORDED), "lost", urgent=False),
+    Kind.SLOWER: advice(lambda s: s.put(s.keys.summary("digest"), SLOW)),
+    Kind.NO_LEADER: Case(lambda s: s.without_beats("a", "b")),
+    Kind.ALONE: advice(lambda s: s.without_beats("b")),
+    Kind.SENT_TWICE: Case(lambda s: s.put(s.keys.other_beats("w1"), TWICE)),
+    Kind.DIFFERENT_SCHEDULERS: Case(lambda s: s.beat("b", "redbeat")),
+    Kind.NO_WORKER: advice(lambda s: s.client.delete(s.keys.worker("w1"))),
+    Kind.UNGUARDED: Case(lambda s: s.waits(published=1, unguarded="old@h")),
+    Kind.UNREADABLE: Case(lambda s: s.put(s.keys.unsent(), Unsent(leader=s.leader, unreadable="no table"))),
+    Kind.NOT_SENT: Case(
+        lambda s: s.put(s.keys.unsent(), Unsent(leader=s.leader, count=1, reasons={"a": "b"}))
+    ),
+    Kind.EMPTY: advice(lambda s: s.client.delete(s.keys.schedule("digest"))),
+    Kind.TOO_LARGE: advice(lambda s: s.patch.setattr("jobguard.observe.health.attention.JOBS_MAX", 0)),
+    Kind.UNREADABLE_RECORDS: Case(lambda s: s.client.put(s.keys.schedule("digest"), b'{"v":2}')),
+    Kind.UNKNOWN_TIMES: advice(lambda s: s.host_job("cron 0 2 * * * Mars/Olympus once")),
+    Kind.DOWN: Case(lambda s: s.nodes({"errors": ("memberID:1 alarm:NOSPACE ",)}), exit_code=6),
+    Kind.SPLIT: Case(lambda s: s.nodes({}, {}, {"cluster": 7, "leader": 0})),
+    Kind.NODE_LOST: Case(lambda s: s.nodes({}, {}, None), exit_code=0),
+    Kind.DISK_FULL: Case(
+        lambda s: s.nodes({}, {}, {"jobguard_node": wire.NodeReport(disk_full=True)}), exit_code=0
+    ),
+    Kind.WRONG_CLOCK: Case(lambda s: s.nodes({}, {}, {"clock_offset": 90.0}), exit_code=0),
+    Kind.TWO_VOTERS: Case(lambda s: s.nodes({}, {}), exit_code=0),
+    Kind.DEGRADED: advice(lambda s: s.nodes({}, {}, {}, {}, {"leader": 0}), alarm=True),
+    Kind.CERTIFICATES: Case(lambda s: s.nodes({"jobguard_node": SOON})),
+    Kind.BACKUPS: Case(lambda s: s.nodes({"backups": wire.BackupStatus(stopped=True)})),
+    Kind.EMPTIED: Case(
+        lambda s: s.put(
+            s.keys.emptied(), Emptied(at=NOW, cluster=cluster_name(s.client.cluster_id()), former="7")
+        )
+    ),
+}
+
+
+@dataclass
+class Judgement:
+    """What the six readers say. Only the sentences may differ between two judgements that are equal."""
+
+    status: tuple[int, list[tuple[str, str, bool, list[str]]]]
+    doctor: tuple[int, list[tuple[str, str]]]
+    cards: list[bool]  # whether each is urgent
+    metrics: list[str]
+    alarms: list[str]
+    events: list[str]
+    headlines: list[str] = field(compare=False)
+    findings: str = field(compare=False)
+    page: str = field(compare=False)
+
+
+@pytest.fixture
+def scene(client: Client, monkeypatch: pytest.MonkeyPatch) -> Scene:
+    return Scene(client, monkeypatch)
+
+
+@pytest.fixture
+def judge(client: Client, app: Flask, pages: FlaskClient, api: FlaskClient) -> Callable[[], Judgement]:
+    def command(name: str) -> tuple[int, Any]:
+        environment = {"JOBGUARD_ENDPOINTS": client.urls[0], "JOBGUARD_NAMESPACE": client.namespace}
+        result = CliRunner(env=environment).invoke(main, [name, "-o", "json"], catch_exceptions=False)
+        return result.exit_code, json.loads(result.stdout)
+
+    def judgement() -> Judgement:
+        expire_all(app)
+        (status_code, status), (doctor_code, doctor) = command("status"), command("doctor")
+        view, causes, page = observe.overview(client), Causes(), unescape(pages.get("/").text)
+        jobs = {each.job: each for each in view.health}
+        steps = [
+            each for at in (view.at, view.at + HOUR) for each in causes.steps(view.attention, jobs, {}, at)
+        ]
+        return Judgement(
+            status=(
+                status_code,
+                [(p["kind"], p["cause"], p["urgent"], p["jobs"]) for p in status["attention"]],
+            ),
+            doctor=(doctor_code, [(each["check"], each["status"]) for each in doctor["findings"]]),
+            cards=[bool(each) for each in re.findall(r'<article class="concern( urgent)?"', page)],
+            metrics=re.findall(r"^jobguard_problems(.*)$", api.get("/metrics").text, re.MULTILINE),
+            alarms=[each.report.concern.cause for each in steps if isinstance(each.report, Problem)],
+            events=[each.event for each in news(view.health, {}, view.at)],
+            headlines=[each["headline"] for each in status["attention"]],
+            findings="\n".join(each["text"] for each in doctor["findings"]),
+            page=page,
+        )
+
+    return judgement
+
+
+@pytest.mark.usefixtures("scene")
+def test_without_a_problem_no_reader_reports_one(judge: Callable[[], Judgement]) -> None:
+    found = judge()
+    assert (found.status, found.doctor[0]) == ((0, []), 0)
+    assert found.cards == found.metrics == found.alarms == found.events == []
+
+
+@pytest.mark.parametrize("problem", Kind)
+def test_all_readers_agree_however_the_sentences_are_worded(
+    problem: Kind, scene: Scene, judge: Callable[[], Judgement]
+) -> None:
+    assert problem in CASES, "each kind of problem needs a case"
+    case = CASES[problem]
+    case.stage(scene)
+    found = judge()
+    code, ((kind, cause, urgent, _),) = found.status
+    assert (code, kind, urgent) == (case.exit_code, problem, case.urgent)
+    assert (found.doctor[0], found.headlines[0] in found.findings) == (min(code, 1), True)
+    assert found.cards == ([] if problem is Kind.ALONE else [urgent])  # a tile shows the number of beats
+    assert not urgent or found.headlines[0] in found.page
+    assert found.metrics == [f'{{kind="{kind}",trouble="{str(code > 0).lower()}"}} 1.0']
+    assert found.alarms == [cause] * case.alarm
+    assert found.events == case.event.split()
+
+    scramble(scene.patch)
+    scrambled = judge()
+    assert scrambled.headlines != found.headlines
+    assert scrambled == found
+
+
+def test_a_job_in_an_unknown_zone_hides_no_other_problem(
+    scene: Scene, judge: Callable[[], Judgement]
+) -> None:
+    CASES[Kind.UNKNOWN_TIMES].stage(scene)
+    scene.ends(Verdict.FAILED)
+    found = judge()
+    assert ([each[0] for each in found.status[1]], found.events) == (["failed", "unknown times"], ["failed"])
+
+
+def test_the_reasons_that_beats_write_are_understood() -> None:
+    """If this fails, a phrase was reworded that is a part of the stored format."""
+    run = Open(n=1, r=0, job="digest", nominal=NOW, task="t", send_error="refused")
+    attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="x", since=NOW, error="killed")
+    ends: list[Any] = [
+        recovery._late(run, recovery.Workers.GUARDED),
+        recovery._late(msgspec.structs.replace(run, published=1), recovery.Workers.GUARDED),
+        recovery._lost(run, attempt, None, NOW),
+        recovery.End(Verdict.UNCLAIMED, BROADCAST),
+    ]
+    assert [done("digest", 0, each.verdict, each.reason).read_reason() for each in ends] == [
+        (Ground.NOT_PUBLISHED, "refused"),
+        (Ground.NO_WORKER, ""),
+        (Ground.OTHER, "killed"),
+        (Ground.BROADCAST, ""),
+    ]
+
+
+# --- rewording ----------------------------------------------------------------------------------
+
+JUDGES = ("jobguard.observe.", "jobguard.doctor", "jobguard.cli.doctor", "jobguard.alarms.")
+NAMES = {*KINDS, *Part, *get_args(State), *get_args(routes.Problem)}
+"""Values of JSON fields that have a blank. They are released, and so are never reworded."""
+
+
+def scramble(patch: pytest.MonkeyPatch) -> None:
+    """Change each text in the code that judges health. Each function and constant gets another cipher."""
+    for each in Kind:
+        texts = {name: getattr(each.row, name) for name in ("headline", "several", "text", "fix")}
+        patch.setattr(
+            each, "row", replace(each.row, **{name: garbled(text, name) for name, text in texts.items()})
+        )
+    for name, module in list(sys.modules.items()):
+        if name.startswith(JUDGES) and not name.endswith("real_etcd"):  # which reads the metrics of etcd
+            for label, value in list(vars(module).items()):
+                if isinstance(value, str) and not label.startswith("__"):
+                    patch.setattr(module, label, garbled(value, name + label))
+            for function in functions(module, name):
+                patch.setattr(function, "__code__", reworded(function.__code__))
+
+
+def functions(holder: object, module: str) -> Iterator[FunctionType]:
+    for value in vars(holder).values():
+        inner = getattr(value, "fget", None) or getattr(value, "__func__", value)
+        if isinstance(inner, FunctionType) and inner.__module__ == module:
+            yield inner
+        elif isinstance(inner, type) and inner.__module__ == module:
+            yield from functions(inner, module)
+
+
+def reworded(code: CodeType) -> CodeType:
+    constants = [reworded(each) if isinstance(each, CodeType) else each for each in code.co_consts]
+    return code.replace(co_consts=tuple(garbled(each, code.co_qualname) for each in constants))
+
+
+def garbled(text: Any, seed: str) -> Any:
+    if not isinstance(text, str) or " " not in text or text in NAMES:
+        return text
+    letters = string.ascii_lowercase
+    cipher = dict(zip(letters, random.Random(seed).sample(letters, 26), strict=True))
+    return re.sub(r"\{.*?\}|%\w|[a-z]", lambda found: cipher.get(found[0], found[0]), text)
