@@ -72,7 +72,15 @@ def test_a_customer_number_is_no_status_code() -> None:
 
 def command(job: str, code: int, printed: str = "") -> JobHealth:
     error = f"the command ended with exit code {code}"
-    return health(job, "failed", by_hosts=True, started_by="command", error=error, printed=printed)
+    return health(
+        job,
+        "failed",
+        by_hosts=True,
+        started_by="command",
+        error=error,
+        printed=printed,
+        detail=printed and f"{error}: {printed}",
+    )
 
 
 def test_commands_share_a_concern_only_if_they_printed_the_same_error() -> None:

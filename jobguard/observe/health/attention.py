@@ -114,8 +114,8 @@ def _unguarded(runs: Sequence[Open]) -> Iterator[Concern]:
 
 
 def _sent_twice(beat: OtherBeat) -> Concern:
-    host = beat.host or "an unknown host"
-    return system_concern(Kind.SENT_TWICE, beat.where, jobs=beat.jobs, host=host, text=_sentence(beat.text))
+    host, text = beat.host or "an unknown host", _sentence(beat.text)
+    return system_concern(Kind.SENT_TWICE, (beat.host, beat.pid), jobs=beat.jobs, host=host, text=text)
 
 
 def _schedulers(

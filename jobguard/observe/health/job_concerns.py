@@ -41,11 +41,8 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
         return Kind.NOT_STARTED.value, *_in_the_way(job.route)
     if job.kind in (Kind.NOT_PUBLISHED, Kind.UNCONFIRMED, Kind.NEVER_SENT):
         return Kind.NOT_PUBLISHED.value, essence(job.detail)
-    if job.kind is Kind.HANGING:
+    if job.kind is Kind.HANGING or (job.error and not job.detail):
         return job.state, job.job
-    if job.kind is Kind.FAILED and job.by_hosts and job.started_by in ("command", ""):
-        # Unrelated commands end with the same exit code, so only their output can show a common cause.
-        return job.state, job.detail, essence(job.printed, job.job) or job.job
     return job.state, essence(job.detail, job.job)
 
 

@@ -49,7 +49,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     `host` has it, or had it. `error` is what its task or its verdict says. If `by_hosts`, hosts start the job
     themselves, so no beat can start or repeat it. `started_by` is then "command", "function" or
     "apscheduler", if it is known. `route` explains why no worker starts a run, or has started it. `kind`
-    names the problem more exactly than `state`. `detail` is the error without the process that had it.
+    names the problem more exactly than `state`. `detail` is the part of the error that other jobs can share.
     """
 
     job: str
@@ -280,7 +280,9 @@ def _hanging(facts: JobHealth, summary: JobSummary, run: Run, now: datetime) -> 
 def _abandoned(facts: JobHealth, run: Run) -> JobHealth:
     """A run of hosts gets its verdict only from the next start, which may be a month away."""
     cause = Occurrence(run.job, run.nominal_time)
-    return facts.having(Kind.ABANDONED, run.why, cause, error=run.why, detail="", printed="")
+    return facts.having(
+        Kind.ABANDONED, run.why, cause, error=run.why, detail=Kind.ABANDONED.value, printed=""
+    )
 
 
 def _routed(job: JobHealth, found: Route) -> JobHealth:
@@ -301,6 +303,9 @@ def _late(facts: JobHealth, late: Late) -> JobHealth:
 def _ended_badly(facts: JobHealth, last: Done, since: datetime | None) -> JobHealth:
     ground, detail = last.read_reason()
     printed = last.output.strip().rpartition("\n")[2][:_PRINTED_MAX] if last.verdict is Verdict.FAILED else ""
+    if ground is Ground.EXIT_CODE:
+        # Unrelated commands end with the same exit code, so only their output can show a common cause.
+        detail = printed and f"{detail}: {printed}"
     return facts.having(
         Kind.NEVER_SENT if ground is Ground.NOT_PUBLISHED else KINDS[last.verdict],
         ending(last),
@@ -308,7 +313,7 @@ def _ended_badly(facts: JobHealth, last: Done, since: datetime | None) -> JobHea
         since=since,
         host=last.host,
         error=last.error or last.reason,
-        detail=last.error or detail,
+        detail=detail,
         printed=printed,
         route=Route(task=last.task, queue=last.queue) if ground is Ground.NO_WORKER else None,
     )

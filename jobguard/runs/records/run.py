@@ -172,6 +172,7 @@ class Ground(Enum):
     BROADCAST = auto()  # unclaimed, because it went to all workers
     NO_WORKER = auto()  # late, because no worker started it
     NOT_PUBLISHED = auto()  # late, because no beat could send it
+    EXIT_CODE = auto()  # failed, because a command did not exit with 0
     IN_THE_WAY = auto()  # skipped for another run of its job
 
 
@@ -221,11 +222,13 @@ class Done(Record, frozen=True, kw_only=True):
                 return Ground.NO_WORKER, ""
             case Verdict.LATE if self.reason.startswith("it could not be published"):
                 return Ground.NOT_PUBLISHED, self.reason.partition("; sending failed with ")[2]
-            case Verdict.LOST:
+            case Verdict.FAILED if self.error.startswith("the command "):
+                return Ground.EXIT_CODE, self.error
+            case Verdict.LOST if not self.error:
                 return Ground.OTHER, self.reason.partition(" was lost")[2].partition(": ")[2] or self.reason
             case Verdict.SKIPPED if not self.token and " is " in self.reason:
                 return Ground.IN_THE_WAY, self.reason.partition(" is ")[0]  # the time of the other run
-        return Ground.OTHER, self.reason
+        return Ground.OTHER, self.error or self.reason
 
     @property
     def is_broadcast(self) -> bool:
