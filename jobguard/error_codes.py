@@ -48,7 +48,8 @@ class PartlyDone(OutcomeUnknown):
 _FAILED = ProblemKind("failed", 500, "This did not work")
 _LOOK_FIRST = "Check the current state before you try again."
 _FIND_THE_STORE = (
-    "Check that a majority of its nodes is running, and that JOBGUARD_ENDPOINTS (or --endpoints) names them."
+    "Check that a majority of its nodes is running, "
+    "and that the config folder or JOBGUARD_ENDPOINTS names them."
 )
 _LOG_IN = (
     "Set JOBGUARD_USERNAME and JOBGUARD_PASSWORD to those of a user who may do it, or give --config-dir the "

@@ -54,7 +54,7 @@ jobguard.etcd
 jobguard.host jobguard.settings
 jobguard.celery.compat jobguard.celery.current
 jobguard.nested_json jobguard.config_dir jobguard.url_login
-jobguard.errors jobguard.misspelt_names jobguard.celery.protocols
+jobguard.errors jobguard.control_characters jobguard.misspelt_names jobguard.celery.protocols
 
 jobguard_store.grpc
 jobguard_store.__main__

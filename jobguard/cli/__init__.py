@@ -11,6 +11,8 @@ from typing import Any
 
 import click
 
+from jobguard.control_characters import escaped, escaped_output
+
 # For each command: its module, or None if an extra brings the command, and its line in `jobguard --help`.
 COMMANDS = {
     "acknowledge": ("jobguard.cli.notify", "Acknowledge a problem, so its alarm is not repeated."),
@@ -37,6 +39,8 @@ COMMANDS = {
     "workers": ("jobguard.cli.workers", "List the workers, and what each is running."),
 }
 
+_NOT_ESCAPED = ("demo", "run", "store", "web")  # their output is that of other programs, or a log
+
 
 class _StoreImport(click.Command):
     """Stands for `jobguard store import`, which needs the library. A node of the store does not load that."""
@@ -48,6 +52,13 @@ class _StoreImport(click.Command):
 
 
 class Commands(click.Group):
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except click.ClickException as error:  # it is printed after the context has closed
+            error.message = escaped(error.message)  # type: ignore[misc]
+            raise
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
@@ -55,6 +66,8 @@ class Commands(click.Group):
             close = get_close_matches(args[0], COMMANDS, n=1)
             hint = f" Did you mean '{close[0]}'?" if close else ""
             ctx.fail(f"No such command '{args[0]}'.{hint}")
+        if not ctx.resilient_parsing and args[0] not in _NOT_ESCAPED:
+            ctx.with_resource(escaped_output())
         return super().resolve_command(ctx, args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:

@@ -18,6 +18,7 @@ import msgspec
 
 from jobguard.cli.connection import SETTING, SETTINGS, connect
 from jobguard.client import Client
+from jobguard.control_characters import escaped
 from jobguard.errors import JobguardError, Unavailable
 from jobguard.operate.audited import Actor, begin_request
 
@@ -141,7 +142,7 @@ def is_interactive() -> bool:
 
 
 def print_json(value: object) -> None:
-    click.echo(msgspec.json.format(msgspec.json.encode(value)))
+    click.echo(escaped(msgspec.json.format(msgspec.json.encode(value)).decode()).encode())
 
 
 def print_table(

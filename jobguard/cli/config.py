@@ -1,5 +1,7 @@
 """`jobguard config`: read, set and watch the live configuration, and undo changes."""
 
+import sys
+
 import click
 
 from jobguard import observe
@@ -31,7 +33,8 @@ def get(call: Invocation, key: str | None) -> None:
         call.answer(page, lambda: _print_entries(entries))
     else:
         entries = [observe.config_value(call.client, key, stale=call.stale)]
-        call.answer(entries[0], lambda: click.echo(entries[0].text))
+        text = entries[0].text  # a script gets bytes, which are not escaped
+        call.answer(entries[0], lambda: click.echo(text if sys.stdout.isatty() else text.encode()))
     for refusal in {
         (each.host, each.pid, each.prefix): each for e in entries for each in e.refused_by
     }.values():

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 from typing import NoReturn
 
+from jobguard.control_characters import escaped
 from jobguard.errors import JobguardError, Unavailable
 from jobguard.fencing import Holder
 from jobguard.host.command_watchdog import given_environment
@@ -118,7 +119,7 @@ def environment(holder: Holder | None = None, **more: str) -> dict[str, str]:
 
 def say(text: str) -> None:
     """Write a line of our own to stderr, where the command writes, too."""
-    print(f"jobguard run: {text}", file=sys.stderr, flush=True)
+    print(escaped(f"jobguard run: {text}"), file=sys.stderr, flush=True)
 
 
 def why(error: JobguardError) -> str:

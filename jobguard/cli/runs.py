@@ -249,7 +249,7 @@ def _print_runs(page: observe.Page[observe.Run]) -> None:
 
 
 def _print_run(run: observe.Run) -> None:
-    click.echo(f"{run.job} of {stamp(run.nominal_time)}: {run.verdict}\n{run.why}\n")
+    click.echo(f"{one_line(run.job)} of {stamp(run.nominal_time)}: {run.verdict}\n{one_line(run.why)}\n")
     if run.progress:
         age = duration((datetime.now(UTC) - run.progress.at).total_seconds())
         click.echo(f"Progress: {one_line(run.progress.text)}. Its last checkpoint is {age} old.\n")

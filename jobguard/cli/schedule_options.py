@@ -1,6 +1,7 @@
 """The options that describe a schedule, such as `--cron` and `--every`, and how their values are read."""
 
 import functools
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -11,6 +12,7 @@ import msgspec
 from jobguard.cli.about_options import ABOUT
 from jobguard.cli.command import REASON, Invocation, command
 from jobguard.jobs.host_times import seconds_in
+from jobguard.jobs.time_zones import zone_called
 from jobguard.nested_json import TooDeep, read_json
 from jobguard.operate.definition import Definition
 
@@ -35,6 +37,8 @@ def definition_command(group: click.Group, epilog: str) -> Callable[[Callable[..
                 chosen["until"] = None
             if sum(name in chosen for name in TIMES) > 1:
                 raise click.UsageError("choose one of --cron, --every and --at")
+            if "at" in chosen and chosen["at"].tzinfo is None:
+                chosen["at"] = _in_zone(chosen["at"], chosen.pop("zone", None))
 
             def define(before: Definition) -> Definition:
                 cleared: dict[str, Any] = {}
@@ -60,13 +64,23 @@ def _read_json(kind: type) -> Callable[[click.Context, click.Parameter, str | No
         except TooDeep as error:
             raise click.BadParameter(str(error)) from None
         except msgspec.DecodeError as error:
-            raise click.BadParameter(f"JSON is needed: {error}") from None
+            hint = "; put texts in double quotes, and the whole in single ones" if "'" in (text or "") else ""
+            raise click.BadParameter(f"JSON is needed: {error}{hint}") from None
 
     return read
 
 
-def read_moment(ctx: click.Context, parameter: click.Parameter, text: str | None) -> datetime | None:
-    """Parse a time with its UTC offset. Raises UsageError without one, because hosts differ in time zone."""
+def _in_zone(moment: datetime, zone: str | None) -> datetime:
+    if zone is None:
+        raise click.UsageError(f"--at needs an offset, such as {moment:%Y-%m-%dT%H:%M}Z for UTC, or --zone")
+    try:
+        return moment.replace(tzinfo=zone_called(zone))
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _read_time(ctx: click.Context, parameter: click.Parameter, text: str | None) -> datetime | None:
+    """Parse a time, with or without its UTC offset."""
     if not text:
         return None
     option = parameter.opts[0]
@@ -76,9 +90,15 @@ def read_moment(ctx: click.Context, parameter: click.Parameter, text: str | None
         raise click.UsageError(f"{option} {text} is not a time such as 2026-12-01T06:00Z") from None
     if len(text) == len("2026-12-01"):
         raise click.UsageError(f"{option} {text} needs a time and an offset: {text}T00:00Z in UTC")
-    if found.tzinfo is None:
-        raise click.UsageError(f"{option} {text} needs an offset: {text}Z for UTC")
-    return found.astimezone(UTC)
+    return found
+
+
+def read_moment(ctx: click.Context, parameter: click.Parameter, text: str | None) -> datetime | None:
+    """Parse a time with its UTC offset. Raises UsageError without one, because hosts differ in time zone."""
+    found = _read_time(ctx, parameter, text)
+    if found and found.tzinfo is None:
+        raise click.UsageError(f"{parameter.opts[0]} {text} needs an offset: {text}Z for UTC")
+    return found and found.astimezone(UTC)
 
 
 def read_end(ctx: click.Context, parameter: click.Parameter, text: str | None) -> datetime | None:
@@ -102,6 +122,8 @@ def _read_from_now(
         )
     if seconds is None:
         return read_moment(ctx, parameter, text)
+    if re.fullmatch(r"\d+ ?M", text or ""):
+        click.echo(f"Warning: {text} counts minutes. For a month, write 30d.", err=True)
     try:
         return datetime.now(UTC) + direction * timedelta(seconds=seconds)
     except OverflowError:
@@ -144,13 +166,15 @@ DEFINITION = (
         metavar="SECONDS",
         help="How much later each period of --every begins: --every 1h --offset 5m is due at 5 past.",
     ),
-    click.option("--at", callback=read_moment, help="A single time with its offset: 2026-12-01T06:00Z."),
+    click.option(
+        "--at", callback=_read_time, help="A single time: 2026-12-01T06:00Z, or a local one with --zone."
+    ),
     click.option(
         "--until",
         callback=_read_end_date,
         help="When the job ends: 30d, a time with its offset, or never. No run is due from then on.",
     ),
-    click.option("--zone", help="The time zone of --cron, such as Europe/Berlin. [default: UTC]"),
+    click.option("--zone", help="The time zone of --cron or --at, such as Europe/Berlin. [default: UTC]"),
     click.option(
         "--dst",
         type=click.Choice(["skip", "once", "both"]),

@@ -26,7 +26,7 @@ from jobguard.jobs.preview import Fire
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.routes import is_unknown
 from jobguard.observe.facts.runs import UNENDED
-from jobguard.operate.definition import Definition
+from jobguard.operate.definition import Definition, likely_slips
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks
 from jobguard.runs.keys import Keys
@@ -79,8 +79,8 @@ def changes(call: Invocation, job: str | None, limit: int, cursor: str | None) -
 )
 def add(call: Invocation, job: str, definition: Callable[[Definition], Definition], reason: str) -> None:
     """Create a schedule for JOB. The leading beat plans it within a second, and no deploy removes it."""
-    schedule = operations.add(call.client, job, definition(Definition(task="")), actor=by_cli(reason))
-    _answer_with_schedule(call, schedule)
+    wanted = definition(Definition(task=""))
+    _answer_with_schedule(call, operations.add(call.client, job, wanted, actor=by_cli(reason)), wanted)
 
 
 @definition_command(
@@ -92,7 +92,7 @@ def change(call: Invocation, job: str, definition: Callable[[Definition], Defini
     schedule = operations.change(
         call.client, job, lambda before: sent_back(definition(before), before), actor=by_cli(reason)
     )
-    _answer_with_schedule(call, schedule)
+    _answer_with_schedule(call, schedule, definition(old))
     given, now = definition(old).policy, operations.get(call.client, job).policy
     if reset := [
         f"{name}={was}" for name, was in old.policy.items() if name not in given and now.get(name) != was
@@ -102,7 +102,7 @@ def change(call: Invocation, job: str, definition: Callable[[Definition], Defini
         )
 
 
-def _answer_with_schedule(call: Invocation, schedule: observe.Schedule) -> None:
+def _answer_with_schedule(call: Invocation, schedule: observe.Schedule, wanted: Definition) -> None:
     project, due = current_project(), schedule.due_next
     # The time is also printed in the app's time zone, because a crontab in code uses that zone.
     local = due.astimezone(project.zone()) if project and due else None
@@ -115,6 +115,8 @@ def _answer_with_schedule(call: Invocation, schedule: observe.Schedule) -> None:
     if schedule.ended:
         text = f"{schedule.job} has ended: no run is due before its end date {utc(schedule.until)}."
     call.answer(schedule, lambda: click.echo(text))
+    for warning in likely_slips(wanted):
+        click.echo(f"Warning: {warning}", err=True)
     if not call.client.prefix(Keys(call.client.namespace).prefix("elections", "beat"), keys_only=True).kvs:
         click.echo(
             f"Warning: no beat leads in the namespace {call.client.namespace!r}, so nothing runs yet.",

@@ -28,6 +28,7 @@ from typing import NamedTuple, Self, TypeVar
 
 import msgspec
 
+from jobguard.control_characters import escape_our_log_records
 from jobguard.errors import (
     Compacted,
     ConfigurationError,
@@ -145,6 +146,7 @@ class EtcdClient:
 
         The client logs in as `username` when the store asks for it. It reads a password file for each login.
         """
+        escape_our_log_records()  # whatever logs the names or errors of jobs has a client
         secured = cacert is not None or cert is not None or key is not None
         self._scheme = "https" if secured else "http"
         given = endpoints_and_login(endpoints)

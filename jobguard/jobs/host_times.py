@@ -16,17 +16,16 @@ CLOCK_OFF_MAX = timedelta(minutes=1)
 """How far a host's clock may be from the store's. Beyond that the host must not say which run is due."""
 
 _MINUTE, _HOUR = timedelta(minutes=1), timedelta(hours=1)
-_UP_TO_SUNDAY = re.compile(r"\b([1-6]|mon|tue|wed|thu|fri|sat)-(?:0|sun)\b", re.IGNORECASE)
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
-_PART = re.compile(r"(\d+(?:\.\d+)?)\s*([smhdw])")
+_PART = re.compile(r"(\d+(?:\.\d+)?)\s*((?:sec|second|min|minute|hr|hour|day|week)s?|[smhdw])(?![a-z])")
 _PERIOD = re.compile(rf"(?:{_PART.pattern}\s*)+")
 
 
 def seconds_in(text: str) -> float | None:
-    """Read a duration such as 90s, 5m or 1h30m. Return None if the text is none."""
+    """Read a duration such as 90s, 1h30m or 5 minutes. Return None if the text is none."""
     if not _PERIOD.fullmatch(text.strip().lower()):
         return None
-    return sum(float(count) * _UNITS[unit] for count, unit in _PART.findall(text.lower()))
+    return sum(float(count) * _UNITS[unit[0]] for count, unit in _PART.findall(text.lower()))
 
 
 def period_text(seconds: float) -> str:
@@ -68,11 +67,7 @@ def host_times(*, cron_fields: str = "", every: str = "", zone: str = "UTC") -> 
 def _as_cron_reads(fields: str, zone: str) -> Cron:
     """Read fields by cron's rule: either day is enough, unless one of the two fields begins with a star."""
     words = fields.split()
-    if len(words) != 5:
-        return cron(fields, zone)
-    *others, weekday = words
-    either_day = "*" not in (words[2][0], weekday[0])
-    return cron(" ".join((*others, _UP_TO_SUNDAY.sub(r"\1-7", weekday))), zone, either_day=either_day)
+    return cron(fields, zone, either_day=len(words) == 5 and "*" not in (words[2][0], words[4][0]))
 
 
 def planned_time(times: HostTimes, now: datetime) -> datetime:

@@ -17,6 +17,7 @@ from typing import Any
 
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.about import READERS
+from jobguard.jobs.host_times import seconds_in
 from jobguard.jobs.time_zones import zone_called
 from jobguard.jobs.window import in_utc
 
@@ -65,19 +66,30 @@ def _catch_up(value: Any) -> int:
     raise ValueError(f'it takes "none", "last" or {{"all": <at most {_CATCH_UP_MAX}>}}')
 
 
+def _without_unit(value: Any) -> Any:
+    """Return the seconds of a duration such as "1h", and any other value as it is."""
+    seconds = seconds_in(value) if isinstance(value, str) else None
+    return value if seconds is None else seconds
+
+
 def _seconds(value: Any) -> float:
     try:
-        number = float(value)
+        number = float(_without_unit(value))
     except (ValueError, TypeError, OverflowError):
         number = 0.0
     if not 0 < number <= _SECONDS_MAX:
-        raise ValueError("a number of seconds above zero is needed, and 100 years at most")
+        raise ValueError(
+            'a number of seconds above zero is needed, or a duration such as "1h"; 100 years at most'
+        )
     return number
 
 
 def _window(value: Any) -> float:
+    value = _without_unit(value)
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= _SPREAD_MAX_S:
-        raise ValueError(f"a number of seconds from 0 to {_SPREAD_MAX_S} is needed")
+        raise ValueError(
+            f'a number of seconds from 0 to {_SPREAD_MAX_S} is needed, or a duration such as "10m"'
+        )
     return float(value)
 
 

@@ -1,6 +1,6 @@
 """Describe to people when a job is due: in words, and as a list of times with notes on clock changes."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 
@@ -11,6 +11,7 @@ from jobguard.jobs.times import DAY, At, Cron, Every, FromMidnight, Times, upcom
 _ANY_DAY = datetime(1970, 1, 1)
 _HOUR = timedelta(hours=1)
 _UNITS = {"week": 604800, "day": 86400, "hour": 3600, "minute": 60, "second": 1}
+_CYCLES = (range(60), "hour", "at minute"), (range(24), "day", "at hour"), (range(1, 32), "month", "on day")
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,11 +83,33 @@ def in_words(times: Times, text: str) -> str:
         case FromMidnight(period=period):
             return f"{in_words(Every(period), text)}, counted from midnight"
         case Cron():
-            said = _explained(" ".join(text.split()[:5])) or _explained(" ".join(times.fields))
+            written = text.split()[:5]
+            said = "" if any(_uneven_steps(written)) else _explained(" ".join(written))
+            said = said or _explained(" ".join(times.fields))
             return said if times.either_day else said.replace(" and on ", " if it's on ")
         case At() if text.startswith("once"):  # otherwise it is only the next of its times
             return "Once"
     return ""
+
+
+def cron_surprises(times: Cron) -> Iterator[str]:
+    """Say where the fields that a user has typed mean something else than they seem to."""
+    written, (minutes, hours, days, _, weekdays) = times.spelled.split(), times.fields
+    for step in _uneven_steps(written):
+        yield f"{step}. For equal gaps, use an interval."
+    if "*" not in (days, weekdays) and not times.either_day:
+        yield "The day of the month and the weekday must both match, as in Celery. In cron, one is enough."
+    if minutes == "*" and hours.isdecimal():
+        yield f"It is due every minute from {hours}:00 to {hours}:59. For one run, write 0 as the minute."
+
+
+def _uneven_steps(written: Sequence[str]) -> Iterator[str]:
+    for field, (whole, cycle, unit) in zip(written, _CYCLES, strict=False):
+        step = int(field[2:]) if field.startswith("*/") and field[2:].isdecimal() else 0
+        if step and len(whole) % step:
+            due = whole[::step]
+            listed = f"{unit}{'s' if due[1:] else ''} {', '.join(map(str, due))}"
+            yield f"{field} starts again each {cycle}, so it is due {listed}"
 
 
 def _explained(fields: str) -> str:

@@ -1,12 +1,14 @@
 """Find time zones by the names that people write and that the store keeps."""
 
 import re
+from collections.abc import Mapping
 from datetime import UTC, timedelta, timezone, tzinfo
 from difflib import get_close_matches
 from zoneinfo import ZoneInfo, available_timezones
 
 _OFFSET = re.compile(r"UTC([+-])(\d\d):(\d\d)(?::(\d\d))?")
 """How Python writes a fixed offset: `str(timezone(timedelta(hours=3)))`."""
+_LOOSE_OFFSET = re.compile(r"(?:utc|gmt)?_?([+-])([01]?\d)(?::?([0-5]\d))?")
 
 
 def zone_called(name: str) -> tzinfo:
@@ -37,11 +39,19 @@ def _spelled_otherwise(name: str, error: Exception) -> ZoneInfo:
     known = {each.lower(): each for each in available_timezones()}
     if found := known.get(name.strip().lower().replace(" ", "_")):
         return ZoneInfo(found)
-    places = known | {short.rpartition("/")[2]: each for short, each in sorted(known.items())}
-    close = get_close_matches(name.lower(), places, n=1)
-    hint = (
-        f"did you mean {places[close[0]]!r}?"
-        if close
-        else f"a name such as Europe/Berlin is needed ({error})"
-    )
+    meant = _meant(name.strip().lower().replace(" ", "_"), known)
+    hint = f"did you mean {meant!r}?" if meant else f"a name such as Europe/Berlin is needed ({error})"
     raise ValueError(f"no such time zone here: {name!r}; {hint}") from None
+
+
+def _meant(name: str, known: Mapping[str, str]) -> str:
+    """Guess only at an offset or a misspelt city. PST looks like MST, but its hours differ."""
+    if offset := _LOOSE_OFFSET.fullmatch(name):
+        return f"UTC{offset[1]}{offset[2]:0>2}:{offset[3] or '00'}"
+    cities = {
+        short.rpartition("/")[2]: each
+        for short, each in sorted(known.items())
+        if "/" in short and not short.startswith("etc/")
+    }
+    close = get_close_matches(name.rpartition("/")[2], cities, n=1, cutoff=0.8)
+    return cities[close[0]] if close and len(name) > len("CEST") else cities.get(name, "")

@@ -30,6 +30,14 @@ _SHARED = 2048  # results that are kept, because thousands of jobs have the same
 _EACH, _EITHER = "each-", "+either-day"  # in the last word of a cron's fingerprint
 _BY_POSITION = re.compile(r"LW?|[0-6](L|#[1-5])")  # a day that is named by its position in the month
 
+_WEEKDAYS = ("sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday")
+_MONTHS = (
+    *("january", "february", "march", "april", "may", "june", "july", "august", "september", "october"),
+    *("november", "december"),
+)
+_FIELDS = (range(60), ()), (range(24), ()), (range(1, 32), ()), (range(1, 13), _MONTHS), (range(7), _WEEKDAYS)
+"""The values of each cron field, and their names."""
+
 _NICKNAMES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -296,6 +304,10 @@ def cron(fields: str, zone: str = "UTC", dst: str = "once", *, either_day: bool 
         raise ValueError(f"{fields!r} is not supported; use {', '.join(_NICKNAMES)}, and five fields")
     if len(spelled) != 5:
         raise ValueError(f"five fields are needed, as in 30 2 * * *, and {fields!r} has {len(spelled)}")
+    spelled = [
+        ",".join(_unwrapped(term, whole, names) for term in _shortened(each, names).split(","))
+        for each, (whole, names) in zip(spelled, _FIELDS, strict=True)
+    ]
     try:
         read = CronSim(" ".join(spelled), _ANCHOR)
     except CronSimError as error:
@@ -318,6 +330,32 @@ def cron(fields: str, zone: str = "UTC", dst: str = "once", *, either_day: bool 
     if times.has_days_by_position and not upcoming(times, _ANCHOR, 1):
         raise ValueError(f"{fields!r} names no times: no date matches both days; write * for one of them")
     return times
+
+
+def _shortened(field: str, names: Sequence[str]) -> str:
+    """Shorten Monday and Tues to the three letters that cronsim reads."""
+
+    def short(word: re.Match[str]) -> str:
+        return word[0][:3] if any(each.startswith(word[0].lower()) for each in names) else word[0]
+
+    return re.sub("[A-Za-z]+", short, field)
+
+
+def _unwrapped(term: str, whole: range, names: Sequence[str]) -> str:
+    """Rewrite a range that wraps around, such as 22-2 or SAT-SUN. Celery reads it, but cronsim cannot."""
+    if not (found := re.fullmatch(r"(\w+)-(\w+)(/[1-9][0-9]?)?", term)):
+        return term
+    numbers = {spelling: each for each in whole for spelling in (str(each), f"{each:02}")}
+    numbers |= {name[:3]: each for name, each in zip(names, whole, strict=False)}
+    start, end, step = numbers.get(found[1].lower()), numbers.get(found[2].lower()), found[3] or ""
+    if start is None or end is None or start <= end:
+        return term
+    if names is _WEEKDAYS and end == 0:
+        return f"{found[1]}-7{step}"
+    parts = range(start, whole.stop), range(whole.start, end + 1)
+    if step:
+        return ",".join(map(str, [*parts[0], *parts[1]][:: int(step[1:])]))
+    return ",".join(f"{each[0]}-{each[-1]}" if each[1:] else str(each[0]) for each in parts)
 
 
 def _weekday(read: int | tuple[int, int]) -> int | str:

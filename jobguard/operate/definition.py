@@ -1,6 +1,8 @@
 """Describe a schedule as users write it at run time: in Python, on the command line or in a REST request."""
 
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from difflib import get_close_matches
 from typing import Any
 
 import msgspec
@@ -8,12 +10,18 @@ import msgspec
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.about import READERS, About
 from jobguard.jobs.policy import STORED_POLICIES, Policy, chosen
+from jobguard.jobs.preview import cron_surprises
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron, within
 from jobguard.nested_json import TOO_DEEP, is_too_deep
 from jobguard.runs.masking import MASK, is_masked
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import RUN_TIME, StoredSchedule
+
+_OPTIONS = {
+    *("queue", "exchange", "routing_key", "priority", "countdown", "expires", "headers", "serializer"),
+    *("compression", "time_limit", "soft_time_limit", "ignore_result"),
+}
 
 
 class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -41,8 +49,9 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
 
     def times(self) -> Times:
         """Return the planned times of this definition. Raises ConfigurationError if they are invalid."""
+        times = self._without_end()
         try:
-            return within(self._without_end(), None, self.until)
+            return within(times, None, self.until)
         except ValueError as error:
             raise ConfigurationError(f"until {error}") from None
 
@@ -114,6 +123,15 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
         except (TypeError, ValueError) as error:
             raise ConfigurationError(f"args, kwargs and options must be plain JSON: {error}") from None
         return record
+
+
+def likely_slips(definition: Definition) -> Iterator[str]:
+    """Yield a warning for each part of a valid definition that probably does not do what its author means."""
+    if isinstance(times := definition.times(), Cron):
+        yield from cron_surprises(times)
+    for name in definition.options.keys() - _OPTIONS:  # Celery accepts any name, and passes it to the broker
+        for close in get_close_matches(name, _OPTIONS, n=1, cutoff=0.8):
+            yield f"Celery has no option {name!r}. Did you mean {close!r}?"
 
 
 def _period(name: str, seconds: float) -> timedelta:

@@ -55,7 +55,7 @@ def test_a_wrong_address_gives_a_plain_sentence(monkeypatch: pytest.MonkeyPatch)
     answer, url = CliRunner(env=where).invoke(cli.main, ["leaders"]), where["JOBGUARD_ENDPOINTS"]
     assert answer.stderr == (
         f"Error: The store does not answer: {url}: Connection refused. Check that a majority of its nodes "
-        "is running, and that JOBGUARD_ENDPOINTS (or --endpoints) names them.\n"
+        "is running, and that the config folder or JOBGUARD_ENDPOINTS names them.\n"
     )
 
     def unknown(*_: object, **__: object) -> NoReturn:

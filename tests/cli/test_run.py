@@ -66,7 +66,7 @@ def test_without_a_store_the_policy_decides() -> None:
     assert (out, failed.returncode) == ("", 125)
     assert told == (
         f"jobguard run: the store does not answer: {client.urls[0]}: Connection refused. Check that a "
-        "majority of its nodes is running, and that JOBGUARD_ENDPOINTS (or --endpoints) names them.\n"
+        "majority of its nodes is running, and that the config folder or JOBGUARD_ENDPOINTS names them.\n"
     )
     without = ("--lock", "reports", "--if-unavailable", "run", "--")
     went_on = start(client, *without, "sh", "-c", "echo $JOBGUARD_TOKEN", timeout=1)

@@ -400,7 +400,9 @@ def test_a_schedule_may_be_a_single_time_or_a_period(run: Run) -> None:
             2,
             "no such time zone here: 'Berlin'; did you mean 'Europe/Berlin'?",
         ),
-        (("add", "new", "--task", "t", "--at", "2199-01-01T01:00"), 2, "--at 2199-01-01T01:00 needs"),
+        (("add", "new", "--task", "t", "--at", "2199-01-01T01:00"), 2, "--at needs an offset"),
+        (("add", "new", "--task", "t", "--cron", "61 2 * * *"), 2, "Error: the times cannot be used"),
+        (("add", "new", "--task", "t", "--every", "5m", "--args", "['a', 1]"), 2, "in double quotes"),
     ],
 )
 def test_an_impossible_schedule_is_rejected_with_a_sentence(
@@ -409,6 +411,24 @@ def test_an_impossible_schedule_is_rejected_with_a_sentence(
     answer = run("schedules", *words)
     assert (answer.exit_code, answer.stdout) == (code, "")
     assert text in answer.stderr
+
+
+def test_a_single_time_may_be_given_in_a_zone(run: Run) -> None:
+    said = run("schedules", "add", "new", "--task", "t", "--at", "2199-01-01 01:00", "--zone", "Asia/Tokyo")
+    assert "next 2198-12-31T16:00:00Z" in said.stdout
+
+
+@pytest.mark.parametrize(
+    ("words", "warning"),
+    [
+        (("--cron", "0 6 1 * MON"), "must both match"),
+        (("--every", "5 minutes", "--options", '{"queu": "mail"}'), "Did you mean 'queue'?"),
+        (("--every", "5sec", "--until", "1M"), "1M counts minutes"),
+    ],
+)
+def test_a_likely_slip_is_accepted_with_a_warning(run: Run, words: tuple[str, ...], warning: str) -> None:
+    said = run("schedules", "add", "new", "--task", "t", *words)
+    assert (said.exit_code, warning in said.stderr) == (0, True)
 
 
 def test_a_version_is_rolled_back_only_by_force(client: Client, run: Run) -> None:

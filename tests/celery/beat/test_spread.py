@@ -178,7 +178,7 @@ def test_after_a_restore_a_deploy_keeps_no_run_that_the_old_store_may_have_start
     assert stage.sent == []
 
 
-@pytest.mark.parametrize("value", [-1, "10m", True, float("nan"), 86401])
+@pytest.mark.parametrize("value", [-1, "soon", "2d", True, float("nan"), 86401])
 def test_a_wrong_window_is_refused(value: object) -> None:
     with pytest.raises(ConfigurationError, match="a number of seconds from 0 to 86400"):
         policy_of({"digest": {"spread": value}}, "digest")

@@ -14,6 +14,7 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.jobs.preview import Fire, at_clock_changes, clock_changes, in_words, preview
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, times_of
+from jobguard.operate.definition import likely_slips
 from jobguard.operate.schedules import definition_at, preview_add, preview_change, with_masks
 from jobguard.runs.records.schedule import HOSTS, RUN_TIME, StoredSchedule
 from jobguard_webui.auth import actor, by_form
@@ -131,6 +132,7 @@ def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
         job=job,
         after=_outlook(after),
         before=_outlook(before) if before else None,
+        slips=list(likely_slips(wanted)),
         new_task="" if after.task in known else after.task,
         others=after.changes_from(replace(before, text=after.text)) if before else "",
         form=form,
