@@ -16,9 +16,10 @@ import msgspec
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.error_codes import kind_of
-from jobguard.errors import Compacted, JobguardError
+from jobguard.errors import Compacted, JobguardError, Unavailable
 from jobguard.etcd.clocks import AGREE_S, offset_text
 from jobguard.etcd.http import NotConnected
+from jobguard.etcd.space import read_space
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Member
 from jobguard.jobs.preview import at_clock_changes
@@ -238,11 +239,14 @@ def _check_versions(cluster: observe.Cluster) -> Finding:
 
 
 def _check_space(client: Client, cluster: observe.Cluster) -> Iterator[Finding]:
-    space = real_etcd.space(client, ours=not cluster.etcd)
+    try:
+        space = read_space(client)
+    except Unavailable:
+        return
     if space is None or not space.quota:
         return
-    text = f"{100 * space.used // space.quota} % of the {space.quota / (1 << 30):.1f} GiB are used"
-    if space.used < _FULL * space.quota:
+    text = f"{100 * space.counted // space.quota} % of the {space.quota / (1 << 30):.1f} GiB are used"
+    if space.counted < _FULL * space.quota:
         yield passed("space", text)
     elif cluster.etcd:
         yield warned("space", f"{text}: when it is full, no job runs", make_room(cluster.revision))

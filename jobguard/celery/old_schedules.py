@@ -22,6 +22,7 @@ from kombu.utils import json as kombu_json
 
 from jobguard.celery.beat.crontab_zones import named_zone
 from jobguard.celery.beat.entries import times_said
+from jobguard.celery.scheduler_tables import RedbeatKeys, django_rows
 from jobguard.client import Client
 from jobguard.doctor import named
 from jobguard.errors import ConfigurationError
@@ -53,9 +54,8 @@ def old_schedules(app: Celery, scheduler: str) -> list[OldSchedule]:
 def old_beat(app: Celery, client: Client, scheduler: str, found: Iterable[OldSchedule]) -> str:
     """Say which beat of the old scheduler may still run; empty if there is no sign of one."""
     if scheduler == "redbeat":
-        key = app.redbeat_conf.lock_key
-        held = key and import_module("redbeat.schedulers").get_redis(app).exists(key)
-        return f"a redbeat scheduler holds {key}" if held else ""
+        key = RedbeatKeys(app).held_lock()
+        return key and f"a redbeat scheduler holds {key}"
     now = datetime.now(UTC)
     sent = [
         StoredSchedule(
@@ -84,8 +84,7 @@ def _has_ended(beat: OtherBeat) -> bool:
 
 def _django(app: Celery) -> Iterator[OldSchedule]:
     try:
-        apps = import_module("django.apps").apps
-        rows = list(apps.get_model("django_celery_beat", "PeriodicTask")._default_manager.all())
+        rows = list(django_rows())
     except Exception as error:
         raise ConfigurationError(f"the tables of django-celery-beat cannot be read: {error}") from error
     return (_read_one(row.name, partial(_row, app, row)) for row in rows)
@@ -161,12 +160,10 @@ def _json_field(row: Any, name: str, kind: type[_Json]) -> _Json:
 
 def _redbeat(app: Celery) -> Iterator[OldSchedule]:
     try:
-        redbeat = import_module("redbeat.schedulers")
-        conf = redbeat.ensure_conf(app)
-        keys = redbeat.get_redis(app).zrange(conf.schedule_key, 0, -1)  # redbeat sends no other key's entry
+        keys = RedbeatKeys(app).by_name()
     except Exception as error:
         raise ConfigurationError(f"the keys of redbeat cannot be read: {error}") from error
-    return (_read_one(key.removeprefix(conf.key_prefix), partial(_entry, app, key)) for key in keys)
+    return (_read_one(name, partial(_entry, app, key)) for name, key in keys.items())
 
 
 def _entry(app: Celery, key: str) -> OldSchedule:

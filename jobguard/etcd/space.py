@@ -25,6 +25,12 @@ class Space(NamedTuple):
     quota: int  # 0: there is no limit
     compacted: int = 0
     is_etcd: bool = False
+    file: int = 0
+
+    @property
+    def counted(self) -> int:
+        """What counts against the quota. A real etcd counts its whole file, until it is defragmented."""
+        return self.file if self.is_etcd else self.used
 
 
 def read_space(client: EtcdClient) -> Space | None:
@@ -40,7 +46,8 @@ def read_space(client: EtcdClient) -> Space | None:
     if used is None or quota is None:
         return None
     compacted = gauge("etcd_debugging_mvcc_compact_revision") or 0
-    return Space(used, quota, compacted, is_etcd="jobguard_build_info" not in page)
+    file = gauge("etcd_mvcc_db_total_size_in_bytes") or used
+    return Space(used, quota, compacted, "jobguard_build_info" not in page, file)
 
 
 def is_full(error: JobguardError) -> bool:

@@ -4,18 +4,18 @@ Celery up to 5.6 uses the zone of the crontab's `nowfun`, and 5.7 uses the app's
 at the version. It lets the crontab compute a time, and takes the zone of that.
 """
 
-import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import cache
 from itertools import chain
-from pathlib import Path
 from typing import Any
 from zoneinfo import available_timezones
 
 from celery.utils.time import LocalTimezone
 
+from jobguard.errors import ConfigurationError
+from jobguard.host.local_zone import host_zone, local_zone
 from jobguard.jobs.time_zones import zone_called, zone_name
 
 _SAMPLES = [datetime(2026, 1, 1, tzinfo=UTC) + hours * timedelta(hours=6) for hours in range(2 * 365 * 4)]
@@ -36,14 +36,14 @@ def zone_of(crontab: Any) -> tzinfo | None:
         return _zone_shown(crontab.remaining_delta(shown)[0])
     if _is_utc(shown):  # Celery takes every time without a zone for UTC
         return named_zone(crontab.tz)
-    return host_zone() if named_zone(crontab.tz) is UTC else None
+    return process_zone() if named_zone(crontab.tz) is UTC else None
 
 
 def clock_of(schedule: Any) -> Callable[[datetime], datetime]:
     """Return a function that returns what `schedule.now()` would return at a given moment."""
     shown = schedule.now()
     if shown.tzinfo is None:
-        naive = UTC if _is_utc(shown) else host_zone()
+        naive = UTC if _is_utc(shown) else process_zone()
         return lambda moment: moment.astimezone(naive).replace(tzinfo=None)
     zone = named_zone(schedule.tz) if schedule.nowfun is None else _zone_shown(shown)
     return lambda moment: moment.astimezone(zone)
@@ -57,13 +57,13 @@ def _zone_shown(shown: datetime) -> tzinfo:
     # After `astimezone()`, a datetime has only this host's present offset from UTC, and not the zone's rules.
     here = datetime.now(UTC).astimezone()
     is_local = shown.tzinfo == here.tzinfo and shown.tzname() == here.tzname()
-    return host_zone() if is_local else named_zone(shown.tzinfo or UTC)
+    return process_zone() if is_local else named_zone(shown.tzinfo or UTC)
 
 
 def named_zone(zone: tzinfo) -> tzinfo:
     """Return the same time zone under a name that the store can keep. `zone` may come from any library."""
     if isinstance(zone, LocalTimezone):
-        return host_zone()
+        return process_zone()
     with suppress(ValueError):
         found = zone_called(zone_name(zone))
         # A fixed offset may have any name, such as EST in Sydney.
@@ -78,7 +78,8 @@ def aligns_with_utc(unit: timedelta, zone: tzinfo) -> bool:
 
 
 @cache
-def host_zone() -> tzinfo:
+def process_zone() -> tzinfo:
+    """Return a named zone with the rules of this process's local time, even if that has no name."""
     return _equal_zone(None)
 
 
@@ -98,10 +99,9 @@ def _equal_zone(zone: tzinfo | None) -> tzinfo:
 
 def _likely_names(zone: tzinfo | None) -> Iterator[str]:
     yield str(zone).rpartition("/zoneinfo/")[2].rstrip("')")
-    yield os.environ.get("TZ", "").lstrip(":")
-    yield str(Path("/etc/localtime").resolve()).rpartition("/zoneinfo/")[2]
-    with suppress(OSError):
-        yield Path("/etc/timezone").read_text().strip()
+    with suppress(ConfigurationError, OSError):
+        yield local_zone()
+        yield host_zone()
 
 
 def _agree(one: tzinfo, other: tzinfo | None) -> bool:

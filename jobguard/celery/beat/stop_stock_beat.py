@@ -24,6 +24,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.check_namespace import NamespaceOwner
 from jobguard.celery.beat.entries import configured_jobs
 from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.celery.scheduler_tables import enabled_django_rows
 from jobguard.celery.worker.other_beats import BEAT_HEADER
 from jobguard.client import Client
 from jobguard.doctor import named
@@ -217,8 +218,7 @@ def entries_of(scheduler: Any) -> dict[str, str] | None:
     kind = type(scheduler)
     if any(base.__module__.startswith("django_celery_beat.") for base in kind.__mro__):
         # The `schedule` of django-celery-beat leaves out entries that are not due within hours.
-        rows = scheduler.Model._default_manager.filter(enabled=True)
-        return dict(rows.values_list("name", "task"))
+        return {row.name: row.task for row in enabled_django_rows(scheduler.Model)}
     if getattr(kind, "schedule", None) in (
         celery.beat.Scheduler.schedule,
         celery.beat.PersistentScheduler.schedule,

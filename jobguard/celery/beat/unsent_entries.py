@@ -6,8 +6,7 @@ Invariant: a thread looks for such rows and keys, so a database that is down nev
 """
 
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping
-from importlib import import_module
+from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 from celery import Celery
@@ -16,6 +15,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.job_source import JobSource
 from jobguard.celery.beat.leader import Leader
+from jobguard.celery.scheduler_tables import RedbeatKeys, enabled_django_rows, has_django_table
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.schedule import CLEAN_UP, CODE, DJANGO_CELERY_BEAT, Unsent
@@ -25,12 +25,14 @@ logger = get_logger("jobguard.beat")
 
 _LOOK_S = 10.0
 _SHADOWED = "a schedule that was created at run time has the same name: rename or remove one of the two"
-_WHY = {
-    DJANGO_CELERY_BEAT: "it is a row of django-celery-beat, which the beats do not read: start them with "
-    "JOBGUARD_ENABLED=1 and its DatabaseScheduler, or disable the row",
-    "redbeat": "it is a key of redbeat, which the beats do not read: import it with "
-    "celery -A proj jobguard schedules import redbeat",
-}
+_ROW = (
+    "it is a row of django-celery-beat, which the beats do not read: start them with JOBGUARD_ENABLED=1 and "
+    "its DatabaseScheduler, or disable the row"
+)
+_KEY = (
+    "it is a key of redbeat, which the beats do not read: import it with celery -A proj jobguard schedules "
+    "import redbeat"
+)
 
 
 class UnsentReport:
@@ -71,7 +73,7 @@ class Leftovers:
         self._has_failed = False
 
     def are_possible(self) -> bool:
-        return any(_readers(self._app))
+        return has_django_table() or "redbeat" in sys.modules
 
     def look(self) -> float | None:
         if (leader := self._leader()) is None:
@@ -96,32 +98,12 @@ def leftovers(app: Celery, client: Client) -> dict[str, str]:
     def names(*parts: str) -> set[str]:
         return {keys.parts(kv.key)[-1] for kv in client.prefix(keys.prefix(*parts), keys_only=True).kvs}
 
-    for scheduler, read in _readers(app):
-        known = {CLEAN_UP, *app.conf.beat_schedule, *names("schedules"), *names("imported", scheduler)}
-        found |= dict.fromkeys(read(app, known), _WHY[scheduler])
-    return found
+    def known(scheduler: str) -> set[str]:
+        return {CLEAN_UP, *app.conf.beat_schedule, *names("schedules"), *names("imported", scheduler)}
 
-
-def _readers(app: Celery) -> Iterator[tuple[str, Callable[[Celery, Collection[str]], Iterator[str]]]]:
-    django = sys.modules.get("django.apps")
-    if django and django.apps.ready and django.apps.is_installed("django_celery_beat"):
-        yield DJANGO_CELERY_BEAT, _rows
+    if has_django_table():
+        rows = {row.name for row in enabled_django_rows()}
+        found |= dict.fromkeys(rows - known(DJANGO_CELERY_BEAT), _ROW)
     if "redbeat" in sys.modules:
-        yield "redbeat", _redbeat_keys
-
-
-def _rows(_: Celery, known: Collection[str]) -> Iterator[str]:
-    model = sys.modules["django.apps"].apps.get_model("django_celery_beat", "PeriodicTask")
-    yield from (name for name in model.objects.enabled().values_list("name", flat=True) if name not in known)
-
-
-def _redbeat_keys(app: Celery, known: Collection[str]) -> Iterator[str]:
-    redbeat = import_module("redbeat.schedulers")
-    conf, redis = redbeat.ensure_conf(app), redbeat.get_redis(app)
-    from_code = redis.smembers(conf.statics_key)  # redbeat itself drops those that the code no longer has
-    for key in redis.zrange(conf.schedule_key, 0, -1):
-        name = key.removeprefix(conf.key_prefix)
-        if name not in known and name not in from_code:
-            definition = redis.hget(key, "definition")
-            if definition and msgspec.json.decode(definition).get("enabled", True):
-                yield name
+        found |= dict.fromkeys(RedbeatKeys(app).enabled(but=known("redbeat")), _KEY)
+    return found

@@ -6,7 +6,6 @@ reached a worker.
 """
 
 import os
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from celery import Celery
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.any_scheduler import name_of
 from jobguard.celery.kept_scheduler.choose import is_kept, scheduler_class
+from jobguard.celery.scheduler_tables import PeriodicTaskRow, enabled_django_rows, has_django_table
 from jobguard.doctor import Finding, failed, named, passed, warned
 from jobguard.observe.facts.schedulers import Schedulers
 from jobguard.runs.records.schedule import CLEAN_UP
@@ -156,21 +156,11 @@ def _redbeat(app: Celery, name: str) -> Any:
 # --- django-celery-beat -------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class PeriodicTaskRow:
-    name: str
-    task: str
-    last_run_at: datetime | None
-
-
 def _django_has_another(_: Celery, facts: Facts) -> Iterator[Finding]:
-    apps = sys.modules.get("django.apps")
-    if facts.kept or apps is None or not apps.apps.ready or not apps.apps.is_installed("django_celery_beat"):
+    if facts.kept or not has_django_table():
         return
     try:
-        model = apps.apps.get_model("django_celery_beat", "PeriodicTask")
-        rows = model._default_manager.filter(enabled=True).values_list("name", "task", "last_run_at")
-        found = [PeriodicTaskRow(*row) for row in rows]
+        found = enabled_django_rows()
     except Exception as error:  # noqa: BLE001 - each database has errors of its own
         yield warned(
             "schedulers",

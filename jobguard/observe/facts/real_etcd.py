@@ -1,12 +1,11 @@
-"""Recognise a real etcd, and read its release and how much space it has left.
+"""Recognise a real etcd, and read its release.
 
-This reads etcd's HTTP pages /version and /metrics, which need no login. Its status request returns the same
-facts, but some releases answer it only for the user root.
+This reads etcd's HTTP page /version, which needs no login. Its status request returns the release, too,
+but some releases answer it only for the user root.
 """
 
 import math
 import re
-from typing import NamedTuple
 
 import msgspec
 
@@ -48,23 +47,3 @@ def mended_in(version: str) -> str:
         return ""
     major, minor = series if series in _MENDED else newest
     return f"{major}.{minor}.{_MENDED[major, minor]}"
-
-
-class Space(NamedTuple):
-    used: int
-    quota: int
-
-
-def space(client: Client, *, ours: bool) -> Space | None:
-    """Return the used space and the quota of the first node that answers."""
-    try:
-        metrics = client.endpoints.page("/metrics", _PATIENCE_S).body.decode(errors="replace")
-    except Unavailable:
-        return None
-    # A real etcd counts its whole file, which shrinks only when it is defragmented.
-    counted = "in_use_in_bytes" if ours else "in_bytes"
-    used, quota = (
-        re.search(rf"^{name} ([\d.e+]+)$", metrics, re.MULTILINE)
-        for name in (f"etcd_mvcc_db_total_size_{counted}", "etcd_server_quota_backend_bytes")
-    )
-    return Space(int(float(used[1])), int(float(quota[1]))) if used and quota else None

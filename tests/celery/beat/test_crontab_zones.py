@@ -33,11 +33,11 @@ def in_berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Set this host's time zone to Berlin's."""
     monkeypatch.setenv("TZ", "Europe/Berlin")
     time.tzset()
-    crontab_zones.host_zone.cache_clear()
+    crontab_zones.process_zone.cache_clear()
     yield
     monkeypatch.undo()
     time.tzset()
-    crontab_zones.host_zone.cache_clear()
+    crontab_zones.process_zone.cache_clear()
 
 
 def planned(app: Celery, times: Any) -> Job:
@@ -113,7 +113,7 @@ def test_the_hosts_own_zone_keeps_its_summer_time(app: Celery) -> None:
 def test_the_hosts_own_zone_is_found_by_its_rules(monkeypatch: pytest.MonkeyPatch) -> None:
     """A container may have its host's /etc/localtime without the zone's name."""
     monkeypatch.setattr(crontab_zones, "_likely_names", lambda zone: iter(()))
-    found = crontab_zones.host_zone()
+    found = crontab_zones.process_zone()
     assert [datetime(2026, 3, 29, hour, 59, tzinfo=UTC).astimezone(found).hour for hour in (0, 1)] == [1, 3]
 
 

@@ -1,0 +1,62 @@
+"""Find what django-celery-beat and redbeat have stored, without their schedulers.
+
+Both packages are the project's own, so nothing here imports one before it is needed. Their databases raise
+errors of their own, which the callers handle.
+"""
+
+import sys
+from collections.abc import Container, Iterator
+from datetime import datetime
+from importlib import import_module
+from typing import Any, NamedTuple
+
+import msgspec
+from celery import Celery
+
+
+class PeriodicTaskRow(NamedTuple):
+    name: str
+    task: str
+    last_run_at: datetime | None
+
+
+def has_django_table() -> bool:
+    django = sys.modules.get("django.apps")
+    return bool(django and django.apps.ready and django.apps.is_installed("django_celery_beat"))
+
+
+def django_rows(model: Any = None) -> Any:
+    """Return a query for all rows of django-celery-beat's table, or of a `model` that is built on it."""
+    model = model or import_module("django.apps").apps.get_model("django_celery_beat", "PeriodicTask")
+    return model._default_manager.all()
+
+
+def enabled_django_rows(model: Any = None) -> list[PeriodicTaskRow]:
+    columns = django_rows(model).filter(enabled=True).values_list(*PeriodicTaskRow._fields)
+    return [PeriodicTaskRow(*row) for row in columns]
+
+
+class RedbeatKeys:
+    """The keys of redbeat in its Redis."""
+
+    def __init__(self, app: Celery) -> None:
+        redbeat = import_module("redbeat.schedulers")
+        self._conf, self._redis = redbeat.ensure_conf(app), redbeat.get_redis(app)
+
+    def by_name(self) -> dict[str, str]:
+        """Return the key of each entry that is in redbeat's schedule. It sends no other."""
+        keys = self._redis.zrange(self._conf.schedule_key, 0, -1)
+        return {key.removeprefix(self._conf.key_prefix): key for key in keys}
+
+    def enabled(self, but: Container[str]) -> Iterator[str]:
+        """Yield the names of the other enabled entries, unless redbeat has copied them from the code."""
+        from_code = self._redis.smembers(self._conf.statics_key)
+        for name, key in self.by_name().items():
+            definition = name not in but and name not in from_code and self._redis.hget(key, "definition")
+            if definition and msgspec.json.decode(definition).get("enabled", True):
+                yield name
+
+    def held_lock(self) -> str:
+        """Return the key of redbeat's lock if a beat holds it, or else an empty string."""
+        key = self._conf.lock_key
+        return str(key) if key and self._redis.exists(key) else ""
