@@ -89,9 +89,10 @@ class Loop:
         settings, leader = self._settings, self._leader
         overdue = overdue_log.OverdueLog(settings, leader, self._steps_down)
         budget, callers = BudgetKeeper(settings, leader), answer_callers.Callers(app, leader)
+        store = BackgroundWork("store").every(overdue_log.LOOK_S, overdue.look)
         services: list[Service] = [
             self._campaign,
-            BackgroundWork("store").every(overdue_log.LOOK_S, overdue.look).every(1.0, budget.round),
+            store.every(1.0, budget.round).every(1.0, self._trim),
             BackgroundWork("callers").every(answer_callers.ROUND_S, callers.round),
             *senders(settings, BEAT, may_send=lambda: not self._campaign.stands_back),
         ]
@@ -111,6 +112,10 @@ class Loop:
     def _leader(self) -> Leader | None:
         term = self.term
         return term.leader if term else None
+
+    def _trim(self) -> float | None:
+        term = self.term
+        return term.trimmer.round() if term and term.begun else None
 
     def _steps_down(self, client: Client) -> bool:
         """Leave the election if another project owns the namespace. Return whether this beat has left it."""
@@ -253,9 +258,9 @@ class Loop:
         publish, clock = partial(publisher.publish, source.send), self._campaign.clock
         leader = Leader(definitions, publish, clock, self._sent_offline, publisher.queues, publisher.errors)
         self._fleet.begin_term(fence)
-        term = Term(leader, Upkeep(leader, self._fleet, self.pace))
+        trimmer = HistoryTrimmer(leader, HistoryLimits.of(settings))
+        term = Term(leader, Upkeep(leader, self._fleet, self.pace), trimmer)
         unsent = unsent_entries.UnsentReport(leader, source, publisher.allowed, self._leftovers)
-        term.duties["the history"] = HistoryTrimmer(leader, HistoryLimits.of(settings)).round
         term.duties["the report of entries that are not sent"] = unsent.round
         source.begin_term(term)
         return term

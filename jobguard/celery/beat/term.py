@@ -11,6 +11,7 @@ from jobguard.celery.beat.leader import Leader
 from jobguard.celery.beat.leader_transactions import isolated
 from jobguard.celery.beat.recover_runs import Upkeep
 from jobguard.celery.beat.summarise_jobs import Summaries
+from jobguard.celery.beat.trim_history import HistoryTrimmer
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 
 logger = get_logger("jobguard.beat")
@@ -27,8 +28,8 @@ class Term:
     were sent.
     """
 
-    def __init__(self, leader: Leader, upkeep: Upkeep) -> None:
-        self.leader, self.upkeep = leader, upkeep
+    def __init__(self, leader: Leader, upkeep: Upkeep, trimmer: HistoryTrimmer) -> None:
+        self.leader, self.upkeep, self.trimmer = leader, upkeep, trimmer
         self.begun = False  # False: read the store before the next step
         self._summaries = Summaries(leader)
         # Short steps that follow each round of the upkeep, by what they keep up to date.

@@ -2,12 +2,14 @@
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
 import msgspec
 
 from jobguard.celery.beat.leader import Leader
+from jobguard.celery.beat.leader_transactions import LeadershipEnded
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue
@@ -26,7 +28,8 @@ _ONE_OFFS_EVERY_S = 3600.0
 _STEP = 50
 _ROUND_S = 10.0
 _ALL_S = 600.0
-"""Within this time, each job has its turn. So with many jobs, the history is trimmed more often."""
+"""While there is nothing to delete, all jobs are looked at within this time, but at most two in a second."""
+_PAUSE_MIN_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,35 +69,38 @@ class BudgetKeeper:
 
 @dataclass
 class HistoryTrimmer:
-    """Trims the history during one term of leadership. The scheduler calls `round` in each of its turns."""
+    """Trims the history during one term of leadership, in a thread beside the loop."""
 
     leader: Leader
     limits: HistoryLimits = HistoryLimits()
     _from: bytes = b""
     _calls_from: bytes = b""
     _checkpoints_from: bytes = b""
-    _next: float = 0.0
     _others_next: float = 0.0
 
-    def round(self) -> None:
-        """Every few seconds, delete the oldest verdicts of the next job, and other old records."""
-        if time.monotonic() >= self._next:
-            self._next = time.monotonic() + min(_ROUND_S, _ALL_S / max(len(self.leader.jobs), 1))
-            self._trim_verdicts()
-        if time.monotonic() >= self._others_next:
-            self._others_next = time.monotonic() + _ROUND_S
-            self._trim_audit()
-            self._trim_completed_calls()
-            self._trim_checkpoints()
+    def round(self) -> float:
+        """Delete the oldest verdicts of the next job, and other old records. Return the seconds to pause.
 
-    def _trim_verdicts(self) -> None:
+        There is no pause while there is something to delete, so this keeps pace with any number of workers.
+        """
+        with suppress(LeadershipEnded):
+            has_deleted = self._trim_verdicts()
+            if time.monotonic() >= self._others_next:
+                has_deleted |= self._trim_audit()
+                self._trim_completed_calls()
+                self._trim_checkpoints()
+            if has_deleted:
+                return 0.0
+        return min(max(_ALL_S / max(len(self.leader.jobs), 1), _PAUSE_MIN_S), _ROUND_S)
+
+    def _trim_verdicts(self) -> bool:
         leader, keys = self.leader, self.leader.keys
         everything = keys.prefix("done")
         start, end = self._from or everything, prefix_end(everything)
         first_left = leader.client.range(start, end, limit=1, keys_only=True).kvs
         if not first_left:
-            self._from = b""
-            return
+            was_at_end, self._from = bool(self._from), b""
+            return was_at_end and self._trim_verdicts()
         job = keys.parts(first_left[0].key)[1]
         prefix = keys.prefix("done", job)
         # Each call trims one job, even one that was removed from the schedule. The next job follows.
@@ -103,7 +109,7 @@ class HistoryTrimmer:
         gone = list(oldest.kvs)
         if oldest.count < self.limits.count + _STEP:
             gone = [kv for kv in oldest.kvs if self._is_past(kv)]
-            if gone and len(gone) == oldest.count and job in leader.jobs:
+            if gone and len(gone) == oldest.count and leader.client.get(keys.schedule(job)):
                 gone.pop()
         gone = gone and leader.send(needed(keys, job)).unneeded(keys, gone)
         if gone:
@@ -111,7 +117,8 @@ class HistoryTrimmer:
             leader.send(history_transactions.trim(keys, leader.fence, ended, forget_job=forget))
         # More may be left. Take the same job again, because a frequent job may add verdicts fast.
         if len(gone) == _STEP:
-            self._from, self._next = prefix, 0.0
+            self._from = prefix
+        return bool(gone)
 
     def _is_past(self, kv: KeyValue) -> bool:
         try:
@@ -119,7 +126,7 @@ class HistoryTrimmer:
         except msgspec.DecodeError:
             return False  # written by newer code
 
-    def _trim_audit(self) -> None:
+    def _trim_audit(self) -> bool:
         leader, prefix = self.leader, self.leader.keys.prefix("audit")
         oldest = leader.client.range(prefix, prefix_end(prefix), limit=_STEP, keys_only=True)
         gone = [kv.key for kv in oldest.kvs]
@@ -128,8 +135,8 @@ class HistoryTrimmer:
             gone = [key for key in gone if key < past]
         if gone:
             leader.send(history_transactions.forget(leader.fence, gone))
-        if len(gone) == _STEP:
-            self._others_next = 0.0
+        self._others_next = 0.0 if len(gone) == _STEP else time.monotonic() + _ROUND_S
+        return bool(gone)
 
     def _trim_checkpoints(self) -> None:
         """Delete the checkpoints of runs whose verdicts were trimmed, by this beat or by an older one."""

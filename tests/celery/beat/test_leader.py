@@ -1140,6 +1140,17 @@ def test_the_history_of_a_job_that_runs_often_is_cut_as_fast_as_it_grows(stage: 
     assert left(stage) == list(reversed(range(50)))
 
 
+def test_the_trimmer_pauses_only_when_it_has_nothing_to_delete(stage: Stage) -> None:
+    """With a pause after each job, a hundred frequent jobs made verdicts faster than it deleted them."""
+    names = [f"job {number}" for number in range(4)]
+    for name in names:
+        ended(stage, range(70), name)
+    trimmer = HistoryTrimmer(stage.term(), HistoryLimits(age=timedelta(minutes=50)))
+    pauses = [trimmer.round() for _ in range(5)]
+    assert [len(left(stage, name)) for name in names] == [51] * 4
+    assert [pause > 0 for pause in pauses] == [False] * 4 + [True]
+
+
 def test_old_verdicts_are_deleted_but_for_the_last_one_of_a_planned_job(stage: Stage) -> None:
     ended(stage, [5, 61, 62, 70])
     ended(stage, [80, 90], "quarterly")
