@@ -3,13 +3,14 @@
 Each of them says only how a thread enters and leaves. For asyncio a thread of its own does the same.
 """
 
-import functools
 import inspect
 import math
 import numbers
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial, wraps
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from jobguard.errors import ConfigurationError
@@ -38,6 +39,45 @@ class Wait:
     def cancel(self) -> None:
         self.cancelled = True
         self._stop()
+
+
+async def in_own_thread(
+    work: Callable[[], R], wait: Wait | None = None, undo: Callable[[R], object] | None = None
+) -> R:
+    """Call `work` in a new thread, because asyncio's few threads might all wait for the holder of one lock.
+
+    If the caller is cancelled, so is `wait`. CancelledError is raised only after `work` has ended, so that
+    never continues behind the caller's back. If it has succeeded all the same, `undo` gets its result.
+    """
+    import asyncio  # here, because programs without it start faster
+
+    loop = asyncio.get_running_loop()
+    ended: asyncio.Future[R | BaseException] = loop.create_future()
+
+    def run() -> None:
+        try:
+            outcome: R | BaseException = work()
+        except BaseException as error:  # noqa: BLE001 - the caller raises it
+            outcome = error
+        with suppress(RuntimeError):  # the loop was closed, so its task no longer waits
+            loop.call_soon_threadsafe(ended.set_result, outcome)
+
+    threading.Thread(target=run, name="jobguard-await", daemon=True).start()
+    cancelled: asyncio.CancelledError | None = None
+    while not ended.done():
+        try:
+            await asyncio.wait([ended])  # which leaves `ended` as it is if this task is cancelled
+        except asyncio.CancelledError as error:
+            cancelled = error
+            if wait:
+                wait.cancel()
+    if isinstance(outcome := ended.result(), BaseException):
+        raise cancelled or outcome
+    if cancelled and undo:
+        await in_own_thread(partial(undo, outcome))
+    if cancelled:
+        raise cancelled
+    return outcome
 
 
 def refuse_generator(function: Callable[..., Any]) -> None:
@@ -89,27 +129,13 @@ class Block(ABC):
         self._leave(failure is not None)
 
     async def __aenter__(self) -> Self:
-        import asyncio  # here, because programs without it start faster
+        import asyncio
 
-        from jobguard.host.await_thread import in_own_thread
-
-        wait, entered = Wait(asyncio.current_task()), threading.Event()
-
-        def enter() -> None:
-            self._enter(wait)
-            entered.set()
-
-        try:
-            await in_own_thread(enter, wait.cancel)
-        except asyncio.CancelledError:
-            if entered.is_set():  # the turn came just before
-                await in_own_thread(lambda: self._leave(failed=True))
-            raise
+        wait = Wait(asyncio.current_task())
+        await in_own_thread(partial(self._enter, wait), wait, undo=lambda _: self._leave(failed=True))
         return self
 
     async def __aexit__(self, failure: type[BaseException] | None, *_: object) -> None:
-        from jobguard.host.await_thread import in_own_thread
-
         await in_own_thread(lambda: self._leave(failure is not None))
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
@@ -117,14 +143,14 @@ class Block(ABC):
         refuse_generator(function)
         if inspect.iscoroutinefunction(function):
 
-            @functools.wraps(function)
+            @wraps(function)
             async def call_async(*args: P.args, **kwargs: P.kwargs) -> Any:
                 async with self:
                     return await function(*args, **kwargs)
 
             return cast(Callable[P, R], call_async)
 
-        @functools.wraps(function)
+        @wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             with self:
                 result = function(*args, **kwargs)

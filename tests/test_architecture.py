@@ -44,6 +44,7 @@ jobguard.client
 jobguard.typed_config
 jobguard.mirror
 jobguard.election jobguard.once jobguard.semaphore
+jobguard.once_start
 jobguard.lock jobguard.history
 jobguard.lock_queue jobguard.blocks jobguard.stack_requests
 jobguard.watch jobguard.session jobguard.progress

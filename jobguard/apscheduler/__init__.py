@@ -5,7 +5,9 @@
 jobguard does not depend on APScheduler, and only this package imports it.
 """
 
-from jobguard.apscheduler.executor import OnceExecutor
-from jobguard.apscheduler.in_loop import Interrupted
+try:
+    from jobguard.apscheduler.executor import Interrupted, OnceExecutor
+except ImportError as error:
+    raise ImportError('jobguard needs APScheduler 3 for its executor: pip install "apscheduler<4"') from error
 
 __all__ = ["Interrupted", "OnceExecutor"]

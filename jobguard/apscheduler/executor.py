@@ -1,6 +1,7 @@
-"""The executor: each due job gets a thread, which runs it, or stands by, or reports why it did not run.
+"""The executor: each due job gets a thread, which takes its run or stands by, so that it delays no other job.
 
-A process that stands by holds none of the `max_workers` places, so it delays no other job.
+The program's own functions and listeners are called in lasting threads instead, because Django and SQLAlchemy
+keep a database connection for each thread.
 
 Invariant: each run time ends with one of APScheduler's events, unless another process has that run.
 """
@@ -8,46 +9,165 @@ Invariant: each run time ends with one of APScheduler's events, unless another p
 import asyncio
 import atexit
 import inspect
+import logging
 import os
+import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
-from dataclasses import dataclass
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from queue import SimpleQueue
 from typing import Any
 
 from apscheduler import events
 from apscheduler.executors.base import BaseExecutor
 
-from jobguard.apscheduler.in_loop import Interrupted, run_in_loop
-from jobguard.apscheduler.known_jobs import KnownJobs
-from jobguard.apscheduler.names import Work
-from jobguard.apscheduler.start import Start
+from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs, Work
 from jobguard.apscheduler.triggers import Timetable
 from jobguard.blocks import check_arguments
 from jobguard.client import Client, shared
-from jobguard.errors import ConfigurationError, JobguardError, OutcomeUnknown, Unavailable
-from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs
-from jobguard.once import Ended, Turn
-from jobguard.runs.masking import error_text
+from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs, has_ended
+from jobguard.jobs.times import At
+from jobguard.once_start import Body, Ended, Start, Turn, is_clean_exit, work_digest
+from jobguard.runs import once
+from jobguard.runs.keys import stamp
+from jobguard.runs.records.run import Verdict
+from jobguard.session import Session
 from jobguard.settings import Settings
 
-_PAUSE_S = 0.5  # after the store has not answered
+log = logging.getLogger("jobguard.apscheduler")
+
+_TOGETHER = timedelta(minutes=1)  # processes that ask for a run at start-up within this time get the same one
 _FORGET_EVERY_S = 3600.0
+_LOOK_S = 0.05
+_POOL = "jobguard-pool"  # the name of its threads
 
 
-@dataclass(frozen=True, slots=True)
-class _Due:
-    """A job as it was when it became due, because the program may change it at any time."""
+class Interrupted(JobguardError):
+    """This process has given up a run, for example at shutdown. A standby process runs it again."""
 
-    id: str
-    jobstore: str
-    call: Callable[[], Any]
-    grace: timedelta | None
-    starts: list[tuple[datetime, Start]]  # with the time at which the trigger fired
+
+class _Due(Start):
+    """The start of a run for which a trigger has `fired`. It keeps the job as it was, since that may change.
+
+    The store cannot compute a trigger's times. So the job's record names only the next one, which is enough
+    to show it and to notice that it is late.
+    """
+
+    def __init__(
+        self, client: Client, job: Any, known: KnownJob, fired: datetime, *, queues: bool, ttl: float
+    ) -> None:
+        timetable, work = Timetable(job.trigger, fired), Work(job)
+        planned, self._at_start_up = known.run_of(fired, timetable, catches_up=fired != job.next_run_time)
+        self.job_id, self.jobstore, self.fired = job.id, job._jobstore_alias, fired
+        self.call = partial(job.func, *job.args, **job.kwargs)
+        self.following = None if timetable.is_one_off else timetable.after(planned)
+        # The store may have forgotten an older last run, which would then run twice.
+        limits = [timedelta(seconds=job.misfire_grace_time or 0), None if self.following else REMEMBERED]
+        self._grace = min(filter(None, limits), default=timedelta.max)
+        self._is_waiting, self._is_stopped, self._other_times = False, False, ""
+        super().__init__(
+            client=client,
+            name=known.name,
+            planned=planned,
+            times=timetable.text,
+            fingerprint=At(self.following + timetable.jitter if self.following else planned).fingerprint,
+            zone="UTC",
+            ttl=ttl,
+            started_by="apscheduler",
+            task=f"{work.module}.{work.function}",
+            work=work_digest(work.module, work.arguments),
+            queues=queues,
+        )
+
+    def take(self) -> Turn | Ended:
+        """Take the run unless it is too late. `undone` says that no process did it."""
+        if (late := datetime.now(UTC) - self.fired) > self._grace:
+            now = self.read(self.planned)
+            has_begun = now.holder_of(self.planned) or (now.done and now.done.verdict is Verdict.RAN)
+            return Ended(f"this process missed it by {late}", undone=not has_begun)
+        found = super().take()
+        if self._other_times:
+            log.warning(
+                "%r runs %s here, and %s in another process. Unless a deploy has changed that, both run: "
+                "give its trigger a fixed start_date and timezone, or give each job its own id",
+                *(self.name, self.times, self._other_times),
+            )
+        if isinstance(found, Ended) and self.wait.cancelled and not found.done:
+            return Ended("the scheduler was shut down", undone=not self.stood_by)
+        return found
+
+    def stop_waiting(self) -> None:
+        """Stop waiting for other processes, now and later. A run that is free is still taken."""
+        self._is_stopped = True
+        if self._is_waiting:
+            self.wait.cancel()
+
+    def _asks_again(self, waited_s: float) -> bool:
+        now = datetime.now(UTC)
+        is_late = now - self.fired > self._grace and not self.stood_by
+        return not (self._is_stopped or is_late or (self.following and now >= self.following))
+
+    def _run_to_join(self, now: once.Situation, me: once.Candidate) -> datetime | None:
+        known = now.job.record if now.job else None
+        if known is None:
+            return None
+        if known.text != self.times and self.following and not has_ended(known):
+            self._other_times = known.text
+        is_near = known.latest_run != self.planned and abs(known.latest_run - self.planned) <= _TOGETHER
+        return known.latest_run if self._at_start_up and is_near and not me.seen else None
+
+    def _wait_for_change(self, revision: int, session: Session) -> None:
+        self._is_waiting = True
+        if self._is_stopped:
+            self.wait.cancel()
+        else:
+            super()._wait_for_change(revision, session)
+
+    def _ended(self, left: once.Leave) -> Ended:
+        if self.other_work:
+            why = f"{self.name!r} has run {self.other_work}: unless a deploy changed it, give each its own id"
+            return Ended(why, left.done, undone=True)
+        verdict = left.done.verdict if left.done else None
+        # The process in which a run fails reports that itself.
+        undone = verdict not in (Verdict.RAN, Verdict.FAILED)
+        return Ended(f"the run of {stamp(self.joined or self.planned)}: {left.why}", left.done, undone=undone)
+
+
+class _Pool:
+    """Up to `size` lasting threads. A ThreadPoolExecutor would refuse work once the main thread has ended."""
+
+    def __init__(self, size: int) -> None:
+        self._places = threading.Semaphore(size)
+        self._idle: list[SimpleQueue[Callable[[], None] | None]] = []
+
+    def call(self, work: Callable[[], None]) -> None:
+        """Call `work` in the thread that was used last, if that is idle, and wait for its end."""
+        with self._places:
+            try:
+                inbox = self._idle.pop()
+            except IndexError:
+                inbox = SimpleQueue()
+                threading.Thread(target=_serve, args=[inbox], name=_POOL, daemon=True).start()
+            ended = threading.Event()
+            inbox.put(work)
+            inbox.put(ended.set)
+            ended.wait()
+            self._idle.append(inbox)
+
+    def end_threads(self) -> None:
+        while self._idle:
+            self._idle.pop().put(None)
+
+
+def _serve(inbox: SimpleQueue[Callable[[], None] | None]) -> None:
+    while work := inbox.get():
+        with suppress(SystemExit):  # of a listener
+            work()
 
 
 class OnceExecutor(BaseExecutor):  # type: ignore[misc]
@@ -65,8 +185,9 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         check_arguments("executor", "jobguard", self._ttl)
         if int(max_workers) < 1:
             raise ConfigurationError(f"max_workers must be 1 or more, not {max_workers!r}")
-        self._workers = threading.Semaphore(int(max_workers))
-        self._threads: dict[threading.Thread, _Due] = {}
+        self._workers = _Pool(int(max_workers))
+        self._reporter = _Pool(1)  # for runs that do not start here, even while all workers hang
+        self._threads: dict[threading.Thread, list[_Due]] = {}
         self._stopping = threading.Event()
         self._forget_at = 0.0
 
@@ -82,7 +203,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         """Stop standing by. Coroutines are cancelled, and left to a process that stands by."""
         self._jobs.close()
         self._stop()
-        if wait and self._loop is None:  # the loop must keep running, for its coroutines to end
+        # The loop must keep running for its coroutines to end, and a job or listener cannot wait for itself.
+        if wait and self._loop is None and threading.current_thread().name != _POOL:
             self._wait_at_exit()
             atexit.unregister(self._wait_at_exit)
 
@@ -90,17 +212,22 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         with self._lock:
             self._stopping.set()
             threads = dict(self._threads)
-        for due in threads.values():
-            for _, start in due.starts:
-                start.stop_waiting()
+            self._end_pools_if_done()
+        for runs in threads.values():
+            for due in runs:
+                due.stop_waiting()
         return list(threads)
+
+    def _end_pools_if_done(self) -> None:
+        if self._stopping.is_set() and not self._threads:
+            self._workers.end_threads()
+            self._reporter.end_threads()
 
     def _wait_at_exit(self) -> None:
         """Let running jobs end, as a thread pool does. The threads are daemons, because some stand by."""
         if self._pid == os.getpid():
             for thread in self._stop():
-                if thread is not threading.current_thread():
-                    thread.join()
+                thread.join()
 
     def submit_job(self, job: Any, run_times: list[datetime]) -> None:
         """Leave `max_instances` to the store, which sees all processes and records what it skips."""
@@ -114,96 +241,110 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
             self._tell(events.JobExecutionEvent(events.EVENT_JOB_MISSED, job.id, job._jobstore_alias, fired))
 
     def _do_submit_job(self, job: Any, run_times: list[datetime]) -> None:
-        known, timetable = self._jobs.get(job), Timetable(job.trigger, run_times[0])
-        instances = sum(due.id == job.id for due in self._threads.values())
+        known = self._jobs.get(job)
+        instances = sum(due.job_id == job.id for due, *_ in self._threads.values())
         queues = job.max_instances > 1 and instances < job.max_instances
-        start = partial(Start, self._client, known.name, Work(job), timetable, queues=queues, ttl=self._ttl)
-        starts = []
-        for fired in run_times:
-            planned, at_start_up = known.run_of(fired, timetable, catches_up=fired != job.next_run_time)
-            starts.append((fired, start(planned, at_start_up=at_start_up)))
-        grace = None if job.misfire_grace_time is None else timedelta(seconds=job.misfire_grace_time)
-        due = _Due(job.id, job._jobstore_alias, partial(job.func, *job.args, **job.kwargs), grace, starts)
-        thread = threading.Thread(target=self._run_all, args=[due], name=f"jobguard-{job.id}", daemon=True)
+        runs = [_Due(self._client, job, known, fired, queues=queues, ttl=self._ttl) for fired in run_times]
+        thread = threading.Thread(target=self._run_all, args=[runs], name=f"jobguard-{job.id}", daemon=True)
         thread.start()
-        self._threads[thread] = due
+        self._threads[thread] = runs
 
     # --- in the thread of a job that is due ---
 
-    def _run_all(self, due: _Due) -> None:
+    def _run_all(self, runs: list[_Due]) -> None:
         try:
-            for fired, start in due.starts:
-                self._run(due, fired, start)
-            if start.following is None:
+            for due in runs:
+                self._run(due)
+            if due.following is None:
                 self._forget_ended_jobs()
         finally:
             with self._lock:
                 del self._threads[threading.current_thread()]
+                self._end_pools_if_done()
 
-    def _run(self, due: _Due, fired: datetime, start: Start) -> None:
-        event = partial(events.JobExecutionEvent, job_id=due.id, jobstore=due.jobstore)
-        job, outcome = f'Job "{start.name}" (scheduled at {fired})', "did not run here"
+    def _run(self, due: _Due) -> None:
         try:
-            found = self._take(due, fired, start)
+            found: Turn | Ended | Exception = due.take()
+        except Exception as error:  # noqa: BLE001 - the listeners get it
+            found = error
+        conclude = partial(self._conclude, due, found)
+        if not isinstance(found, Turn):
+            self._reporter.call(conclude)
+        elif inspect.iscoroutinefunction(due.call):
+            conclude()
+        else:
+            self._workers.call(conclude)
+
+    def _conclude(self, due: _Due, found: Turn | Ended | Exception) -> None:
+        """Call the job if this process has its run, and tell the listeners how that has ended."""
+        event = partial(
+            events.JobExecutionEvent, job_id=due.job_id, jobstore=due.jobstore, scheduled_run_time=due.fired
+        )
+        job = f'Job "{due.name}" (scheduled at {due.fired})'
+        try:
+            if isinstance(found, Exception):
+                raise found
             if isinstance(found, Turn):
-                outcome = "failed"
                 self._logger.info("%s runs here", job)
                 result = self._work(due, found)
                 self._logger.info("%s executed successfully", job)
-                self._tell(event(events.EVENT_JOB_EXECUTED, scheduled_run_time=fired, retval=result))
+                self._tell(event(events.EVENT_JOB_EXECUTED, retval=result))
             elif not found.undone:
                 self._logger.info("%s is left to another process: %s", job, found.why)
             else:
                 self._logger.warning("%s did not run: %s", job, found.why)
                 if found.done and found.done.blocked_by:
                     code = events.EVENT_JOB_MAX_INSTANCES
-                    self._tell(events.JobSubmissionEvent(code, due.id, due.jobstore, [fired]))
+                    self._tell(events.JobSubmissionEvent(code, due.job_id, due.jobstore, [due.fired]))
                 else:
-                    self._tell(event(events.EVENT_JOB_MISSED, scheduled_run_time=fired))
+                    self._tell(event(events.EVENT_JOB_MISSED))
         except BaseException as error:
-            self._logger.exception("%s %s: %s", job, outcome, error)
+            self._logger.exception("%s %s: %s", job, "failed" if due.former else "did not run here", error)
             calls = "".join(traceback.format_tb(error.__traceback__))
-            self._tell(
-                event(events.EVENT_JOB_ERROR, scheduled_run_time=fired, exception=error, traceback=calls)
-            )
-
-    def _take(self, due: _Due, fired: datetime, start: Start) -> Turn | Ended:
-        """Take the run unless it is too late. An unreachable store is asked again until it is too late."""
-        late = datetime.now(UTC) - fired
-        # The store may have forgotten an older last run, which would then run twice.
-        limits = [due.grace, None if start.following else REMEMBERED]
-        grace = min(filter(None, limits), default=timedelta.max)
-        if late > grace:
-            return Ended(f"this process missed it by {late}", undone=not start.has_begun_elsewhere())
-        while True:
-            try:
-                return start.take()
-            except (Unavailable, OutcomeUnknown):
-                stopping, now = self._stopping.wait(_PAUSE_S), datetime.now(UTC)
-                is_late = now - fired > grace and not start.stood_by
-                if stopping or is_late or (start.following and now >= start.following):
-                    raise
+            self._tell(event(events.EVENT_JOB_ERROR, exception=error, traceback=calls))
 
     def _work(self, due: _Due, turn: Turn) -> Any:
-        """Call the job, and write its verdict."""
+        first = None if inspect.iscoroutinefunction(due.call) else sys._getframe()
         try:
-            with turn.as_current():
-                with nullcontext() if inspect.iscoroutinefunction(due.call) else self._workers:
-                    if not turn.is_valid():
-                        raise Interrupted("its lease ended while it waited for a thread")
-                    result = due.call()
+            with Body(turn, first, interruptions=Interrupted):
+                if not turn.is_valid():
+                    raise Interrupted("its lease ended while it waited for a thread")
+                result = due.call()
                 if inspect.isgenerator(result) or inspect.isasyncgen(result):
                     raise TypeError("the job is a generator, so calling it does not run its body")
-                if inspect.iscoroutine(result):
-                    result = run_in_loop(result, self._loop, self._stopping)
-        except Interrupted:
-            turn.lose()
-            raise
-        except BaseException as error:
-            turn.finish(error=error_text(error))
-            raise
-        turn.finish()
-        return result
+                return self._await(result) if inspect.iscoroutine(result) else result
+        except SystemExit as ending:
+            if not is_clean_exit(ending):
+                raise
+
+    def _await(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine in the scheduler's loop. At a shutdown, cancel it and raise Interrupted.
+
+        It waits until the coroutine has ended or cannot continue, so no successor overlaps with its cleanup.
+        """
+        if (loop := self._loop) is None:
+            coroutine.close()
+            raise TypeError("the job is a coroutine, which needs an AsyncIOScheduler")
+        tasks: list[asyncio.Task[Any]] = []
+        ended, cancelled = threading.Event(), False
+
+        def begin() -> None:
+            tasks.append(loop.create_task(coroutine))
+            tasks[0].add_done_callback(lambda _: ended.set())
+
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(begin)
+            while not ended.wait(_LOOK_S) and not loop.is_closed():
+                if self._stopping.is_set() and not cancelled:
+                    loop.call_soon_threadsafe(lambda: tasks[0].cancel())
+                    cancelled = True
+                elif cancelled and not loop.is_running():
+                    break
+        if not tasks:
+            coroutine.close()
+        if not tasks or not tasks[0].done() or tasks[0].cancelled():
+            raise Interrupted("it was cancelled, and is left to a standby process")
+        return tasks[0].result()
 
     def _tell(self, event: Any) -> None:
         """Call the listeners where APScheduler's own executors do: in the loop, if there is one."""

@@ -4,20 +4,25 @@ APScheduler adds an interval to the time at which the job last fired. So jitter 
 all later runs of this process, and it would no longer stand by for the others.
 """
 
+import hashlib
+import inspect
 import logging
+import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
+from types import ModuleType
 from typing import Any
 
 from apscheduler import events
 from apscheduler.triggers.interval import IntervalTrigger
 
-from jobguard.apscheduler.names import name_of
-from jobguard.apscheduler.triggers import Timetable, anchored, is_one_off
+from jobguard.apscheduler.triggers import Timetable, anchored, has_default_start, is_one_off, without_anchor
 from jobguard.errors import ConfigurationError
 
 log = logging.getLogger("jobguard.apscheduler")
 
+_RANDOM_ID = re.compile(r"[0-9a-f]{12}4[0-9a-f]{3}[89ab][0-9a-f]{15}")  # uuid4().hex
 _ROUNDING = timedelta(milliseconds=1)  # APScheduler adds intervals as floats
 _EVENTS = (
     events.EVENT_SCHEDULER_STARTED
@@ -27,6 +32,59 @@ _EVENTS = (
     | events.EVENT_JOB_REMOVED
     | events.EVENT_JOB_SUBMITTED
 )
+
+
+@dataclass(frozen=True, slots=True)
+class Name:
+    """A job's name in the store. `is_guess` says that the name cannot tell this job from all others."""
+
+    text: str
+    is_guess: bool = False
+
+
+class Work:
+    """What a job calls, as far as all processes see it alike. Objects among its arguments are left out."""
+
+    def __init__(self, job: Any) -> None:
+        self.has_objects = False
+        function, given = inspect.unwrap(job.func, stop=inspect.ismethod), [job.args, job.kwargs]
+        while isinstance(function, partial):
+            given += [function.args, function.keywords]
+            function = inspect.unwrap(function.func, stop=inspect.ismethod)
+        owner = getattr(function, "__self__", None)
+        named = function if hasattr(function, "__qualname__") else type(function)
+        self.module: str = named.__module__ or ""
+        self.function: str = named.__qualname__
+        if isinstance(owner, type):
+            given.append(owner.__qualname__)
+        elif named is not function or "<" in self.function or not isinstance(owner, ModuleType | None):
+            self.has_objects = True  # the state of an object or a closure is an argument, too
+        if self.function.endswith("<lambda>"):
+            given.append(function.__code__.co_names)
+        self.arguments = [self._plain(each) for each in given]
+
+    def _plain(self, value: object, depth: int = 0) -> object:
+        if value is None or type(value) in (str, bytes, int, bool):
+            return value
+        if isinstance(value, list | tuple) and depth < 10:
+            return [self._plain(each, depth + 1) for each in value]
+        if isinstance(value, dict) and depth < 10:
+            return sorted(ascii(self._plain(item, depth + 1)) for item in value.items())
+        self.has_objects = True
+        return type(value).__name__
+
+
+def name_of(job: Any) -> Name:
+    """Return a job's id. A random one differs between processes, so function, arguments and trigger count."""
+    if not _RANDOM_ID.fullmatch(job.id):
+        return Name(job.id)
+    work = Work(job)
+    function = f"{work.module}.{work.function}"
+    if work.has_objects and is_one_off(job.trigger):
+        # Requests add such jobs, each for its own object. A time with a fraction is in one process only.
+        return Name(f"{function}-{job.id}", is_guess=not job.trigger.run_date.microsecond)
+    digest = hashlib.sha256(ascii([work.arguments, without_anchor(job.trigger)]).encode()).hexdigest()
+    return Name(f"{function}-{digest[:12]}", is_guess=work.has_objects)
 
 
 @dataclass(slots=True)
@@ -102,18 +160,28 @@ class KnownJobs:
             return
         now = datetime.now(UTC)
         try:
-            timetable = Timetable(job.trigger, now)
+            trigger = anchored(job.trigger, now, job.next_run_time)
+            timetable = Timetable(trigger, now)
             self.get(job)
         except ConfigurationError as error:  # each of its runs raises this again
             log.error("%s", error)
             return
-        if isinstance(job.trigger, IntervalTrigger) and (changes := _aligned(job, timetable, fired, now)):
+        if not isinstance(trigger, IntervalTrigger):
+            return
+        if trigger.start_date > job.trigger.start_date and not has_default_start(job.trigger, now):
+            log.warning(
+                'Job "%s" runs %s, and ignores the time of day in its start_date, which has microseconds and '
+                "so differs between processes. Give it a fixed start_date in whole seconds",
+                *(job.name, timetable.text),
+            )
+        if changes := _aligned(job, trigger, timetable, fired, now):
             job.modify(**changes)
 
 
-def _aligned(job: Any, timetable: Timetable, fired: datetime | None, now: datetime) -> dict[str, Any]:
+def _aligned(
+    job: Any, trigger: Any, timetable: Timetable, fired: datetime | None, now: datetime
+) -> dict[str, Any]:
     """Return the changes that put an interval on its common times, but keep a time that the program chose."""
-    trigger = anchored(job.trigger, now)
     changes = {} if trigger is job.trigger else {"trigger": trigger}
     if job.next_run_time is None:  # paused
         return changes

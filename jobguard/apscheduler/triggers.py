@@ -20,26 +20,39 @@ from jobguard.jobs.window import utc_text
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _INSTANT = timedelta(microseconds=1)
+_QUARTER = timedelta(minutes=15)
+_JUST_NOW = timedelta(minutes=1)  # from making a trigger until its scheduler has started
 _ADDRESS = re.compile(r" at 0x\w+")
 _START_DATE = re.compile(r", start_date='[^']*'")  # of a calendar interval; by default the day it was added
 
 
-def anchored(trigger: Any, now: datetime) -> Any:
+def anchored(trigger: Any, now: datetime, first: datetime | None = None) -> Any:
     """Return a trigger that fires at the same times in all processes. It may be the given one.
 
-    A `start_date` with a fraction of a second was read from the clock, by APScheduler or by the program. Such
-    an interval counts from 1970 instead, as jobguard's own do.
+    A `start_date` with a fraction of a second comes from the clock, so such an interval counts from 1970, as
+    jobguard's own do. But a time such as 09:00:00.3 was chosen, unless the clock has just shown it. The job's
+    `first` run can take the place of the default start.
     """
-    if not isinstance(trigger, IntervalTrigger):
+    if not isinstance(trigger, IntervalTrigger) or not trigger.start_date.microsecond:
         return trigger
-    start, period = trigger.start_date.astimezone(UTC), trigger.interval
-    if not start.microsecond or not (start - _EPOCH) % period:
+    if not (trigger.start_date - _EPOCH) % trigger.interval:
         return trigger
-    # By default the start is one period away. To wait for that could leave out a run after each restart.
-    earliest = start if start - period > now else min(start, now)
+    period, is_default = trigger.interval, has_default_start(trigger, now)
+    start = (first if is_default and first else trigger.start_date).astimezone(UTC)
+    is_from_clock = min(abs(start - now), abs(start - period - now)) < _JUST_NOW
+    if (start - _EPOCH) % _QUARTER < timedelta(seconds=1) and not is_from_clock:
+        start = start.replace(microsecond=0)
+    else:
+        # The default start is one period away. To wait for that could leave out a run after each restart.
+        earliest = now if is_default else start
+        start = earliest + (_EPOCH - earliest) % period
     moved = deepcopy(trigger)
-    moved.start_date = (earliest + (_EPOCH - earliest) % period).astimezone(trigger.timezone)
+    moved.start_date = start.astimezone(trigger.timezone)
     return moved
+
+
+def has_default_start(trigger: Any, now: datetime) -> bool:
+    return bool(timedelta() <= now + trigger.interval - trigger.start_date < _JUST_NOW)
 
 
 def is_one_off(trigger: Any) -> bool:

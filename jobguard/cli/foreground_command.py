@@ -133,9 +133,11 @@ def why(error: JobguardError) -> str:
 
 def exit_like(ended: CommandEnded) -> NoReturn:
     """End this process with the command's exit code, or by the signal that has ended the command."""
+    if ended.cut_short:
+        say(CUT_SHORT)
     if ended.signal:
         end_by(ended.signal)
-    sys.exit(ended.exit_code)
+    sys.exit(ended.exit_code or (OUR_FAILURE if ended.cut_short else 0))
 
 
 def end_by(number: int) -> NoReturn:

@@ -2,25 +2,48 @@
 
 import logging
 import math
+import os
 import shlex
+import signal
 import sys
 import threading
 import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import Any
 
 import click
 
+from jobguard.cli import checkpoint
 from jobguard.cli.about_options import about_options
 from jobguard.cli.connection import read_settings, store_options
-from jobguard.cli.foreground_command import OUR_FAILURE, Foreground, Interrupted, end_by, exit_like, say, why
-from jobguard.cli.run_once import readable, run_once
-from jobguard.cli.run_with_lock import run_with_lock
+from jobguard.cli.foreground_command import (
+    CUT_SHORT,
+    OUR_FAILURE,
+    Foreground,
+    Interrupted,
+    end_by,
+    environment,
+    exit_like,
+    say,
+    why,
+)
 from jobguard.client import Client
-from jobguard.errors import JobguardError
+from jobguard.errors import JobguardError, LeaseExpired, LockLost, NotAcquired, OutcomeUnknown, Unavailable
+from jobguard.host.boot_clock import boottime
+from jobguard.host.leased_command import CommandEnded
 from jobguard.jobs.about import NOTHING, About
 from jobguard.jobs.host_times import seconds_in
+from jobguard.lock import Lock, holders
+from jobguard.once import Once, Turn
+from jobguard.runs.records.run import Verdict
 
 _REVOKE_S = 2.0
+_OUTPUT_KEPT = 4096
+_BY_KEYBOARD = frozenset((signal.SIGINT, signal.SIGQUIT))
+_SILENT_S = 5.0
+_PATIENCE_AT_THE_END_S = 1.0  # with a store that no longer renews the lock
 
 
 class _RunCommand(click.Command):
@@ -146,7 +169,7 @@ def run(
         ttl = ttl or settings.session_ttl
         with Client.from_settings(settings) as client:
             if lock is not None:
-                ended = run_with_lock(foreground, command, client, lock, ttl, wait=wait, unguarded=unguarded)
+                ended = _run_with_lock(foreground, command, client, lock, ttl, wait=wait, unguarded=unguarded)
             else:
                 job = client.once(
                     once or "",
@@ -159,8 +182,8 @@ def run(
                     ttl=ttl,
                 )
                 job.about = about.checked()
-                job.command, job.again, job.start_over = readable(shlex.join(command)), again, start_over
-                ended = run_once(foreground, command, job, options, unguarded=unguarded)
+                job.command, job.again, job.start_over = _readable(shlex.join(command)), again, start_over
+                ended = _run_once(foreground, command, job, options, unguarded=unguarded)
     except JobguardError as error:
         say(why(error))
         sys.exit(OUR_FAILURE)
@@ -168,7 +191,7 @@ def run(
         _let_leases_go()
         end_by(interrupted.number)
     if ended.error:
-        say(f"{readable(command[0])}: {ended.error}")
+        say(_failure(command, ended))
     exit_like(ended)
 
 
@@ -178,3 +201,205 @@ def _let_leases_go() -> None:
     for thread in threading.enumerate():
         if thread.name.startswith("jobguard-lease-"):
             thread.join(max(deadline - time.monotonic(), 0.0))
+
+
+# --- with --once: run a command once for each planned time, on one of the hosts that start it ---
+
+
+def _run_once(
+    foreground: Foreground,
+    command: Sequence[str],
+    job: Once,
+    store: Mapping[str, str | None],
+    *,
+    unguarded: bool,
+) -> CommandEnded:
+    """Run the command if it is this host's turn. Returns exit code 0 if another start has the work.
+
+    `store` has the options that say where the store is. `unguarded` says to run the command if the store does
+    not answer, although other hosts may do the same.
+    """
+    try:
+        found = job.take()
+    except (Unavailable, OutcomeUnknown) as error:
+        if not unguarded:
+            raise
+        say(f"running the command because of --if-unavailable, possibly on other hosts too: {why(error)}")
+        return foreground.run(command, _environment(job, None, store), until=lambda: math.inf, ttl=job.ttl)
+    failed = None
+    while isinstance(found, Turn):
+        if found.warning and not failed:
+            say(found.warning)
+        ended = _run(foreground, command, _environment(job, found, store), found)
+        if ended.stopped:
+            lost = found.session.why_lost
+            say(f"the command was stopped: {f'its lease is lost: {lost}' if lost else ended.stopped}")
+            found.lose()
+            failed = replace(ended, exit_code=OUR_FAILURE, signal=0)
+        elif _is_interrupted(foreground, ended):
+            found.session.close()  # without a verdict, as if this host had died
+            say("the command was interrupted by SIGTERM; a standby host, or the next start, takes over")
+            return ended
+        else:
+            failed, again = _finish(foreground, command, found, ended)
+            if not again:
+                return failed
+        if foreground.told_to_end:
+            return failed
+        found = job.take()
+        if ended.stopped and isinstance(found, Turn):
+            say("the command is started again")
+    if failed and not (found.done and found.done.verdict is Verdict.RAN):
+        if found.done and found.done.verdict is Verdict.RELEASED:
+            say(f"{job.name!r} was {found.done.reason}")
+        return failed
+    if found.warning:
+        say(found.warning)
+    elif sys.stderr.isatty():  # cron would send it as a mail from each host
+        say(f"nothing to do: {found.why}")
+    return CommandEnded(OUR_FAILURE if found.undone else 0)
+
+
+def _is_interrupted(foreground: Foreground, ended: CommandEnded) -> bool:
+    """Whether the command failed because its host or pod is shutting down."""
+    told = foreground.told_to_end
+    return signal.SIGTERM in told and not told & _BY_KEYBOARD and ended.exit_code != 0 and not ended.timed_out
+
+
+def _finish(
+    foreground: Foreground, command: Sequence[str], turn: Turn, ended: CommandEnded
+) -> tuple[CommandEnded, bool]:
+    """Write how a try has ended. Returns how this process would end, and whether another try follows."""
+    # A command that has the terminal gets Ctrl-C alone.
+    cancelled = bool(foreground.told_to_end & _BY_KEYBOARD) or ended.exit_code == 128 + signal.SIGINT
+    final = cancelled or ended.timed_out or ended.cut_short
+    failure = _failure(command, ended)
+    if ended.cut_short and not (cancelled and failure):
+        failure = "; ".join(filter(None, (failure, CUT_SHORT)))
+        ended = replace(ended, exit_code=OUR_FAILURE, signal=0)
+    output, stays = ended.output.decode(errors="replace"), not foreground.told_to_end
+    with _patience():
+        return ended, turn.finish(error=failure, output=output, stays=stays, final=final)
+
+
+def _run(foreground: Foreground, command: Sequence[str], env: dict[str, str], turn: Turn) -> CommandEnded:
+    session = turn.session
+    return foreground.run(command, env, until=lambda: session.deadline, ttl=session.ttl, tail=_OUTPUT_KEPT)
+
+
+def _environment(job: Once, turn: Turn | None, store: Mapping[str, str | None]) -> dict[str, str]:
+    planned = turn.planned if turn else job.due()
+    named = {"JOBGUARD_ONCE": job.name, "JOBGUARD_PLANNED": f"{planned:%Y-%m-%dT%H:%M:%SZ}"}
+    return environment(turn, **named, **checkpoint.variables(turn, store))
+
+
+def _failure(command: Sequence[str], ended: CommandEnded) -> str:
+    """Say why the run has failed; empty if it has not."""
+    if ended.error:
+        return f"{_readable(command[0])}: {ended.error}"
+    if ended.signal:
+        names = {each.value: each.name for each in signal.Signals}  # real-time signals have none
+        return f"the command was ended by {names.get(ended.signal, f'signal {ended.signal}')}"
+    return f"the command ended with exit code {ended.exit_code}" if ended.exit_code else ""
+
+
+@contextmanager
+def _patience() -> Iterator[None]:
+    """Say what this process waits for, if the store is unreachable when the command has ended."""
+    notice = threading.Timer(_SILENT_S, say, ["the command has ended; waiting for the store to record that"])
+    notice.daemon = True
+    notice.start()
+    try:
+        yield
+    except Interrupted:
+        say("the command has ended, but this could not be recorded in time, so it may be started again")
+        raise
+    except Unavailable as error:
+        raise OutcomeUnknown(
+            f"the command has ended, but this could not be recorded, so it may be started again: {error}"
+        ) from error
+    finally:
+        notice.cancel()
+
+
+def _readable(argument: str) -> str:
+    """Replace bytes that are no UTF-8, such as those of an old crontab, because the store keeps only text."""
+    return os.fsencode(argument).decode(errors="replace")
+
+
+# --- with --lock: run a command while a lock is held, and stop it before the lock can pass on ---
+
+
+def _run_with_lock(
+    foreground: Foreground,
+    command: Sequence[str],
+    client: Client,
+    name: str,
+    ttl: float,
+    *,
+    wait: float,
+    unguarded: bool,
+) -> CommandEnded:
+    """Run the command. `unguarded` says to run it without the lock if the store does not answer."""
+    lock = client.lock(name, ttl)
+    try:
+        if not lock.acquire(wait):
+            raise NotAcquired(f"lock {name!r} is not free{_holder(client, name)}")
+    except (Unavailable, OutcomeUnknown, LeaseExpired) as error:
+        if not unguarded:
+            raise
+        say(f"the command runs without lock {name!r}, as --if-unavailable says: {why(error)}")
+        return foreground.run(command, environment(JOBGUARD_LOCK=name), until=lambda: math.inf, ttl=ttl)
+    env = environment(lock, JOBGUARD_LOCK=name)
+    with _looking_after(client, lock) as taken:
+
+        def until() -> float:
+            return 0.0 if taken.is_set() else boottime() + lock.seconds_left()
+
+        ended = foreground.run(command, env, until=until, ttl=ttl)
+    if ended.stopped:
+        client.timeout = min(client.timeout, _PATIENCE_AT_THE_END_S)
+    _release(lock, tell=not ended.stopped)
+    if ended.stopped:
+        cause = f"an operator has taken its lock {name!r}" if taken.is_set() else ended.stopped
+        raise LockLost(f"the command was stopped: {cause}")
+    return ended
+
+
+@contextmanager
+def _looking_after(client: Client, lock: Lock) -> Iterator[threading.Event]:
+    """Ask the store after each third of the TTL for the lock's key. The event says that the key is gone.
+
+    An operator may delete it. The lease lives on then, so its renewals do not show it.
+    """
+    taken, over, guard = threading.Event(), threading.Event(), lock.guard
+
+    def look() -> None:
+        while not taken.is_set() and not over.wait(lock.ttl / 3):
+            with suppress(JobguardError):  # without an answer, the lease decides
+                if not client.txn((guard,)).succeeded and lock.is_valid():
+                    taken.set()
+
+    threading.Thread(target=look, name="jobguard-lock", daemon=True).start()
+    try:
+        yield taken
+    finally:
+        over.set()
+
+
+def _holder(client: Client, name: str) -> str:
+    for queue in holders(client, name):
+        if queue.name == name:
+            holder = queue.holder.contender
+            return f": {holder.host} pid {holder.pid} has it since {holder.since}"
+    return ""
+
+
+def _release(lock: Lock, *, tell: bool) -> None:
+    try:
+        lock.release()
+    except (Unavailable, OutcomeUnknown):
+        pass  # it is free within its TTL
+    except LockLost as error:
+        if tell:
+            say(str(error))

@@ -2,6 +2,8 @@
 
 import asyncio
 import pickle
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -15,7 +17,7 @@ from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 
 import jobguard
-from jobguard import schedules
+from jobguard import schedules, stack_requests
 from jobguard.apscheduler import Interrupted, OnceExecutor
 from jobguard.client import Client
 from jobguard.errors import Unavailable
@@ -24,6 +26,7 @@ from jobguard.observe.facts import schedules as stored
 from jobguard.observe.facts.runs import runs
 from jobguard.observe.health import overdue
 from jobguard.observe.health.status import status
+from jobguard.operate.ask_for_stack import stack
 from jobguard.runs.keys import Keys
 from jobguard_webui import create_app
 from tests.harness.ports import REFUSING
@@ -172,7 +175,7 @@ def test_a_run_at_start_up_is_shared_and_one_by_hand_is_not(
 
 
 def test_an_interval_stays_on_the_common_times_when_it_is_changed(processes: Processes) -> None:
-    soon = now() + 600 * SECOND
+    soon = (now() + 600 * SECOND).replace(second=1)
     job = processes.with_job(trigger="interval", weeks=1, next_run_time=soon)
     assert job.next_run_time == soon
     assert job.pause().next_run_time is None
@@ -427,3 +430,68 @@ def test_status_says_how_to_start_a_failed_job_again(processes: Processes) -> No
     job.modify(next_run_time=now())
     assert processes.settle() == [ERROR, EXECUTED]
     assert status(processes.client).state == "well"
+
+
+def test_jobs_and_their_listeners_share_lasting_threads(processes: Processes) -> None:
+    threads, scheduler = [], processes.new(max_workers=2)
+    scheduler.add_listener(lambda _: threads.append(current_thread()), EXECUTED)
+    scheduler.start()
+    for count in (1, 1, 1, 6):  # at a time
+        assert len(set(threads)) <= 1
+        for _ in range(count):
+            scheduler.add_job(lambda: threads.append(current_thread()))
+        processes.settle()
+    assert len(threads) == 18
+    assert len(set(threads)) <= 2
+    scheduler.shutdown()
+    eventually(lambda: not any(each.is_alive() for each in threads))
+
+
+def test_a_job_may_shut_its_scheduler_down(processes: Processes) -> None:
+    scheduler = processes.new()
+    scheduler.add_job(scheduler.shutdown, id="last", next_run_time=now(), **YEARLY)
+    scheduler.start()
+    eventually(lambda: processes.events)
+    assert processes.verdicts() == ["ran"]
+
+
+def test_an_exit_with_0_is_a_success(processes: Processes) -> None:
+    processes.with_job(sys.exit, args=[0])
+    assert processes.settle() == [EXECUTED]
+    assert processes.verdicts() == ["ran"]
+
+
+def test_an_operator_can_read_the_stack_of_a_job(
+    processes: Processes, gate: Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stack_requests, "_SHORT_S", 0.0)
+    processes.with_job(held, args=[gate], id="slow")
+    eventually(lambda: DONE)
+    (running,) = runs(processes.client).items
+    assert stack(processes.client, running.id).frames[0].function == "held"
+
+
+@pytest.mark.parametrize("option", ["start_date", "next_run_time"])
+def test_a_daily_job_keeps_its_hour(processes: Processes, option: str) -> None:
+    first = (now() + timedelta(days=3)).replace(hour=9, minute=0, second=0, microsecond=250)
+    job = processes.with_job(trigger="interval", days=1, **{option: first})
+    assert job.trigger.start_date == first.replace(microsecond=0)
+    assert job.next_run_time.replace(microsecond=0) == job.trigger.start_date
+
+
+def test_a_start_that_each_process_computes_is_ignored_with_a_warning(
+    processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    processes.with_job(trigger="interval", weeks=520, id="plain")
+    assert not caplog.text
+    start = (now() + timedelta(hours=6)).replace(second=7, microsecond=250)
+    job = processes.with_job(trigger="interval", days=1, start_date=start, id="delayed")
+    assert start < job.next_run_time < start + timedelta(days=1)
+    assert caplog.text.count("ignores the time of day in its start_date") == 1
+
+
+def test_apscheduler_4_is_refused_in_a_sentence(tmp_path: Path) -> None:
+    (tmp_path / "apscheduler.py").touch()  # like version 4, it has no module `events`
+    command = [sys.executable, "-c", "import jobguard.apscheduler"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert "needs APScheduler 3" in ended.stderr.splitlines()[-1]

@@ -14,8 +14,7 @@ from apscheduler.triggers.combining import OrTrigger
 from apscheduler.triggers.cron import CronTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
-from jobguard.apscheduler.known_jobs import KnownJob
-from jobguard.apscheduler.names import Name, name_of
+from jobguard.apscheduler.known_jobs import KnownJob, Name, name_of
 from jobguard.apscheduler.triggers import Timetable, anchored
 from jobguard.errors import ConfigurationError
 from tests.harness.seeds import SEED
@@ -36,12 +35,20 @@ def hourly(start: datetime, **more: Any) -> IntervalTrigger:
         (NOW, "03-20 11:00:00"),
         (NOW + 5 * HOUR, "03-20 16:00:00"),  # a delay is kept
         (NOW.replace(microsecond=0) - 9 * HOUR, "03-20 11:17:03"),  # and so is a chosen anchor
+        (NOW.replace(minute=45, second=0), "03-20 10:45:00"),  # also if its microseconds were forgotten
+        (NOW + 0.8 * HOUR, "03-20 12:00:00"),  # never before its start
     ],
 )
 def test_an_interval_gets_a_common_anchor(start: datetime, first: str) -> None:
     trigger = anchored(hourly(start), NOW)
     assert f"{trigger.get_next_fire_time(None, NOW).astimezone(UTC):%m-%d %H:%M:%S}" == first
     assert anchored(trigger, NOW + 30 * HOUR) is trigger
+
+
+@pytest.mark.parametrize("delay", [0 * HOUR, HOUR], ids=["now", "default"])
+def test_a_start_that_is_round_by_chance_is_not_taken_for_chosen(delay: timedelta) -> None:
+    began = NOW.replace(minute=15, second=0)
+    assert anchored(hourly(began + delay), began + timedelta(seconds=2)).start_date.minute == 0
 
 
 @pytest.mark.parametrize("now", [NOW, NOW.replace(month=10, day=25)], ids=["spring", "autumn"])

@@ -313,3 +313,20 @@ def test_an_empty_name_as_from_a_variable_that_is_not_set_is_refused(jobguard_ru
         times = NIGHTLY[2:] if option == "--once" else ()
         _, told = jobguard_run(option, "", *times, "--", "true").communicate(timeout=60)
         assert told == f"jobguard run: {what} '': a name is needed\n"
+
+
+@on_our_store
+@pytest.mark.skipif(not hasattr(signal, "SIGRTMIN"), reason="this system has no real-time signals")
+def test_a_command_that_dies_of_a_signal_without_a_name_has_failed(
+    client: Client, jobguard_run: Start
+) -> None:
+    number = signal.SIGRTMIN + 1
+    assert end_of(jobguard_run(*NIGHTLY, "--", "sh", "-c", f"kill -{number} $$")) == (-number, "", "")
+    (shown,) = runs(client).items
+    assert (shown.verdict, shown.error) == ("failed", f"the command was ended by signal {number}")
+
+
+@on_our_store
+def test_a_command_under_a_lock_whose_background_work_was_stopped_is_no_success(jobguard_run: Start) -> None:
+    code, _, said = end_of(jobguard_run("--lock", "reports", "--", "sh", "-c", "sleep 600 & exit 0"))
+    assert (code, said.count("left processes behind")) == (125, 1)

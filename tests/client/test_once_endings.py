@@ -1,0 +1,145 @@
+"""Each way to run a body under `client.once` takes its run and records its end alike."""
+
+import asyncio
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from threading import Event, Thread
+
+import pytest
+
+from jobguard.client import Client
+from jobguard.errors import LockLost, Unavailable
+from jobguard.observe.facts.runs import runs
+from jobguard.once import Once, Turn
+from jobguard.runs.transaction_parts import Transaction
+
+pytestmark = pytest.mark.parametrize("kind", ["jobguard"], scope="session")
+
+YEARLY = {"cron": "@yearly", "zone": "UTC"}
+Body = Callable[[], object]
+Way = Callable[[Once, Body], object]
+
+
+def decorated(job: Once, body: Body) -> None:
+    job(body)()
+
+
+def block(job: Once, body: Body) -> None:
+    with job:
+        body()
+
+
+def decorated_coroutine(job: Once, body: Body) -> None:
+    async def work() -> None:
+        body()
+
+    asyncio.run(job(work)())
+
+
+def async_block(job: Once, body: Body) -> None:
+    async def work() -> None:
+        async with job:
+            body()
+
+    asyncio.run(work())
+
+
+def step_by_step(job: Once, body: Body) -> None:
+    turn = job.take()
+    assert isinstance(turn, Turn)
+    body()
+    turn.finish()
+
+
+WAYS = [decorated, block, decorated_coroutine, async_block]
+in_each_way = pytest.mark.parametrize("way", WAYS)
+
+
+def verdicts(client: Client) -> list[str | None]:
+    return [run.verdict for run in runs(client).items]
+
+
+@pytest.mark.parametrize("way", [*WAYS, step_by_step])
+def test_a_start_that_found_no_quorum_does_not_decide_the_next_one(
+    client: Client, monkeypatch: pytest.MonkeyPatch, way: Way
+) -> None:
+    def no_quorum(*_: object, **__: object) -> None:
+        raise Unavailable("no leader")
+
+    job = client.once("report", every="1d", zone="UTC")
+    today = job.due()
+    with monkeypatch.context() as outage:
+        outage.setattr(job, "due", lambda: today - timedelta(days=1))
+        outage.setattr(Transaction, "send", no_quorum)
+        with pytest.raises(Unavailable):
+            way(job, list)
+    monkeypatch.setattr(job, "due", lambda: today)
+    way(job, list)
+    assert [run.nominal_time for run in runs(client).items] == [today]
+
+
+@in_each_way
+@pytest.mark.parametrize(("code", "verdict"), [(0, "ran"), (None, "ran"), (3, "failed"), ("", "failed")])
+def test_an_exit_counts_as_it_does_for_a_shell(client: Client, way: Way, code: int, verdict: str) -> None:
+    with pytest.raises(SystemExit):
+        way(client.once("report", tries=2, **YEARLY), lambda: sys.exit(code))
+    assert verdicts(client) == [verdict]
+
+
+@in_each_way
+@pytest.mark.parametrize("handler", [lambda number, frame: sys.exit(0), lambda *_: sys.exit()])
+def test_an_exit_by_a_signal_handler_is_no_success(client: Client, way: Way, handler: Body) -> None:
+    before = signal.signal(signal.SIGUSR1, handler)  # type: ignore[arg-type]
+    try:
+        with pytest.raises(SystemExit):
+            way(client.once("report", **YEARLY), lambda: signal.raise_signal(signal.SIGUSR1))
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert verdicts(client) == ["failed"]
+
+
+class Errors(Exception):
+    def __len__(self) -> int:
+        return 0
+
+
+def raise_errors() -> None:
+    raise Errors
+
+
+@in_each_way
+def test_a_falsy_exception_fails_the_run(client: Client, way: Way) -> None:
+    with pytest.raises(Errors):
+        way(client.once("report", **YEARLY), raise_errors)
+    assert verdicts(client) == ["failed"]
+
+
+@in_each_way
+def test_again_applies_to_one_start(client: Client, way: Way) -> None:
+    job = client.once("report", **YEARLY)
+    way(job, list)
+    job.again = True
+    way(job, list)
+    assert not job.again
+
+
+def test_a_thread_that_lost_its_run_does_not_end_the_block_of_another(client: Client) -> None:
+    job, entered, may_leave = client.once("report", **YEARLY), Event(), Event()
+
+    def take_over() -> None:
+        with job:
+            entered.set()
+            assert may_leave.wait(60)
+
+    second = Thread(target=take_over, daemon=True)
+    with suppress(LockLost), job as turn:
+        turn.session.close()
+        second.start()
+        assert entered.wait(60)
+    assert verdicts(client) == ["running"]
+    may_leave.set()
+    second.join(60)
+    assert verdicts(client) == ["ran"]
