@@ -21,6 +21,7 @@ from jobguard.celery.beat.job_source import BeatSchedule, JobSource
 from jobguard.celery.beat.loop import Loop
 from jobguard.celery.beat.publisher import Publisher
 from jobguard.celery.startup_errors import in_one_sentence
+from jobguard.errors import ConfigurationError
 from jobguard.host.threads import green
 from jobguard.settings import Settings
 
@@ -39,6 +40,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
     def __init__(self, app: Any, *args: Any, job_source: JobSource | None = None, **kwargs: Any) -> None:
         """The jobs come from `beat_schedule`, unless there is another `job_source`."""
         compat.check()
+        _check_settings(app.conf)
         self._settings = settings = Settings.from_app(app)
         source = job_source or BeatSchedule(self, settings, kwargs.get("schedule_filename"))
         self._loop = Loop(app, settings, source, Publisher(self, settings, source.jobs))
@@ -82,6 +84,20 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
             return
         self._loop.close()
         super().close()
+
+
+def _check_settings(conf: Any) -> None:
+    """Raise ConfigurationError if no worker would claim the runs, so that each resend repeats a run."""
+    if conf.task_always_eager:
+        raise ConfigurationError(
+            "task_always_eager is on, so this beat would run the tasks itself, again and again: switch it "
+            "off for beats, or run a single beat without jobguard"
+        )
+    if conf.task_protocol != 2:
+        raise ConfigurationError(
+            f"task_protocol is {conf.task_protocol}, whose messages lose the header by which workers start a "
+            "run only once: set task_protocol = 2, Celery's default"
+        )
 
 
 def _greenlet() -> object:

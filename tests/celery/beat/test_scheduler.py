@@ -176,6 +176,15 @@ def test_a_mistake_in_how_to_reach_the_store_ends_beat_in_one_sentence(
     assert re.fullmatch(r"jobguard: .*(bob|/nope).*", str(ended.value) + capsys.readouterr().err)
 
 
+@pytest.mark.parametrize(("setting", "value"), [("task_always_eager", True), ("task_protocol", 1)])
+def test_a_beat_refuses_a_setting_under_which_a_resent_run_starts_again(
+    app: Celery, setting: str, value: object
+) -> None:
+    app.conf[setting] = value
+    with pytest.raises(SystemExit, match=rf"^jobguard: {setting} is [^\n]*$"):
+        Scheduler(app)
+
+
 def test_a_beat_does_not_wait_for_results(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     """While Redis was away, Celery tried for 20 s to subscribe to each, and runs were missed."""
     waits: list[bool] = []
