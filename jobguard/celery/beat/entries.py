@@ -51,6 +51,7 @@ from jobguard.settings import Settings
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 _PLANNABLE = "use a crontab, an interval or a subclass of celery.schedules.BaseSchedule"
+_MOVED = "its crontab was moved to a time that had passed, and the job does not catch up so far"
 _NOTHING, _MINUTE, _HOUR = timedelta(), timedelta(minutes=1), timedelta(hours=1)
 _POLL_S = 60.0
 """How soon to poll a schedule again that does not say when."""
@@ -81,6 +82,7 @@ class Job:
     former_fingerprint: str = ""  # of the same times, as written by versions that kept zones without a name
     catch_up_within: timedelta = DAY  # how long after it was due the last missed run is caught up
     source: str = CODE
+    owed: datetime | None = None  # its crontab was moved to this time, which had passed by then
     digest: str = ""  # of its arguments
     refusal: str = ""  # why the run for which this job was chosen must not be sent
     # If a project's own scheduler is the source:
@@ -106,9 +108,9 @@ class Job:
 
     def due(self, cursor: datetime, now: datetime) -> Due:
         """Return the runs due after `cursor` whose delay is over by `now`, and which of them start."""
-        return due(
-            self.times, cursor, now - self.delay, catch_up=self.policy.catch_up, within=self.catch_up_within
-        )
+        is_owed = self.owed is not None and cursor < self.owed and self.catch_up_within == DAY
+        limit = timedelta.max if is_owed else self.catch_up_within  # Celery's beat has none by default
+        return due(self.times, cursor, now - self.delay, catch_up=self.policy.catch_up, within=limit)
 
     def definition(self, since: datetime, version: int, by: str = "") -> StoredSchedule:
         """Return the record that stores this job. `since` is when its planned times came into force."""
@@ -201,7 +203,7 @@ class Job:
             verdict=Verdict.MISSED,
             nonce=nonce,
             finished=now,
-            reason=missed.reason,
+            reason=_MOVED if missed.nominal == self.owed else missed.reason,
             task=self.task,
             count=missed.count,
             until=missed.until if missed.until != missed.nominal else None,

@@ -9,7 +9,7 @@ import logging
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cached_property
 from itertools import islice
 from typing import Any
@@ -24,7 +24,9 @@ from jobguard.celery.beat.original_jobs import OriginalJobs
 from jobguard.client import Client
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.jobs.times import DAY, next_look
+from jobguard.jobs.moved_times import RUNS_COMPARED, owed_run
+from jobguard.jobs.times import DAY, Cron, next_look
+from jobguard.observe.consistent_reads import read, under
 from jobguard.operate.audited import store_time
 from jobguard.runs import deploy_transactions
 from jobguard.runs.keys import Keys, cluster_name
@@ -323,8 +325,11 @@ class Definitions:
             # The old store may have had another delay, and so may have started a run that looks held back.
             if old and cursor and not is_from_backup(cursor.record, self.cluster):
                 since = self._keeping_held_runs(old.record, since, now)
-            new = job.definition(since, self.version, self.host)
+                job = replace(job, owed=self._owed_run(job, old.record, cursor.record, now))
             start = max(cursor.record.nominal, since) if cursor else since
+            if job.owed:  # the job has no run from then on, so the cursor may go back
+                since = start = min(start, job.owed - timedelta(microseconds=1))
+            new = job.definition(since, self.version, self.host)
             following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=self.cluster)
         step = deploy_transactions.install(
             self.keys,
@@ -337,6 +342,18 @@ class Definitions:
         )
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
         return Installation(job, following, step, f"task {job.task}{changes}")
+
+    def _owed_run(self, job: Job, old: StoredSchedule, cursor: Cursor, now: datetime) -> datetime | None:
+        """Return the time of a run that the job would lose because its crontab was moved."""
+        before = planned_times(old)
+        if not isinstance(before, Cron) or not isinstance(job.times, Cron):
+            return None
+        asked = [under(self.keys.prefix(part, job.name)) for part in ("open", "done")]
+        newest = {"limit": RUNS_COMPARED, "sort_order": "DESCEND", "keys_only": True}
+        found = read(self.client, [msgspec.structs.replace(each, **newest) for each in asked]).ranges
+        times = (self.keys.occurrence(kv.key).nominal for kvs in found for kv in kvs)
+        planned = [each for each in times if not each.microsecond]  # the others were started by operators
+        return owed_run(before, job.times, planned, since=old.since, cursor=cursor.nominal, now=now)
 
     def _keeping_held_runs(self, old: StoredSchedule, since: datetime, now: datetime) -> datetime:
         """Return an earlier time than `since`, if `spread` is holding a run of the job back."""
