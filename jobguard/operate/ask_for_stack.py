@@ -1,5 +1,6 @@
 """Ask the process that runs a body for its current Python stack, by a key that it watches in the store."""
 
+import re
 import secrets
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -34,6 +35,12 @@ class Stack(msgspec.Struct, frozen=True, kw_only=True):
     at: datetime
     frames: list[StackFrame] = []
     why_none: str = ""
+
+    @property
+    def own_frame(self) -> StackFrame:
+        """The most recent call that is not in a library, if there is one."""
+        own = [each for each in self.frames if not re.search(r"/lib(64)?/python[\d.]+t?/|^<", each.file)]
+        return (own or self.frames)[-1]
 
     @property
     def text(self) -> str:

@@ -6,10 +6,11 @@ from concurrent.futures import Future
 
 import pytest
 from flask.testing import FlaskClient
+from msgspec.structs import replace
 
 from jobguard import Client
+from jobguard.etcd.wire import BackupStatus, NodeReport, ResponseHeader, StatusResponse, int64
 from jobguard.etcd.wire import Member as WireMember
-from jobguard.etcd.wire import ResponseHeader, StatusResponse, int64
 from jobguard.observe import Member
 from jobguard.observe.facts.cluster import State, advice, answer_of, ask_all, assess, build, state
 from tests.harness.stores import eventually
@@ -134,8 +135,30 @@ def test_an_answer_from_another_member_does_not_count() -> None:
 def test_the_page_shows_the_members(pages: FlaskClient) -> None:
     page = pages.get("/cluster/").text
     assert "only node is up" in page
-    for words in ("leader", "If it fails, no job can start", "Three nodes survive the loss of one", "iB<"):
+    for words in (
+        "leader",
+        "If it fails, no job can start",
+        "Three nodes survive the loss of one",
+        "iB<",
+        "not set up",
+        "no TLS",
+    ):
         assert words in page
+
+
+def test_the_page_shows_the_last_backup_and_the_first_certificate_to_expire(
+    pages: FlaskClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    report = NodeReport(certificates={"ca.pem": 7_258_161_600, "node.pem": 4_102_488_000})
+    status = Client.status
+
+    def with_both(client: Client, url: str) -> StatusResponse:
+        return replace(status(client, url), jobguard_node=report, backups=BackupStatus(age_s=7500))
+
+    monkeypatch.setattr(Client, "status", with_both)
+    page = pages.get("/cluster/").text
+    assert "2 h 5 min ago" in page
+    assert ">2100-01-01<" in page
 
 
 def test_the_doctor_says_what_to_do(pages: FlaskClient) -> None:

@@ -279,3 +279,8 @@ def test_the_pages_say_that_a_job_has_ended(client: Client, pages: FlaskClient) 
         assert "ended</span>" in page
         assert "not known" not in page
         assert "not planned" not in page
+
+
+def test_the_preview_warns_of_a_line_that_misleads(pages: FlaskClient) -> None:
+    typed = {"job": "new", "task": "t", "kind": "cron", "cron": "*/90 * * * Monday"}
+    assert "*/90 starts again each hour" in pages.post("/schedules/new", data=typed, headers=OURS).text

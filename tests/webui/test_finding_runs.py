@@ -1,10 +1,12 @@
 """Runs are found by a part of the job's name, by verdicts and by when they were due."""
 
+import re
 from datetime import timedelta
 
 import msgspec
 import pytest
 from flask.testing import FlaskClient
+from msgspec.structs import replace
 
 from jobguard import Client, observe
 from jobguard.observe.facts import due_runs
@@ -57,6 +59,16 @@ def test_a_link_leads_to_what_went_wrong_in_the_last_24_hours(client: Client, pa
     names = (">export<", ">now<", ">import<", ">early<")
     assert [name in listed.text for name in names] == [True, True, False, False]
     assert "verdict=failed&verdict=missed" in listed.request.url
+
+
+def test_what_went_wrong_is_summed_up_by_cause(client: Client, pages: FlaskClient) -> None:
+    often = [replace(done(f"poll {n % 2}", n, Verdict.FAILED), error=f"no row {n}") for n in range(1, 61)]
+    ended(client, *often, replace(done("nightly", 20 * HOUR, Verdict.FAILED), error="disk <full>"))
+    page = pages.get("/runs/went-wrong", follow_redirects=True).text
+    summary = page.partition("By cause")[2].partition("</section>")[0]
+    assert re.findall(r"\d+ runs?", summary) == ["60 runs", "1 run"]
+    assert "disk &lt;full&gt;" in summary
+    assert "By cause" not in pages.get("/runs/").text
 
 
 def test_a_window_has_each_run_once_on_whatever_page(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -117,7 +117,7 @@ def test_a_skipped_run_names_who_rejected_it_and_the_run_in_its_way(
     for told in (
         f'href="/runs/{going_id}"',
         "was running on worker-1 pid 4242",
-        "<dt>Rejected by</dt><dd>worker-2 pid 99",
+        "<dt>Rejected by</dt><dd>celery@w2 pid 99",
         "<dt>Attempts</dt><dd>0</dd>",
     ):
         assert told in page

@@ -34,6 +34,19 @@ def finished(client: Client, seconds_ago: int, verdict: Verdict = Verdict.FAILED
     return observe.run_id(record.occurrence)
 
 
+def test_a_resumed_run_counts_from_its_first_attempt(client: Client, pages: FlaskClient) -> None:
+    last = done("digest", 100)
+    first, second, end = (last.nominal + timedelta(seconds=each) for each in (0, 68, 93))
+    for n, since in ((1, first), (2, second)):
+        attempt = Attempt(n=n, r=0, host="vm", pid=1, nonce="x", since=since)
+        put(client, Keys(client.namespace).attempt(last.occurrence, n), attempt)
+    ended(client, replace(last, n=2, started=second, finished=end))
+    page = pages.get(f"/runs/{observe.run_id(last.occurrence)}").text
+    assert "took 1 min 33 s in all; the last attempt took 25 s" in page
+    assert "after its planned time" not in page
+    assert '25 s <small class="muted">last attempt' in pages.get("/runs/").text
+
+
 def test_an_old_run_never_shows_todays_arguments(client: Client, pages: FlaskClient) -> None:
     recorded, unrecorded = finished(client, 30, arguments='{"customer":17}'), finished(client, 20)
     add_job(client, 99)
@@ -111,7 +124,8 @@ def test_a_hanging_run_looks_so_and_its_stack_is_one_click_away(client: Client, 
     for told in ("hanging", "time_limit", f'href="{address}/stack">Where does it hang?'):
         assert told in pages.get(address).text
 
-    answers = StackRequests(client, {claim.nonce: [Call("mail.py", 7, "<send>")]}.get)
+    calls = [Call("mail.py", 7, "<send>"), Call("/usr/lib/python3.11/socket.py", 706, "readinto")]
+    answers = StackRequests(client, {claim.nonce: calls}.get)
     answers.start()
     try:
         assert "<code>&lt;send&gt;</code>, at line 7 of mail.py" in pages.get(f"{address}/stack").text

@@ -304,3 +304,12 @@ def test_an_unknown_job_is_not_found(pages: FlaskClient) -> None:
     for action in ("pause", "resume", "trigger"):
         answer = pages.post(f"{path_of('poll')}/{action}", data={"reason": "x"}, headers=OURS)
         assert answer.status_code == 404
+
+
+def test_an_interval_row_is_described_without_the_offset_of_its_last_run(client: Client) -> None:
+    times = "every 20000000 us from 19000000 us"
+    row = StoredSchedule(
+        job="a", task="t", text="", fingerprint=times, since=NOW, source="django-celery-beat"
+    )
+    put(client, Keys(client.namespace).schedule("a"), row)
+    assert observe.schedule(client, "a").words == "Every 20 seconds"

@@ -17,8 +17,8 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError, NotPermitted, WrongCluster
 from jobguard.etcd.client import MEMBERS, NodeStatus
 from jobguard.etcd.clocks import majority_offset, offset_text
+from jobguard.etcd.wire import BackupStatus, MemberListResponse, NodeReport, StatusResponse, decode
 from jobguard.etcd.wire import Member as WireMember
-from jobguard.etcd.wire import MemberListResponse, NodeReport, StatusResponse, decode
 from jobguard.observe.facts import real_etcd
 from jobguard.observe.facts.store_notices import Notice, notices
 
@@ -47,7 +47,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     `clock_error_s` is by how much its clock is ahead of the majority's, or 0 if they agree. At `open_urls`
     other hosts need no password and no certificate. At `open_peer_urls` peers need no certificate although
     users need passwords. Both are null if the member does not report them. `alarms` are etcd's, such as
-    NOSPACE. An `empty` member is new, and waits for the other founders.
+    NOSPACE. An `empty` member is new, and waits for the other founders. `backups` is null if it makes none.
+    `certificate_expires` is when the first of its certificates expires.
     """
 
     id: str
@@ -69,6 +70,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     open_peer_urls: list[str] | None = None
     alarms: list[str] = []
     empty: bool = False
+    backups: BackupStatus | None = None
+    certificate_expires: datetime | None = None
 
 
 class Cluster(msgspec.Struct, frozen=True, kw_only=True):
@@ -196,9 +199,13 @@ def _with_host(known: Member, answer: StatusResponse | str, usual_offset: float)
     if offset is not None and abs(offset - usual_offset) > _CLOCK_ERROR_S:
         known = replace(known, clock_error_s=float(round(offset - usual_offset)))
         troubles.append(f"its clock is {offset_text(known.clock_error_s)} the majority's")
+    if report.certificates:
+        known = replace(
+            known, certificate_expires=datetime.fromtimestamp(min(report.certificates.values()), UTC)
+        )
     if answer.jobguard_node is not None:
         known = replace(known, open_urls=list(report.open_urls), open_peer_urls=list(report.open_peer_urls))
-    return replace(known, disk_full=report.disk_full, trouble="; ".join(troubles))
+    return replace(known, disk_full=report.disk_full, backups=answer.backups, trouble="; ".join(troubles))
 
 
 def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:

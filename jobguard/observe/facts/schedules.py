@@ -12,7 +12,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.jobs.preview import Fire, in_words, preview
-from jobguard.jobs.times import times_of
+from jobguard.jobs.times import Every, times_of
 from jobguard.jobs.window import split_window
 from jobguard.observe.consistent_reads import (
     NotFound,
@@ -243,7 +243,10 @@ def _control(said: KeyValue | None) -> Control:
 
 
 def _words(definition: StoredSchedule) -> str:
-    return in_words(definition.times, definition.text) if definition.times else ""
+    times = definition.times
+    if definition.is_from_scheduler and isinstance(times, Every):
+        times = Every(times.period)  # no user has chosen its offset, which follows from the row's last run
+    return in_words(times, definition.text) if times else ""
 
 
 def _due_next(definition: StoredSchedule, planned_until: datetime, since: datetime | None) -> datetime | None:

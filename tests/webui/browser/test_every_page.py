@@ -53,6 +53,8 @@ def test_on_a_phone_the_header_has_two_lines_and_a_menu(tab: Page, width: int) -
     header = tab.get_by_role("banner").bounding_box()
     assert header
     assert header["height"] < 90
+    for name in ("Locks", "Cluster"):
+        expect(tab.get_by_role("link", name=name, exact=True)).to_be_visible()
     expect(tab.get_by_role("link", name="Audit")).to_be_hidden()
     tab.get_by_role("button", name="More").click()
     expect(tab.get_by_role("button", name="Sign out")).to_be_visible()

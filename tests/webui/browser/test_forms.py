@@ -145,6 +145,8 @@ def test_dates_with_seconds_can_be_changed_to_full_minutes(client: Client, tab: 
 def test_enter_in_the_field_for_another_time_pauses_until_then(client: Client, tab: Page) -> None:
     planned(client, "digest")
     tab.goto(f"/schedules/{observe.job_id('digest')}")
+    expect(tab.get_by_role("link", name="Pause…")).to_be_hidden()  # its form is in sight
+    tab.set_viewport_size({"width": 390, "height": 800})
     tab.get_by_role("link", name="Pause…").click()
     expect(tab.get_by_label("Reason to pause")).to_be_focused()
     tab.keyboard.type("mail server moves")

@@ -1,6 +1,8 @@
 """The pages of the runs: which are running, and how and why the others ended."""
 
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 from flask import Blueprint, current_app, flash, g, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
@@ -8,6 +10,7 @@ from werkzeug.exceptions import BadRequest
 
 from jobguard import observe
 from jobguard.jobs.time_zones import zone_called
+from jobguard.observe.health.same_error import essence
 from jobguard.observe.views.repeats import successful_repeats
 from jobguard.operate import ask_for_stack
 from jobguard.operate.release_holders import HolderChanged
@@ -21,6 +24,7 @@ from jobguard_webui.shared_reading import first_page, jobs_health
 bp = Blueprint("runs", __name__, url_prefix="/runs")
 
 SUGGESTED_MAX = 1000  # names of jobs, which are a part of the page
+SUMMED_PAGES = 10  # of 500 runs each
 DAY = timedelta(days=1)
 
 
@@ -32,18 +36,13 @@ def index() -> ResponseReturnValue:
     since, until = (_moment(asked[name], asked["zone"]) for name in ("since", "until"))
     if not (since or until):
         del asked["zone"]
-    page = read(
-        observe.runs,
-        job=asked["job"] or None,
-        containing=asked["name"] or None,
-        verdict=verdicts,
-        since=since,
-        until=until,
-        cursor=cursor,
-    )
+    wanted = {"job": asked["job"] or None, "containing": asked["name"] or None, "verdict": verdicts}
+    find = partial(read, observe.runs, since=since, until=until, **wanted)
+    page = find(cursor=cursor)
     return render_template(
         "runs/index.html",
         page=page,
+        summary=_by_cause(find) if "summary" in request.args else None,
         cursor=cursor,
         asked={name: text for name, text in asked.items() if text}
         | ({"verdict": verdicts} if verdicts else {}),
@@ -56,10 +55,23 @@ def index() -> ResponseReturnValue:
     )
 
 
+def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list[observe.Run]], bool]:
+    """Group the latest runs by their verdict and error, and say whether older ones were left out."""
+    causes: dict[tuple[str, str], list[observe.Run]] = {}
+    cursor = None
+    for _ in range(SUMMED_PAGES):
+        page = find(cursor=cursor, limit=500)
+        for run in page.items:
+            causes.setdefault((run.verdict, essence(run.error or run.reason, run.job)), []).append(run)
+        if not (cursor := page.next_cursor):
+            break
+    return sorted(causes.values(), key=len, reverse=True), bool(cursor)
+
+
 @bp.get("/went-wrong")
 def went_wrong() -> ResponseReturnValue:
     since = f"{datetime.now(UTC) - DAY:%Y-%m-%dT%H:%MZ}"
-    return redirect(url_for("runs.index", verdict=observe.WENT_WRONG, since=since))
+    return redirect(url_for("runs.index", verdict=observe.WENT_WRONG, since=since, summary=1))
 
 
 @bp.get("/<id>")
@@ -94,6 +106,7 @@ def _page(id: str, stack: ask_for_stack.Stack | None = None) -> ResponseReturnVa
         stack=stack,
         actor=actor(),
         latest=latest,
+        began=history[0].started_at if history and run.started > 1 else run.started_at,
         logs=log_link(url, run, latest) if url and latest else "",
         schedule=_schedule(run.job),
         beside=read(observe.runs_beside, id),
