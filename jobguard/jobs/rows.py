@@ -18,6 +18,7 @@ _EDIT_DELAY = timedelta(seconds=5)  # between an edit and the reading that finds
 class Row:
     """What a scheduler knows about a job's times besides its schedule."""
 
+    id: str = ""  # its primary key, which stays if it is renamed
     last_run: datetime | None = None
     changed: datetime | None = None  # a job that has never run counts from here
     start: datetime | None = None

@@ -25,7 +25,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
-from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.schedule import CODE, StoredSchedule
 from jobguard.runs.recovery import Workers
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
@@ -74,6 +74,7 @@ class Stage:
         version: int = 0,
         registered: datetime | None = None,
         project: Project = NAMELESS,
+        source: str = CODE,
     ) -> Leader:
         """Another beat wins the election."""
         key = self.keys.key("elections", "beat", str(next(self.terms)), "nonce")
@@ -88,6 +89,7 @@ class Stage:
             version=version,
             registered=registered or START,
             project=project,
+            source=source,
         )
         leader = Leader(definitions, self._publish, lambda: self.now)
         leader.begin()

@@ -133,6 +133,7 @@ class Job:
             options=plain.options,
             portable=self.plain is not None,
             digest="" if self.plain else self.digest,
+            row=self.row.id if self.row else "",
             about=About.of(self.policy),
         )
 

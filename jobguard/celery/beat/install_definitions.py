@@ -84,6 +84,7 @@ class Definitions:
     _is_ours_in_force: bool = False
     _has_planned_rows: bool = False  # whether a beat has installed jobs from `source` before
     _stored: dict[str, StoredRecords] = field(default_factory=dict)
+    _row_names: dict[str, str] = field(default_factory=dict)  # under which each row is stored, by its id
     _finished: dict[str, datetime] = field(default_factory=dict)  # until when each stays in the schedule
 
     @property
@@ -118,9 +119,9 @@ class Definitions:
         names = [*self.code, *sorted(schedules.keys() - self.code.keys())]
         if self.source != CODE:
             planned = (kv.value for name, kv in schedules.items() if name in parts[1])
-            self._has_planned_rows = any(
-                each.source == self.source for each in decode_known(planned, StoredSchedule)
-            )
+            rows = [each for each in decode_known(planned, StoredSchedule) if each.source == self.source]
+            self._has_planned_rows = bool(rows)
+            self._row_names = {each.row: each.job for each in rows if each.row and not each.finished}
         self._stored = {name: tuple(part.get(name) for part in parts) for name in names}
         return names
 
@@ -238,8 +239,8 @@ class Definitions:
         self.controls[name] = see(control_kv, Control)
         own = self.code.get(name)
         if own and own.row:
-            was_renamed = self._has_planned_rows and own.row.last_run is not None
-            own = own.settled(old.record if old else None, now, is_new=cursor is None and not was_renamed)
+            is_new = cursor is None and not (self._has_planned_rows and own.row.last_run)
+            own = self._renamed(own, now) or own.settled(old.record if old else None, now, is_new=is_new)
         if old and old.record.made_at_run_time:
             if own:
                 self.shadowed.add(name)
@@ -260,6 +261,23 @@ class Definitions:
         elif old:
             self._adopt(self._job_of_other_code(own, old.record), old, cursor)
         return None
+
+    def _renamed(self, own: Job, now: datetime) -> Job | None:
+        """If a row is still stored under another name, return its job, to be planned from where that ends.
+
+        The caller chooses the names in `code` first, so the former name has not been withdrawn yet.
+        """
+        name = self._row_names.get(own.row.id) if own.row else None
+        if name is None or name == own.name:
+            return None
+        answer = self.client.txn(success=[get_op(self.keys.schedule(name)), get_op(self.keys.cursor(name))])
+        old, cursor = see(first(answer, 0), StoredSchedule), see(first(answer, 1), Cursor)
+        if old is None or cursor is None:
+            return None
+        job, planned = own.settled(old.record, now, is_new=False), cursor.record.nominal
+        due = next_look(job.times, planned) if job.is_planned_as(old.record) else None
+        is_owed = due is not None and due <= now and not is_from_backup(cursor.record, self.cluster)
+        return replace(job, since=planned if is_owed else max(planned, job.since or now))
 
     def _has_just_ended(self, record: StoredSchedule, cursor: Cursor, now: datetime) -> bool:
         """Return whether a row has had its last run within a day, such as a one-off that is disabled now."""
@@ -370,9 +388,13 @@ class Definitions:
                 raise Stale(name)
             self.jobs[name], self.cursors[name] = each.job, Seen(each.cursor, outcome.revision)
             self.revisions[name] = outcome.revision
+            if each.job.row and each.job.row.id:
+                self._row_names[each.job.row.id] = name
             logger.info("jobguard: %s is planned %s, %s", name, each.job.times.text, each.what)
 
     def _withdraw(self, name: str, old: Seen[StoredSchedule], now: datetime) -> None:
+        if self._row_names.get(old.record.row) == name:
+            del self._row_names[old.record.row]
         audited = self._audited(name, now, old.record, None)
         send(self.client, deploy_transactions.withdraw(self.keys, self.fence, old, **audited))
         logger.info("jobguard: %s is no longer in the schedule, and is no longer planned", name)

@@ -74,6 +74,7 @@ class DjangoRows(Source):
         if issubclass(scheduler.Model, sys.modules[_LIBRARY].DatabaseScheduler.Model):
             self.name = DJANGO_CELERY_BEAT
         self._columns: dict[str, tuple[Any, ...]] = {}
+        self._ids: dict[str, str] = {}  # of the planned rows, by their present and former names
         self._stamp: Any = None
 
     def has_changed(self) -> bool:
@@ -112,6 +113,9 @@ class DjangoRows(Source):
                     found.jobs[model.name] = job
         # A row that gave neither a job nor a reason was disabled just now. It may be enabled again unchanged.
         self._columns = {name: columns[name] for name in (*found.jobs, *found.unsent)}
+        ids = {name: job.row.id for name, job in found.jobs.items() if job.row}
+        planned = set(ids.values())
+        self._ids = {name: id for name, id in self._ids.items() if id in planned} | ids
         self._stamp, self._last = stamp, found
         return found
 
@@ -149,6 +153,7 @@ class DjangoRows(Source):
 
     def _row(self, model: Any) -> Row:
         return Row(
+            id=str(model.pk),
             last_run=_aware(model.last_run_at, self._zone_of_last_runs()),
             changed=_aware(getattr(model, "date_changed", None), _djangos_zone()),
             start=_aware(model.start_time, UTC),
@@ -162,15 +167,21 @@ class DjangoRows(Source):
 
     # --- runs ---
 
+    def _name_now(self, name: str) -> str:
+        """Return the name of the row that a run was planned for. It may have been renamed since."""
+        rows = self.scheduler.Model.objects.filter(pk=self._ids.get(name))
+        return rows.values_list("name", flat=True).first() or name
+
     def entry_to_send(self, job: Job) -> Any:
-        model = self.scheduler.Model.objects.filter(name=job.name).first()
+        model = self.scheduler.Model.objects.filter(name=self._name_now(job.name)).first()
         return model and self.scheduler.Entry(model, app=self.app)
 
     def note_runs(self, name: str, planned: Sequence[datetime]) -> None:
         """Count the runs in their row, without touching a column that a person may be editing."""
         models = import_module("django.db.models")
+        former, name = name, self._name_now(name)
         rows = self.scheduler.Model.objects.filter(name=name)
-        job = self._last.jobs.get(name)
+        job = self._last.jobs.get(name) or self._last.jobs.get(former)
         once = job is not None and job.row is not None and job.row.once
         if once and not self._is_unchanged_one_off(name, max(planned)):
             return

@@ -90,8 +90,10 @@ class KeptJobs(JobSource):
         if time.monotonic() >= self._tidy_at:
             self._tidy_at = time.monotonic() + _TIDY_S
             changed += definitions.finished_long_ago(term.leader.clock())
-        if term.begun:
-            term.leader.reload_jobs(*sorted(set(changed)))
+        if term.begun:  # a renamed row's new name comes first, because it takes over from the old one
+            term.leader.reload_jobs(
+                *sorted(set(changed), key=lambda name: (name not in definitions.code, name))
+            )
 
     # --- sending ---
 
@@ -133,6 +135,8 @@ class KeptJobs(JobSource):
         except Exception as error:  # noqa: BLE001 - each database has errors of its own
             logger.error("jobguard: %s is sent later, because its entry cannot be read: %s", job.name, error)
             return Sent.NOT_YET
+        if entry is None and record.claimed:
+            return Sent.NOT_YET  # it stays open, so it is reported, and continues if the entry comes back
         if entry is None:
             return OwnMessage(unguarded=f"{self.name} no longer has this entry, so it sent no message")
         is_same_call = entry.task == job.task and job.digest in ("", digest_of(entry.args, entry.kwargs))

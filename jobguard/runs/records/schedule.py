@@ -75,6 +75,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     options: dict[str, Any] = {}
     portable: bool = False  # whether any beat can send its message, as these three fields are all of it
     digest: str = ""  # of its arguments, if it is not portable; empty before 0.3.0
+    row: str = ""  # as `id` in jobs.rows.Row
     finished: bool = False  # its scheduler has dropped it after its last run, and it stays for a while
     about: About = NOTHING
 

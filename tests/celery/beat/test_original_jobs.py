@@ -1,7 +1,7 @@
 """An open run is finished with the task, arguments and policies that it began with."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
@@ -9,9 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 from celery import Celery, beat
-from celery.schedules import BaseSchedule
+from celery.schedules import BaseSchedule, crontab
 
 from jobguard import schedules
+from jobguard.celery.at import at
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.entries import Job, job_of
 from jobguard.celery.beat.leader import Leader, Sent
@@ -19,6 +20,7 @@ from jobguard.celery.beat.original_jobs import OTHER_CALL
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import prefix_end
 from jobguard.jobs.policy import policy_of
+from jobguard.jobs.rows import Row
 from jobguard.observe import run_id
 from jobguard.operate.run_again import CannotResume, run_again
 from jobguard.progress import StoredProgress
@@ -28,7 +30,7 @@ from jobguard.runs.records.run import Attempt, Open, Verdict
 from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX
 from jobguard.runs.recovery import Workers
 from jobguard.schedules import Actor, Definition
-from tests.celery.stage import Stage, operators
+from tests.celery.stage import START, Stage, operators
 
 ANN = Actor(by="ann", via="test", reason="a new issue")
 APP = Celery(set_as_current=False)
@@ -274,6 +276,36 @@ def test_a_larger_schedule_is_refused_only_if_the_store_would_reject_it(project:
     project.change("small")
     project.deploy()
     assert project.upkeep() == [("mail", LARGE * 3)]
+
+
+# --- a renamed row ---
+
+DUE = START + timedelta(minutes=1)
+ROWS = {
+    "nightly": (crontab(1, 2, app=APP), Row(id="7", last_run=DUE - timedelta(days=1))),
+    "first run": (86400, Row(id="7", start=DUE, changed=START)),
+    "one-off": (at(DUE), Row(id="7", once=True, changed=START)),
+}
+
+
+@pytest.mark.parametrize("planned", [True, False], ids=["after it was planned", "while no beat led"])
+@pytest.mark.parametrize("after_s", [1, 30])
+@pytest.mark.parametrize(("times", "row"), ROWS.values(), ids=ROWS)
+def test_a_row_that_is_renamed_when_it_is_due_runs_once(
+    stage: Stage, times: Any, row: Row, after_s: int, planned: bool
+) -> None:
+    def lead(name: str) -> Leader:
+        return stage.term(replace(entry(name=name, times=times), row=row, source="rows"), source="rows")
+
+    leader = lead("old")
+    stage.at(60 + after_s)
+    if planned:
+        leader.plan_due()
+    for later_s in (0, 5):
+        leader = lead("new")
+        stage.at(60 + after_s + later_s)
+        leader.plan_due()
+    assert stage.sent == [("02:01:00", 1, 0)]
 
 
 # --- runs again ---

@@ -56,6 +56,18 @@ def test_only_the_first_leader_catches_up_what_a_row_has_missed(project: Make) -
     assert shop.stored()["renamed"].since > datetime.now(UTC) - timedelta(seconds=1000)
 
 
+def test_a_run_is_counted_in_its_renamed_row(project: Make) -> None:
+    shop = project("with_django")
+    shop.django("add('old', every=86400, start_time=after(0))")
+    shop.leading_beat()
+    shop.beats.wait_for_messages(1)
+    shop.django("row('old').update(name='renamed')")
+    until(lambda: set(shop.stored()) == {"renamed"}, "it is planned under its new name")
+    shop.worker()
+    until(lambda: shop.django("row('renamed').get().total_run_count"), "the run is counted")
+    assert [run.job for run in observe.runs(shop.client).items] == ["old"]
+
+
 def test_each_kind_of_row_gets_its_times_and_its_message(project: Make) -> None:
     shop = project("with_django")
     for row in (

@@ -1,5 +1,6 @@
 """A Django project with django-celery-beat. As a program, it runs each line of its input as Python."""
 
+import itertools
 import json
 import os
 import sys
@@ -11,11 +12,11 @@ from django.conf import settings
 
 from tests.celery.kept_scheduler.projects.common import make_app, note
 
+SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": os.environ["TEST_DATABASE"]}
 settings.configure(
     INSTALLED_APPS=["django_celery_beat"],
-    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": os.environ["TEST_DATABASE"]}},
     DEFAULT_AUTO_FIELD="django.db.models.AutoField",
-    **{"USE_TZ": True, **json.loads(os.environ.get("TEST_DJANGO", "{}"))},
+    **{"USE_TZ": True, "DATABASES": {"default": SQLITE}, **json.loads(os.environ.get("TEST_DJANGO", "{}"))},
 )
 
 app = make_app()
@@ -29,6 +30,24 @@ def report(job):
 
     time.sleep(0.3)
     note(ran=job, count=PeriodicTask.objects.get(name=job).total_run_count)
+
+
+@app.task(name="shop.mail")
+def mail(issue):
+    """Write one item in each transaction, until the table `last_item` says which is the last."""
+    from django.db import connection, transaction
+
+    import jobguard
+
+    run = jobguard.current()
+    for item in itertools.count((run.last_checkpoint or 0) + 1):
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute("SELECT 1 FROM last_item WHERE item < %s", [item])
+            if cursor.fetchone():
+                return
+            cursor.execute("INSERT INTO sent VALUES (%s, %s, %s)", [item, issue, run.attempt])
+            time.sleep(0.1)
+            run.checkpoint(item)
 
 
 def __getattr__(name):
