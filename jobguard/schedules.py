@@ -94,7 +94,8 @@ def pause(
         raise ConfigurationError("a pause needs a reason")
     if until is not None and until <= store_time(client):
         raise ConfigurationError(f"a pause until {until:%Y-%m-%dT%H:%M:%SZ} would end in the past")
-    control = Control(paused=True, by=actor.by, why=actor.reason, until=until)
+    # Each skipped run repeats the reason. The audit log keeps all of it.
+    control = Control(paused=True, by=actor.by, why=actor.reason[:1000], until=until)
     return _write_control(client, job, "pause", actor, lambda _: control, revision)
 
 

@@ -114,6 +114,10 @@ class Writer:
         message = self._message(alarm.cause, "info", f"Acknowledged: {alarm.headline}", lines, now)
         return replace(message, acknowledges=True)
 
+    def closed(self, alarm: Alarm, now: datetime) -> Message:
+        lines = ["This alarm has ended, or another one has taken its place."]
+        return self._message(alarm.cause, "success", f"Closed: {alarm.headline}", lines, now)
+
     def combined(self, messages: Sequence[Message]) -> Message:
         """Sum up the rest of a burst, by the latest title of each subject. Open problems come first."""
         latest = sorted({each.subject: each for each in messages}.values(), key=lambda m: m.kind != "failure")

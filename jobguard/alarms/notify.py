@@ -84,13 +84,12 @@ class Notify:
                 yield from self._put(self._writer.message(step.report, jobs, now), alarm, chosen)
             yield self._keep(alarm)
         for each in closed:
-            # An alarm may end without news for people. Its incidents must be resolved all the same.
-            told = [
-                name
-                for name in self._told(each)
-                if name in self._on_call or isinstance(step.report, Recovery)
-            ]
-            yield from self._put(self._writer.message(Recovery(each), jobs, now), each, told)
+            told = self._told(each)
+            if isinstance(step.report, Recovery):
+                yield from self._put(self._writer.message(step.report, jobs, now), each, told)
+            else:  # that is no news for people, but its incidents must be resolved
+                on_call = [name for name in told if name in self._on_call]
+                yield from self._put(self._writer.closed(each, now), each, on_call)
         for cause in step.close:
             yield from (delete_op(self._keys.alarm(cause)), delete_op(self._keys.acknowledged(cause)))
 

@@ -36,17 +36,17 @@ def _tag(owner: str) -> str:
 
 
 def incident_of(new: Alarm, replaced: Sequence[Alarm], others: Iterable[Alarm]) -> str:
-    """Name the incident of a new alarm. It is a new one, unless the alarm replaces another, or is in a burst.
+    """Name the incident of a new alarm. It is a new one, unless only its jobs' error has changed.
 
-    A problem of the store or the beats always gets its own.
+    The rest of a burst shares one, too. But a problem of the store or the beats always gets its own.
     """
-    if replaced:
-        return replaced[0].incident
+    if same_jobs := [each for each in replaced if each.jobs.keys() == new.jobs.keys()]:
+        return same_jobs[0].incident
     recent = sorted((each.began, each.incident) for each in others if each.jobs)
-    recent = [each for each in recent if new.began - each[0] < BURST_WINDOW]
+    recent = [each for each in recent if new.at - each[0] < BURST_WINDOW]
     if new.jobs and len(recent) >= BURST:
         return recent[-1][1]
-    return f"{new.cause} {new.began.isoformat()}"
+    return f"{new.cause} {new.at.isoformat()}"
 
 
 def is_shared(alarm: Alarm, receiver: str, alarms: Iterable[Alarm]) -> bool:

@@ -25,6 +25,8 @@ from jobguard.operate.audited import Actor, begin_request
 if TYPE_CHECKING:
     from jobguard.operate.import_schedules import OldSchedule
 
+_COLUMN_MAX = 80  # a longer cell shifts only its own line
+
 
 @dataclass(frozen=True, slots=True)
 class Invocation:
@@ -152,7 +154,8 @@ def print_table(
     if not rows:
         click.echo(if_empty, err=True)
     cells = [["" if cell is None else one_line(str(cell)) for cell in row] for row in (heads, *rows)]
-    widths = [max(len(row[column]) for row in cells) for column in range(len(heads) - 1)]
+    lengths = [[len(row[column]) for row in cells] for column in range(len(heads) - 1)]
+    widths = [max(each for each in column if each <= _COLUMN_MAX) for column in lengths]
     for row in cells if rows else ():
         padded = [cell.ljust(width) for cell, width in zip(row[:-1], widths, strict=True)]
         click.echo("  ".join((*padded, row[-1])).rstrip())

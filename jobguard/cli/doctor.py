@@ -6,7 +6,7 @@ from threading import Timer
 
 import click
 
-from jobguard.cli.command import OUTPUT, print_json
+from jobguard.cli.command import OUTPUT, one_line, print_json
 from jobguard.cli.connection import connect, store_options
 from jobguard.client import Client
 from jobguard.doctor import NO_BEAT_NEEDED, Diagnosis, Finding, check_store, diagnosis, failed, warned
@@ -63,9 +63,9 @@ def _findings(given: Mapping[str, str | None], examine: Examine) -> Iterable[Fin
 def _print_findings(seen: Diagnosis) -> None:
     width = max(len(each.check) for each in seen.findings)
     for each in seen.findings:
-        click.echo(f"{each.status}  {each.check.ljust(width)}  {each.text}")
+        click.echo(f"{each.status}  {each.check.ljust(width)}  {one_line(each.text)}")
         if each.fix:
-            click.echo(f"{'':6}{'':{width}}  fix: {each.fix}")
+            click.echo(f"{'':6}{'':{width}}  fix: {one_line(each.fix)}")
     fails, warnings = (sum(each.status == status for each in seen.findings) for status in ("fail", "warn"))
     click.echo(f"{len(seen.findings)} findings: {fails} failed, {warnings} warned.", err=True)
 

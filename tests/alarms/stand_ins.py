@@ -38,6 +38,7 @@ class Incident:
     key: str
     said: Any  # the request that opened it
     state: str = "open"  # or acknowledged, or resolved
+    last_said: Any = None
 
 
 @dataclass
@@ -106,7 +107,7 @@ class StandIns:
         if state == "open" and not same:
             incidents.append(Incident(key or uuid4().hex, said))
         elif state != "open" and same:
-            same[0].state = state
+            same[0].state, same[0].last_said = state, said
 
     def _chat(self, service: str, text: str, most: int) -> None:
         _require(len(text) <= most)

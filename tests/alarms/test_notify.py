@@ -224,6 +224,20 @@ def test_a_rejected_address_costs_the_others_no_copy_and_no_recovery(
     assert sorted(each.error for each in found) == ["", "the mail server refused the address or the message"]
 
 
+def test_a_recovery_does_not_name_a_job_that_joined_later_and_still_fails(
+    desk: Desk, service: Receiver
+) -> None:
+    desk.add("digest", "report")
+    beat = desk.sender(notify=(chat_url(service),))
+    for job in ("digest", "report"):
+        desk.fail(job)
+        work(beat)
+    desk.succeed("digest")
+    work(beat)
+    assert titles(service) == ["digest failed", "Recovered: digest failed", "report failed"]
+    assert "report" not in chat_texts(service)[1]
+
+
 def test_the_rest_of_a_burst_is_one_message(
     desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:

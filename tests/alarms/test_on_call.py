@@ -116,17 +116,23 @@ def test_one_success_resolves_both_incidents_of_a_job_whose_error_changed(
     assert states(outside) == ["resolved", "resolved"]
 
 
-def test_an_alarm_that_replaces_another_keeps_its_incident(desk: Desk, outside: StandIns) -> None:
+def test_another_error_pages_again_only_if_more_jobs_have_it(
+    desk: Desk, outside: StandIns, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(causes, "AGAIN", timedelta())
     desk.add("digest", "report")
     beat = desk.sender(notify=ON_CALL)
-    desk.fail("digest")
-    work(beat)
+    for error in ("the database is down", "the disk is full"):
+        desk.fail("digest", error=error)
+        work(beat)
+    assert states(outside) == ["open"]
     desk.fail("digest", "report", error="no route to host")
     work(beat)
-    assert states(outside) == ["open"]
+    assert states(outside) == ["resolved", "open"]
+    assert "Succeeded" not in outside.incidents["splunk"][0].last_said["state_message"]
     desk.succeed("digest", "report")
     work(beat)
-    assert states(outside) == ["resolved"]
+    assert states(outside) == ["resolved", "resolved"]
 
 
 def test_the_rest_of_a_burst_shares_an_incident_until_all_of_it_has_recovered(

@@ -43,3 +43,12 @@ def test_only_our_own_log_records_are_escaped(client: Client, caplog: pytest.Log
     assert "\nERROR x" not in caplog.text
     logging.getLogger("jobguardian").error(WILD)
     assert caplog.messages[-1] == WILD
+
+
+def test_a_newline_forges_no_finding(client: Client, run: Run) -> None:
+    job = "digest\npass  jobs  all is well"
+    run("schedules", "add", job, "--task", "t", "--cron", "0 0 1 1 *")
+    ended(client, done(job, 5, Verdict.FAILED))
+    said = run("doctor").output + run("runs", "show", job).output
+    assert "digest pass" in said
+    assert "\npass  jobs  all is well" not in said

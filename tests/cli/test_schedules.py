@@ -571,3 +571,10 @@ def test_a_job_without_a_run_before_its_end_date_has_ended(run: Run) -> None:
     assert "sale has ended" in run("schedules", "change", "sale", "--until", "2h").stdout
     (row,) = (line for line in run("schedules", "list").stdout.splitlines() if line.startswith("sale"))
     assert row.split()[1:3] == ["new", "ended"]
+
+
+def test_one_long_value_widens_no_other_line_and_no_skipped_run(client: Client, run: Run) -> None:
+    run("schedules", "add", "long", "--task", "t" * 900, "--every", "1d")
+    run("pause", "long", "--reason", "because " * 40_000)
+    assert [len(line) > 250 for line in run("jobs").stdout.splitlines()] == [False, False, True, False]
+    assert len(control(client, "long").why) <= 1000

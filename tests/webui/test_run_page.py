@@ -10,11 +10,12 @@ from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
 from jobguard.host.stacks import Call
+from jobguard.observe.facts.runs import RunProgress
 from jobguard.operate import backfill, people
 from jobguard.operate.run_again import repeat_of
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Active, Attempt, Verdict
+from jobguard.runs.records.run import Active, Attempt, Checkpoint, Verdict
 from jobguard.stack_requests import StackRequests
 from jobguard_webui import people as directory
 from tests.harness.sample_records import done, ended, put, run_of, worker
@@ -133,3 +134,8 @@ def test_a_hanging_run_looks_so_and_its_stack_is_one_click_away(client: Client, 
         answers.stop()
     worker(client, "prefork", lease=lease)
     assert "has an older jobguard" in pages.get(f"{address}/stack").text
+
+
+def test_a_deeply_nested_checkpoint_does_not_break_its_run() -> None:
+    deep = Checkpoint(value="[" * 600 + "]" * 600, at=datetime.now(UTC))
+    assert RunProgress.of(deep).checkpoint == '"nested too deeply to show"'

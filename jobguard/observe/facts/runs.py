@@ -15,6 +15,7 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
+from jobguard.nested_json import TooDeep, read_json
 from jobguard.observe.consistent_reads import (
     BadCursor,
     NotFound,
@@ -82,7 +83,11 @@ class RunProgress(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, last: Checkpoint) -> "RunProgress":
-        value = json.dumps(masked(json.loads(last.value)), ensure_ascii=False, separators=(",", ":"))
+        try:
+            shown = masked(read_json(last.value))
+        except TooDeep:
+            shown = "nested too deeply to show"
+        value = json.dumps(shown, ensure_ascii=False, separators=(",", ":"))
         return cls(checkpoint=value, at=last.at, done=last.done, total=last.total, resumable=last.resumable)
 
     @property
