@@ -30,7 +30,8 @@ class _EscapingStream:
         self._stream = stream
 
     def write(self, text: str) -> int:
-        self._stream.write(escaped(text.encode(errors="backslashreplace").decode()))
+        encoding = self._stream.encoding or "utf-8"
+        self._stream.write(escaped(text.encode(encoding, "backslashreplace").decode(encoding)))
         return len(text)
 
     def __getattr__(self, name: str) -> Any:
