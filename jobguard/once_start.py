@@ -314,7 +314,7 @@ class Turn:
 
         The next `take` records that this host survived, so the run is not suspected of killing its hosts.
         """
-        self._start.survived = True
+        self._start.survived = self.progress.commits.is_closed = True
         self.session.close()
 
     def finish(self, *, error: str = "", output: str = "", stays: bool = False, final: bool = False) -> bool:
@@ -327,6 +327,7 @@ class Turn:
         """
         if self._me.holder.pid != os.getpid():
             return False
+        self.progress.commits.is_closed = True
         if error and not final and self.progress.is_interrupted:
             self.lose()  # probably `checkpoint` has raised LockLost, and the rest of the work is still to do
             return True

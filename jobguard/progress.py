@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from jobguard.commits import Commits
 from jobguard.errors import LockLost, OutcomeUnknown, Unavailable
 from jobguard.etcd.client import EtcdClient
 from jobguard.runs import checkpoints
@@ -45,6 +46,7 @@ class StoredProgress:
 
     def __post_init__(self) -> None:
         self._latest = self.found
+        self.commits = Commits(self._store_committed)
 
     @property
     def is_interrupted(self) -> bool:
@@ -59,13 +61,24 @@ class StoredProgress:
         self.was_read = self.may_resume
         return json.loads(self.found.value) if self.found and self.may_resume else None
 
-    def checkpoint(self, value: object, done: int | None, total: int | None) -> None:
-        position, now = Position.of(value, done, total), self.client.store_time()
+    def checkpoint(self, value: object, done: int | None, total: int | None, session: object = None) -> None:
+        position = Position.of(value, done, total)
+        if self.commits.hold_back(position, session):
+            self.check()  # while the transaction can still roll back
+        else:
+            self._advance(position, may_leave=True)
+
+    def _store_committed(self, positions: list[Position]) -> None:
+        # The first transaction may be around the whole body. Another attempt would then only repeat its end.
+        self._advance(positions[-1], may_leave=self._latest is not self.found)
+
+    def _advance(self, position: Position, *, may_leave: bool) -> None:
+        now = self.client.store_time()
         new = checkpoints.following(self._latest, position, resumable=self.was_read, lost=self.lost, now=now)
         new = msgspec.structs.replace(new, opened=int(self.opened))
         while not self._store(new):
             sleep(_PAUSE_S)
-        if new.resumable:
+        if new.resumable and may_leave:
             self.after_resumable()
 
     def _store(self, new: Checkpoint) -> bool:

@@ -36,6 +36,7 @@ import pytest
 from jobguard.celery import current
 from jobguard.celery.current import Run
 from jobguard.client import Client
+from jobguard.commits import Commits, commit_in_tests
 from jobguard.errors import ConfigurationError, JobguardError, LockLost
 from jobguard.runs.checkpoints import Position
 
@@ -96,17 +97,25 @@ def _wait_until_it_serves(url: str, process: "subprocess.Popen[bytes]", log: Pat
                 return
 
 
-@dataclass(slots=True)
+@dataclass
 class _FakeProgress:
     check: Callable[[], None] = lambda: None
     stored: list[Any] = field(default_factory=list)
     earlier: str = "null"  # JSON, so that the body gets a copy of its own
     succeeded: datetime | None = None
 
-    def checkpoint(self, value: object, done: int | None, total: int | None) -> None:
+    def __post_init__(self) -> None:
+        self._commits = Commits(self._store)
+
+    def checkpoint(self, value: object, done: int | None, total: int | None, session: object = None) -> None:
         position = Position.of(value, done, total)
         self.check()
-        self.stored.append(json.loads(position.value))
+        commit_in_tests()
+        if not self._commits.hold_back(position, session):
+            self._store([position])
+
+    def _store(self, positions: list[Position]) -> None:
+        self.stored += (json.loads(each.value) for each in positions)
 
     def last_checkpoint(self) -> Any:
         return json.loads(self.earlier)
@@ -124,7 +133,8 @@ class FakeRun(Run):
 
     @property
     def checkpoints(self) -> list[Any]:
-        """The values that bodies have passed to `checkpoint`, in order."""
+        """The values that bodies have passed to `checkpoint`, in order, once their transactions committed."""
+        commit_in_tests()
         return self.progress.stored
 
     def given(self, *, last_checkpoint: object = None, last_success: datetime | None = None) -> None:

@@ -48,6 +48,7 @@ jobguard.once_start
 jobguard.lock jobguard.history
 jobguard.lock_queue jobguard.blocks jobguard.stack_requests
 jobguard.watch jobguard.session jobguard.progress
+jobguard.commits
 jobguard.runs
 jobguard.jobs
 jobguard.fencing
@@ -86,7 +87,7 @@ jobguard_migrations
 CLOCKS_AND_IO = {"asyncio", "time", "random", "socket", "sqlite3", "sqlalchemy", "threading", "os", "logging"}
 FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard", OURS - {"jobguard"} | {"flask"}, set()),
-    ("jobguard", {"sqlalchemy"}, {"jobguard.fencing.sqlalchemy", "jobguard.demo"}),
+    ("jobguard", {"sqlalchemy"}, {"jobguard.fencing.sqlalchemy", "jobguard.commits", "jobguard.demo"}),
     (
         "jobguard",
         {"cryptography", "bcrypt"},

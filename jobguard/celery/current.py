@@ -25,7 +25,9 @@ class HandedOver(BaseException):
 class Progress(Protocol):
     """Where a run's checkpoints are kept. `Run` explains the methods."""
 
-    def checkpoint(self, value: object, done: int | None, total: int | None) -> None: ...
+    def checkpoint(
+        self, value: object, done: int | None, total: int | None, session: object = None
+    ) -> None: ...
     def last_checkpoint(self) -> Any: ...
     def last_success(self) -> datetime | None: ...
 
@@ -33,7 +35,9 @@ class Progress(Protocol):
 class _NoProgress:
     """The progress of a `Run` that a program has made itself. It keeps nothing."""
 
-    def checkpoint(self, value: object, done: int | None, total: int | None) -> None: ...
+    def checkpoint(
+        self, value: object, done: int | None, total: int | None, session: object = None
+    ) -> None: ...
     def last_checkpoint(self) -> None: ...
     def last_success(self) -> None: ...
 
@@ -50,16 +54,19 @@ class Run:
     check_held: Callable[[], None] = field(repr=False)
     progress: Progress = field(default_factory=_NoProgress, repr=False, compare=False)
 
-    def checkpoint(self, value: object, *, done: int | None = None, total: int | None = None) -> None:
+    def checkpoint(
+        self, value: object, *, done: int | None = None, total: int | None = None, session: object = None
+    ) -> None:
         """Save this run's progress: up to 4 KiB of JSON. `done` and `total` are shown to operators.
 
-        Call it after your own commit, because the next attempt repeats the work since then. It is one write
-        to the store. Raises LockLost if the claim is gone, and ConfigurationError for an invalid value.
+        The next attempt repeats the work since then. Inside Django's `transaction.atomic`, or a transaction
+        of the SQLAlchemy `session`, it is stored when that commits. Otherwise call it after your own commit.
+        Raises LockLost if the claim is gone, and ConfigurationError for an invalid value.
 
-        If the body has read `last_checkpoint` and its worker is shutting down, this raises a BaseException to
-        end the body, and another worker continues.
+        If the body has read `last_checkpoint` and its worker is shutting down, this call or that commit
+        raises a BaseException to end the body, and another worker continues.
         """
-        self.progress.checkpoint(value, done, total)
+        self.progress.checkpoint(value, done, total, session)
 
     @property
     def last_checkpoint(self) -> Any:

@@ -14,6 +14,7 @@ from datetime import datetime
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_absent, compare_created, compare_mod, delete_op, get_op, put_op
 from jobguard.etcd.wire import KeyValue, TxnResponse
+from jobguard.nested_json import TOO_DEEP, is_too_deep
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Checkpoint
@@ -36,10 +37,12 @@ class Position:
     @classmethod
     def of(cls, value: object, done: int | None, total: int | None) -> "Position":
         """Raises ConfigurationError if the next attempt would not get the same value back."""
+        if is_too_deep(value):
+            raise ConfigurationError(f"the checkpoint is {TOO_DEEP}")
         try:
             text = json.dumps(value, allow_nan=False, separators=(",", ":"), ensure_ascii=False)
             size, is_same = len(text.encode()), json.loads(text) == value
-        except (TypeError, ValueError, RecursionError) as error:
+        except (TypeError, ValueError) as error:
             raise ConfigurationError(
                 f"a checkpoint must be JSON, such as an id or a string: {error}"
             ) from None

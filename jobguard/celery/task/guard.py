@@ -230,6 +230,8 @@ class ClaimedRun:
     def record(self, end: BodyEnd) -> None:
         """Record how the body ended. Raises LockLost if its result must not count."""
         task, request, notes = self.delivery.task, self.delivery.request, notes_of(self.delivery.request)
+        if self.progress:
+            self.progress.commits.is_closed = True
         match end.how:
             case How.STOPPED:
                 raise self.abandon(str(end.value)) from None

@@ -37,7 +37,7 @@ class _UnstoredProgress:
     process: PoolProcess
     delivery: Delivery
 
-    def checkpoint(self, value: object, done: int | None, total: int | None) -> None:
+    def checkpoint(self, value: object, done: int | None, total: int | None, session: object = None) -> None:
         Position.of(value, done, total)
 
     def last_checkpoint(self) -> None:

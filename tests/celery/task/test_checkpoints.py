@@ -1,7 +1,7 @@
 """What a body's checkpoints do, in this process and without a worker."""
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from threading import current_thread
@@ -11,6 +11,8 @@ import pytest
 from celery import Celery
 from celery.exceptions import Ignore
 from celery.states import RETRY
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
 
 import jobguard
 from jobguard import observe
@@ -200,8 +202,8 @@ def test_an_unfit_value_is_refused_with_what_to_do(bench: Bench, worker: Worker)
 
     def body(run: jobguard.Run) -> str | None:
         run.checkpoint("fit")
-        for value, done, text in unfit:
-            with pytest.raises(ConfigurationError, match=text):
+        for value, done, why in unfit:
+            with pytest.raises(ConfigurationError, match=why):
                 run.checkpoint(value, done=done)
         return worker.value(occurrence)
 
@@ -248,6 +250,35 @@ def test_a_resumable_body_hands_over_at_each_checkpoint_of_a_worker_that_shuts_d
     assert (steps, done.verdict, done.n, done.lost) == ([1, 2, 3], Verdict.RAN, 4, 0)
     assert attempt.outcome == "handed over"
     assert worker.task.AsyncResult(attempt.task_id).state == "REVOKED"
+
+
+@pytest.mark.parametrize(("batches", "attempts"), [([[1], [2], [3]], 2), ([[1, 2, 3]], 1)])
+def test_a_hand_over_follows_a_commit_and_spares_a_body_that_is_one_transaction(
+    bench: Bench, worker: Worker, batches: list[list[int]], attempts: int
+) -> None:
+    occurrence, session = bench.plan("digest", "t"), Session(create_engine("sqlite://"))
+    with session.begin():
+        session.execute(text("create table paid (invoice)"))
+
+    def pay(run: jobguard.Run) -> None:
+        for batch in (each for each in batches if each[0] > (run.last_checkpoint or 0)):
+            with session.begin():
+                for invoice in batch:
+                    session.execute(text(f"insert into paid values ({invoice})"))
+                    run.checkpoint(invoice, session=session)
+
+    for n in range(1, attempts + 1):
+        with pytest.raises(Ignore) if n < attempts else nullcontext():
+            worker.deliver_and_shut_down(occurrence, pay, n)
+    assert list(session.scalars(text("select * from paid"))) == [1, 2, 3]
+    assert bench.verdict(occurrence).verdict is Verdict.RAN
+
+
+def test_a_commit_after_the_body_has_ended_stores_nothing(bench: Bench, worker: Worker) -> None:
+    occurrence = bench.plan("digest", "t")
+    with Session() as session, session.begin():
+        worker.deliver(occurrence, lambda run: run.checkpoint(1, session=session))
+    assert (bench.verdict(occurrence).verdict, worker.stored(occurrence)) == (Verdict.RAN, None)
 
 
 @pytest.mark.parametrize("expires", [False, True])
