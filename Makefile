@@ -9,6 +9,7 @@ READY  := $(VENV)/.ready
 BENCH  := $(VENV)/.bench
 NEWER  := $(VENV)/python3.14
 PYTEST := $(BIN)/python -m tests.harness.process_tree $(BIN)/python -m pytest
+SIDE_BY_SIDE := --numprocesses 8 --dist loadfile --no-loadscope-reorder
 ARGS   ?=
 SECONDS ?= 60
 TIMES  ?= 20
@@ -17,7 +18,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo quick test bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots up bench failover isolation scale viewers rows schedules clean help
+.PHONY: demo quick programs test test-long bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots up bench failover isolation scale viewers rows schedules clean help
 
 help:
 	@echo "Try it"
@@ -30,7 +31,8 @@ help:
 	@echo "  make docs          write docs/api.md from the docstrings, and build the manual as a site in build/site"
 	@echo "  make screenshots   take the pictures in docs/images from the demo"
 	@echo "  make quick         run the tests that need no Debian package and no broker, within a minute"
-	@echo "  make test          run the tests (ARGS=tests/raft for a part)"
+	@echo "  make test          test every feature on our own store (ARGS=tests/raft for a part)"
+	@echo "  make test-long     run the other tests: repetitions on real etcd, endurance tests, and upgrades from each release"
 	@echo "  make bounds        run the tests that depend on other packages, with the lowest and the newest allowed versions,"
 	@echo "                     and with each release of Celery between them"
 	@echo "                     (ARGS=\"--only lowest tests/cli\" for a part)"
@@ -38,7 +40,7 @@ help:
 	@echo "                     ARGS=--fleet beats, workers and their broker; ARGS=\"--histories N\" continues until N histories"
 	@echo "                     were long enough to count)"
 	@echo "  make fuzz          run the tests that draw their input with new seeds, such as garbage for every decoder (SEED=N repeats a round)"
-	@echo "  make parity        compare more random requests with a real etcd (TIMES=20 as many as in make test; SEED=N for others)"
+	@echo "  make parity        compare more random requests with a real etcd (TIMES=20 as many as in make test-long; SEED=N for others)"
 	@echo "  make chaos         kill, stop, cut off and replace nodes of the store under load, and check the answers that clients got"
 	@echo "                     (ARGS=--seed=N repeats the faults of a run)"
 	@echo "  make chaos-celery  the same with beats, workers and their broker, and check that each effect happened once"
@@ -81,17 +83,23 @@ demo: $(READY)
 	@$(BIN)/jobguard demo $(ARGS)
 
 # The order of a set must not decide a result. tests/harness/seeds.py seeds the rest.
-quick test bounds: export PYTHONHASHSEED = 0
+quick test test-long bounds: export PYTHONHASHSEED = 0
 
 quick: $(READY)
 	@$(PYTEST) -p tests.harness.quick --quiet --numprocesses 4 --dist loadfile $(ARGS)
 
 # The first time, one process compiles the tests while the packages arrive. Otherwise each of the eight does.
-test: $(READY)
+programs: $(READY)
 	@test -d tests/__pycache__ || $(BIN)/python -m pytest --collect-only >/dev/null & \
 		$(BIN)/python -m tests.harness.debian && $(BIN)/python -m tests.harness.releases && wait
-	@echo "Running the tests (about 20 minutes on two cores: real nodes, workers and brokers are started and killed)"
-	@$(PYTEST) --numprocesses 8 --dist loadfile --no-loadscope-reorder $(ARGS)
+
+test: programs
+	@echo "Running the tests (about ten minutes on two cores: real nodes, workers and brokers are started and killed)"
+	@$(PYTEST) -m "not long" $(SIDE_BY_SIDE) $(ARGS)
+
+test-long: programs
+	@echo "Running the long tests (about a quarter of an hour on two cores)"
+	@$(PYTEST) -m long $(SIDE_BY_SIDE) $(ARGS)
 
 bounds: $(READY)
 	@$(BIN)/python -m tests.harness.debian

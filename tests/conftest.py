@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cache, partialmethod
 from inspect import iscoroutinefunction, signature
 from pathlib import Path
+from typing import get_args
 
 import pytest
 from click.testing import CliRunner
@@ -38,6 +39,7 @@ if "mix_stderr" in signature(CliRunner).parameters:
 
 TESTS = Path(__file__).parent
 LOG_LINES = 30
+REAL_ETCD = {*get_args(Kind)} - {"jobguard"}
 MOSTLY_IDLE = ("--heartbeat-interval", "200")  # thirty shared stores wait, and each wakes at every heartbeat
 
 # The files that take longest. No worker of xdist shall begin one when the others are about to end.
@@ -95,6 +97,13 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(20_000)
         gc.enable()
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Mark as `long` each case that repeats a test on a real etcd."""
+    parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    if any(isinstance(each, str) and each in REAL_ETCD for each in parameters):
+        item.add_marker("long")
 
 
 @pytest.hookimpl(trylast=True)

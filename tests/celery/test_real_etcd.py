@@ -17,6 +17,8 @@ from tests.harness.ports import free_ports
 from tests.harness.stores import make, running
 from tests.harness.workers import Bench, until
 
+pytestmark = pytest.mark.long
+
 
 def found(client: Client) -> dict[str, Finding]:
     return {each.check: each for each in check_store(client)}

@@ -106,8 +106,9 @@ def ours(request: pytest.FixtureRequest) -> Iterator[list[Gateway]]:
         yield [stack.enter_context(next(around).gateway()) for _ in range(MEMBERS_MAX)]
 
 
+@pytest.mark.parametrize(("examples", "requests"), [(8, 50), pytest.param(60, 700, marks=pytest.mark.long)])
 def test_every_answer_is_explained_by_the_order_of_revisions(
-    ours: list[Gateway], oracles: list[Gateway]
+    ours: list[Gateway], oracles: list[Gateway], examples: int, requests: int
 ) -> None:
     def agree(clients: list[list[Call]]) -> int:
         with ThreadPoolExecutor(2) as both:
@@ -115,4 +116,4 @@ def test_every_answer_is_explained_by_the_order_of_revisions(
             list(both.map(explained, (own, theirs), (oracles[0], ours[0])))
         return sum(map(len, clients))
 
-    check(agree, crowd, examples=60, requests=700)
+    check(agree, crowd, examples=examples, requests=requests)

@@ -4,6 +4,7 @@ What may differ is listed at the head of requests.py.
 """
 
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
@@ -20,8 +21,11 @@ pytestmark = [
 ]
 
 
-def test_one_node_answers_as_etcd_does(oracle: Gateway, ours: Gateway) -> None:
-    check(lambda steps: replay_on_both(ours, oracle, steps), long_sequence, examples=460, requests=16_800)
+@pytest.mark.parametrize(
+    ("examples", "requests"), [(40, 1_000), pytest.param(460, 16_800, marks=pytest.mark.long)]
+)
+def test_one_node_answers_as_etcd_does(oracle: Gateway, ours: Gateway, examples: int, requests: int) -> None:
+    check(partial(replay_on_both, ours, oracle), long_sequence, examples=examples, requests=requests)
 
 
 @pytest.fixture(scope="module")
@@ -32,6 +36,7 @@ def follower() -> Iterator[Gateway]:
             yield gateway
 
 
+@pytest.mark.long
 def test_a_follower_of_three_answers_as_etcd_does(oracle: Gateway, follower: Gateway) -> None:
     sequences = long_sequence.map(without_members)
     check(lambda steps: replay_on_both(follower, oracle, steps), sequences, examples=45, requests=1_500)

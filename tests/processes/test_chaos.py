@@ -15,6 +15,7 @@ KEY = KEYS[0]
 @pytest.mark.covers("R25", "S1", "S11", "E4")
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("on_disk")
+@pytest.mark.long
 def test_what_clients_were_told_holds_through_a_minute_of_faults() -> None:
     report = run(seconds=60, seed=1, faults_min=8, answers_min=1001)
     print(report)

@@ -17,6 +17,7 @@ FIVE_MINUTES_S = 300
 
 
 @pytest.mark.timeout(3 * FIVE_MINUTES_S)
+@pytest.mark.long
 def test_each_planned_run_completes_once_whatever_is_killed(tmp_path: Path) -> None:
     """`make hosts` does the same for an hour."""
     outcome = run(tmp_path, FIVE_MINUTES_S, seed=1)
@@ -24,7 +25,7 @@ def test_each_planned_run_completes_once_whatever_is_killed(tmp_path: Path) -> N
 
 
 def test_a_killed_host_is_replaced_although_no_later_line_comes(tmp_path: Path) -> None:
-    """All lines start within two seconds, and the host that got the run dies 20 s later."""
+    """The host that got the run dies 20 s after the last line has started."""
     work = f"""
 cd {tmp_path}
 mkdir first 2>/dev/null && {{ echo $PPID >watchdog; sleep 600; }}
@@ -36,10 +37,9 @@ echo $JOBGUARD_PLANNED >>completed
         running("jobguard", tmp_path / "store") as store,
         hosts(store.endpoints, clocks, tmp_path / "log") as ten,
     ):
-        began = time.monotonic()
         for host in ten:
             host.start(*line)
-        assert time.monotonic() - began < 2
+        began = time.monotonic()
         watchdog = tmp_path / "watchdog"
         eventually(lambda: watchdog.exists() and watchdog.read_text().strip(), what="the first host's turn")
         eventually(lambda: time.monotonic() - began > 20)

@@ -21,6 +21,8 @@ from tests.harness import releases
 from tests.harness.beats import beats
 from tests.harness.workers import PATIENCE_S, Bench, CeleryProcess, until
 
+pytestmark = pytest.mark.long
+
 __all__ = ["bench", "broker_url", "redis_url", "store"]
 
 POLICY = '{"on_lost": "rerun"}'  # an older beat does not know that the run is resumable

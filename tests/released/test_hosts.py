@@ -19,6 +19,8 @@ from tests.harness import releases
 from tests.harness.seeds import SEED
 from tests.harness.stores import Cluster, Kind
 
+pytestmark = pytest.mark.long
+
 HOST = """
 import datetime, json, sys
 import jobguard.once

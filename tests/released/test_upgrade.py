@@ -25,6 +25,8 @@ from tests.harness.commands import JOBGUARD
 from tests.harness.stores import Node, eventually, make
 from tests.harness.workers import WorkerProcess
 
+pytestmark = pytest.mark.long
+
 HERE = Path(__file__).parent
 TODAY = Path(__file__).parents[2]
 PERIODS = {"work": 1, "fail": 2, "again": 2}

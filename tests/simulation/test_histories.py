@@ -68,6 +68,7 @@ def test_the_promises_hold(fixed_seeds: list[int]) -> None:
 
 
 @pytest.mark.seeded
+@pytest.mark.long
 def test_the_promises_hold_in_drawn_histories(drawn_seeds: list[int]) -> None:
     run(drawn_seeds)
 

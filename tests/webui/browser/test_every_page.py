@@ -14,8 +14,8 @@ from tests.webui.browser.conftest import signed_in
 ANN = Actor(by="ann", via="test", reason="asked_for_by_all_customers" * 15)
 
 
-@pytest.mark.parametrize("width", [390, 1440])
-@pytest.mark.parametrize("theme", ["light", "dark"])
+@pytest.mark.parametrize("width", [390, pytest.param(1440, marks=pytest.mark.long)])
+@pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.long)])
 def test_every_page_fits_and_is_accessible(
     client: Client, app: Flask, browser: Browser, theme: str, width: int
 ) -> None:
