@@ -92,9 +92,10 @@ def replay(seed: int) -> Lived:
 
 
 def main() -> None:
-    if "--fleet" in sys.argv:  # in a process of its own, which replaces the standard library
-        given = [each for each in sys.argv[1:] if each != "--fleet"]
-        os.execv(sys.executable, [sys.executable, "-m", "tests.simulation.fleet", *given])
+    for name in ("fleet", "days"):  # each in a process of its own, which replaces the standard library
+        if f"--{name}" in sys.argv:
+            given = [each for each in sys.argv[1:] if each != f"--{name}"]
+            os.execv(sys.executable, [sys.executable, "-m", f"tests.simulation.{name}", *given])
     parser = argparse.ArgumentParser(prog="make sim", description=__doc__, allow_abbrev=False)
     parser.add_argument("--seconds", type=float, default=60.0, help="how long")
     parser.add_argument(
@@ -103,6 +104,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, help="replay this history, and show all of it")
     parser.add_argument("--whole", action="store_true", help="whole members, not their cores alone")
     parser.add_argument("--fleet", action="store_true", help="beats, workers and their broker, not the store")
+    parser.add_argument("--days", action="store_true", help="ordinary days, compared with plain Celery")
     asked = parser.parse_args()
     if asked.whole:
         logging.disable()  # members log every trouble

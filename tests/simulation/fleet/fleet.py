@@ -46,6 +46,7 @@ for _name in (
     "celery.loaders.app",
     "celery.worker.autoscale",
     "celery.worker.consumer",
+    "celery.worker.consumer.delayed_delivery",
     "celery.worker.heartbeat",
     "celery.worker.pidbox",
     "celery.worker.strategy",

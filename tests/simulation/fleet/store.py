@@ -67,7 +67,7 @@ class Store:
 
     def handle(self, path: str, body: bytes) -> tuple[int, bytes]:
         """Answer a request at this moment. Returns the HTTP status and the body."""
-        if path == "/version":
+        if path in ("/version", "/livez"):  # the body of the second is not read
             return 200, _result(health.version(self, b""))[2]  # type: ignore[arg-type]
         if path == "/metrics":  # this store has no quota
             return 200, b"etcd_server_quota_backend_bytes 0\njobguard_quota_used_bytes 0\n"

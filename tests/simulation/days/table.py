@@ -1,0 +1,167 @@
+"""The exceptions to the law that nothing is worse with jobguard: one for each row of the README's table.
+
+An exception decides by what really happened, and only then asks whether the verdict agrees. It covers the
+least that its row can mean. It does not hold on a day that has the policy with which its row can be avoided.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from tests.simulation.days.day import DAILY, Kind
+from tests.simulation.days.differences import PROMPT_S, Difference, Worse, differences, is_stranded
+from tests.simulation.days.seen import ORDINARY, How, Run, Seen
+
+_RECOVERS_S = 15.0  # after the store is back, until a beat leads and the workers have their leases
+_GIVES_UP_S = 20.0  # until a beat and then a worker have stopped waiting for the store
+_BEAT_WITHOUT_STORE = (
+    "jobguard.beat: jobguard: nothing is planned while the store does not answer",
+    "jobguard.beat: jobguard: this beat cannot stand for election",
+)
+
+
+@dataclass(frozen=True)
+class Row:
+    name: str
+    begins: str  # in the README
+    avoided_by: Mapping[str, Any]
+    covers: Callable[[Seen, Difference], bool]
+    covers_anyway: Callable[[Seen, Difference], bool] = lambda *_: False  # also with that policy
+
+    def names(self, seen: Seen, difference: Difference) -> bool:
+        avoided = bool(self.avoided_by) and self.avoided_by.items() <= seen.day.project.policy.items()
+        return self.covers_anyway(seen, difference) or (not avoided and self.covers(seen, difference))
+
+
+def judge(plain: Seen, guarded: Seen) -> tuple[list[tuple[Row, Difference]], list[Difference]]:
+    """Return the differences that a row names, and those that break the law."""
+    found = [(_row_for(guarded, each), each) for each in differences(plain, guarded)]
+    return [(row, each) for row, each in found if row], [each for row, each in found if not row]
+
+
+def _row_for(seen: Seen, difference: Difference) -> Row | None:
+    if difference.run is not None and difference.run.job == ORDINARY:
+        return None
+    return next((row for row in TABLE if row.names(seen, difference)), None)
+
+
+def _in_progress(seen: Seen, run: Run) -> Iterator[tuple[float, float]]:
+    """Yield the times in which a run is running, or waits for a retry or rerun that is on its way."""
+    for body, following in zip(run.bodies, [*run.bodies[1:], None], strict=False):
+        end = body.ended
+        if body.how == How.KILLED:  # which shows only when its worker's lease expires
+            end += seen.day.project.session_ttl + 1
+        if following or body.how == How.RETRIED:
+            again = following.began if following else run.expires + PROMPT_S
+            end = end if is_stranded(seen, run, body.ended, again) else max(again, end)
+        yield body.began, end
+
+
+def _overlap(seen: Seen, difference: Difference) -> bool:
+    run = difference.run
+    if run is None:
+        return False
+    others = [span for each in seen.of_job(run.job) if each is not run for span in _in_progress(seen, each)]
+    if difference.worse is Worse.NOT_DONE and run.verdict == "skipped" and not run.bodies:
+        last_seen = max([run.due, *(each.at for each in run.notes if each.at < seen.day.end)])
+        return any(began <= last_seen + 1 and run.due <= ended + 1 for began, ended in others)
+    if (seen.day.job(run.job).expires or 0) <= max(run.every_s, 60):
+        return False
+    if difference.worse is not Worse.LATER and (difference.worse is not Worse.NOT_DONE or run.verdict):
+        return False
+    # It queues up: its turn comes when the earlier runs have ended, and these have not waited needlessly.
+    earlier = [each for each in seen.of_job(run.job) if each.period < run.period]
+    if not earlier or any(
+        not each.bodies and seen.idle_s(each, each.sent, math.inf) > 50 for each in earlier
+    ):
+        return False
+    turn = max(max((end for _, end in _in_progress(seen, each)), default=math.inf) for each in earlier)
+    return seen.idle_s(run, turn, run.began) <= PROMPT_S
+
+
+def _late(seen: Seen, difference: Difference) -> bool:
+    run = difference.run
+    if difference.worse is not Worse.NOT_DONE or run is None or run.verdict != "late" or run.bodies:
+        return False
+    deadline = max(run.sent + max(run.every_s, 60), run.expires if run.expires < math.inf else 0)
+    return deadline < seen.day.end and seen.idle_s(run, run.sent, deadline) <= _RECOVERS_S
+
+
+def _aborted(seen: Seen, difference: Difference) -> bool:
+    day, run = seen.day, difference.run
+    if day.event.kind is not Kind.STORE or day.project.pool != "prefork" or run is None:
+        return False
+    earliest, latest = day.event.at + day.project.session_ttl / 3, day.event.at + day.project.session_ttl
+    if not day.job(run.job).acks_late or not any(
+        earliest < each.ended < latest for each in run.ended(How.STOPPED)
+    ):
+        return False
+    return difference.worse in (Worse.STOPPED, Worse.RESULT) and len(run.bodies) > 1
+
+
+def _store_down(seen: Seen, difference: Difference) -> bool:
+    event, run = seen.day.event, difference.run
+    if run is None or not _is_in_outage(seen, difference):
+        return False
+    back = event.at + event.lasts_s + _RECOVERS_S
+    if difference.worse is Worse.LATER:
+        return seen.idle_s(run, back, run.began) <= PROMPT_S
+    if difference.worse is Worse.NOT_DONE and not run.bodies:
+        return any(run.due < each.due <= back for each in seen.of_job(run.job))  # which is the latest
+    return False
+
+
+def _store_down_anyway(seen: Seen, difference: Difference) -> bool:
+    if not _is_in_outage(seen, difference):
+        return False
+    if (line := difference.note) is not None:
+        return difference.worse is Worse.ERROR and line.text.startswith(_BEAT_WITHOUT_STORE)
+    assert difference.run is not None
+    assert difference.plain is not None
+    waited_s = seen.idle_s(difference.run, difference.plain.began, difference.run.began)
+    return difference.worse is Worse.LATER and waited_s <= _GIVES_UP_S
+
+
+def _is_in_outage(seen: Seen, difference: Difference) -> bool:
+    """Whether a line was logged, or plain Celery started a run, while jobguard had no store."""
+    event = seen.day.event
+    moment = difference.plain.began if difference.plain else difference.note.at if difference.note else 0.0
+    return event.kind is Kind.STORE and -1 <= moment - event.at <= event.lasts_s + _RECOVERS_S
+
+
+def _expires(seen: Seen, difference: Difference) -> bool:
+    run = difference.run
+    if difference.worse is not Worse.EXPIRES_SOONER or run is None:
+        return False
+    return abs(run.expires - run.due - (seen.day.job(run.job).expires or 0)) < 1
+
+
+def _intervals(seen: Seen, difference: Difference) -> bool:
+    """Cover the first and the last period of an interval that an edit has added or changed."""
+    event, run = seen.day.event, difference.run
+    if run is None or difference.worse not in (Worse.NOT_DONE, Worse.EXTRA) or run.every_s == DAILY:
+        return False
+    edited = {job.name for job in {*event.jobs} - {*seen.day.project.jobs} if not job.crontab}
+    if run.job not in edited:
+        return False
+    if difference.worse is Worse.NOT_DONE:
+        return not run.notes and run.period < event.at + PROMPT_S  # it is due on the next multiple instead
+    # Celery's beat sends that run up to an interval later.
+    return run.period < event.at + run.every_s + PROMPT_S or run.period + run.every_s > seen.day.end
+
+
+TABLE = (
+    Row("overlap", "A run is skipped while the previous one", {"overlap": "allow"}, _overlap),
+    Row("late", "A run is dropped as *late*", {"start_deadline": 604800}, _late),
+    Row("aborted", "A `prefork` worker aborts", {"on_suspect": "continue"}, _aborted),
+    Row(
+        "store down",
+        "While a majority of the store's nodes",
+        {"no_quorum": "run-unguarded"},
+        _store_down,
+        _store_down_anyway,
+    ),
+    Row("expires", "`expires` [usually counts]", {}, _expires),
+    Row("intervals", "Intervals in `beat_schedule`", {}, _intervals),
+)

@@ -1,0 +1,50 @@
+"""Nothing is worse with jobguard than with plain Celery, except what the README's table names.
+
+`make sim ARGS=--days` plays more days, and tests/celery/test_days.py some with real processes.
+"""
+
+import json
+import re
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+from tests.harness.forked import ROOT
+from tests.simulation.days.bugs import BUGS
+from tests.simulation.days.scenes import SCENES
+from tests.simulation.days.table import TABLE
+
+COMMAND = [sys.executable, "-m", "tests.simulation.days", "--cores=1"]
+
+
+@pytest.fixture(scope="module")
+def played() -> dict[str, Any]:
+    out = subprocess.run([*COMMAND, "--scene=all"], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
+    return {told["scene"]: told for told in map(json.loads, out.splitlines())}
+
+
+def test_nothing_is_worse_on_the_days_that_are_written_by_hand(played: dict[str, Any]) -> None:
+    """`make sim ARGS="--days --scene NAME"` shows all that was seen."""
+    assert {name: told["failure"] for name, told in played.items()} == dict.fromkeys(SCENES, "")
+
+
+def test_the_exceptions_are_the_rows_of_the_readme_with_their_policies() -> None:
+    section = (ROOT / "README.md").read_text().partition("## What changes for your existing jobs")[2]
+    rows = re.findall(r"^\| (.+) \| (.+) \|$", section.partition("\n## ")[0], re.MULTILINE)[1:]
+    assert len(rows) == len(TABLE)
+    for (change, remedy), row in zip(rows, TABLE, strict=True):
+        assert change.startswith(row.begins)
+        assert remedy.startswith("not possible") == (not row.avoided_by)
+        for name, value in row.avoided_by.items():
+            assert json.dumps(name) in remedy
+            assert json.dumps(value) in remedy
+
+
+def test_planted_bugs_are_found() -> None:
+    """If a bug no longer fits, a change has moved the lines that it changes: move them in `bugs.py`, too."""
+    out = subprocess.run(
+        [*COMMAND, "--bug=all"], cwd=ROOT, stdout=subprocess.PIPE, check=True, text=True
+    ).stdout
+    assert out.count("replay: ") == len(BUGS)
