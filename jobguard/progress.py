@@ -40,6 +40,10 @@ class StoredProgress:
     found: Checkpoint | None = None  # what earlier attempts have stored
     revision: int = 0  # of the checkpoint's key; 0 if there is none
     after_resumable: Callable[[], None] = lambda: None  # called whenever another attempt could continue
+    on_read: Callable[[], None] = lambda: None  # called when the body turns out to be resumable
+    is_optional: Callable[[], bool] = lambda: (
+        False
+    )  # whether the body continues if a checkpoint is not stored
     may_resume: bool = True
     was_read: bool = False
     was_refused: bool = False  # because the claim is gone
@@ -51,14 +55,17 @@ class StoredProgress:
     @property
     def is_interrupted(self) -> bool:
         """Whether a resumable body has lost its claim, so that an error is no reason to end its run."""
+        if not self.was_read or self._latest is None:
+            return False
         try:
             self.check()
         except LockLost:
-            self.was_refused = True
-        return self.was_refused and self.was_read and self._latest is not None
+            return True
+        return self.was_refused
 
     def last_checkpoint(self) -> Any:
         self.was_read = self.may_resume
+        self.on_read()
         return json.loads(self.found.value) if self.found and self.may_resume else None
 
     def checkpoint(self, value: object, done: int | None, total: int | None, session: object = None) -> None:
@@ -76,7 +83,7 @@ class StoredProgress:
         now = self.client.store_time()
         new = checkpoints.following(self._latest, position, resumable=self.was_read, lost=self.lost, now=now)
         new = msgspec.structs.replace(new, opened=int(self.opened))
-        while not self._store(new):
+        while not self._store(new) and not self.is_optional():
             sleep(_PAUSE_S)
         if new.resumable and may_leave:
             self.after_resumable()
@@ -94,7 +101,7 @@ class StoredProgress:
         if not isinstance(answer, Refused):
             self._latest, self.revision = new, answer.mod_revision
             return True
-        if not answer.holds:
+        if not answer.holds and not self.is_optional():
             self.was_refused = True
             raise LockLost(f"{self.run.job} {self.run.stamp}: its claim is gone, so no checkpoint was stored")
         self.revision = answer.there.mod_revision if answer.there else 0

@@ -121,7 +121,10 @@ class Policy:
     """How many seconds after it was due a run may still start; later it is *late*. None: one period."""
 
     on_suspect: str = _policy("stop", _one_of("stop", "continue"))
-    """Whether a body is stopped before its lease expires, if its worker cannot reach the store."""
+    """Whether a body is stopped before its lease expires, if its worker cannot reach the store.
+
+    By default it is stopped only to make room for another start. If "stop" `is_set`, it always is.
+    """
 
     no_quorum: str = _policy("skip", _one_of("skip", "run-unguarded"))
     """What happens while no quorum of the store answers: start nothing, or run unguarded, perhaps twice."""
@@ -175,6 +178,11 @@ def policy_of(jobs: Mapping[str, Mapping[str, Any]], name: str) -> Policy:
     """Return one job's policy. Workers use this, because they do not have the list of beat entries."""
     common = Policy() if name == DEFAULTS else policy_of(jobs, DEFAULTS)
     return chosen(jobs.get(name, {}), common, f"jobguard_jobs[{name!r}]")
+
+
+def is_set(jobs: Mapping[str, Mapping[str, Any]], name: str, policy: str) -> bool:
+    """Return whether the user has set a policy for this job or for all, be it to its default."""
+    return policy in jobs.get(name, ()) or policy in jobs.get(DEFAULTS, ())
 
 
 def chosen(said: Mapping[str, Any], common: Policy, where: str) -> Policy:

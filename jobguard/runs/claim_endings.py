@@ -15,7 +15,6 @@ from datetime import datetime
 import msgspec
 
 from jobguard.etcd.txn import (
-    compare_absent,
     compare_created,
     compare_mod,
     compare_value,
@@ -23,7 +22,7 @@ from jobguard.etcd.txn import (
     get_op,
     put_op,
 )
-from jobguard.etcd.wire import RequestOp, TxnResponse
+from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
@@ -64,23 +63,27 @@ def finish(
     traceback: str = "",
     has_checkpoint: bool = False,
     with_output: Attempt | None = None,
+    spared: bool = False,
 ) -> Transaction[Written | Gone]:
     """Write the verdict of a run whose task has ended, if its worker still has the claim with this `token`.
 
     If the claim is gone, the result is Gone, and `done` is not written. The run might then start again,
     although its task has finished. To prevent that, pass `attempt`, the record that the claim wrote. The run
-    then ends as *unrecorded*, or as `done` says if no body ran, unless the attempt was already recorded as
-    lost or released. The attempt's record also keeps the `traceback` of the task's error.
-    `with_output` is that record with the body's result or log lines, and replaces it.
+    then ends as *unrecorded*, unless the attempt was already recorded as lost or released. It ends as `done`
+    says if no body ran, or if the body was `spared`, and so has noticed nothing.
+
+    The attempt's record also keeps the `traceback` of the task's error. `with_output` is that record with the
+    body's result or log lines, and replaces it.
     """
-    late = _without_claim(done)
+    late = done if spared else _without_claim(done)
     kept = with_output
     if attempt and traceback:
         kept = msgspec.structs.replace(kept or attempt, traceback=traceback)
     active, ended = keys.active(occurrence), put_verdict(keys, occurrence, done)
     if has_checkpoint and done.verdict is Verdict.RAN:
         ended += (delete_op(keys.checkpoint(occurrence)),)
-    ended_late = put_verdict(keys, occurrence, late)
+    ended += put_attempt(keys, occurrence, kept)
+    ended_late = ended if spared else put_verdict(keys, occurrence, late)
     without_lease = (_without_lease(keys, occurrence, attempt, ended_late),) if attempt else ()
 
     def read(answer: TxnResponse) -> Written | Gone:
@@ -96,7 +99,7 @@ def finish(
 
     return Transaction(
         compare=(compare_created(active, token),),
-        success=(delete_op(active), *ended, *put_attempt(keys, occurrence, kept)),
+        success=(delete_op(active), *ended),
         failure=(get_op(keys.done(occurrence)), get_op(active), *without_lease),
         read=read,
     )
@@ -111,9 +114,28 @@ def _without_claim(done: Done) -> Done:
 
 def _without_lease(keys: Keys, occurrence: Occurrence, attempt: Attempt, writes: Ops) -> RequestOp:
     """Do `writes` if the claim's lease has expired, but the attempt is not recorded as lost or released."""
+    # If the run has a claim now, `regain` has written it for this very attempt.
+    return nested(_undecided(keys, occurrence, attempt), (delete_op(keys.active(occurrence)), *writes))
+
+
+def _undecided(keys: Keys, occurrence: Occurrence, attempt: Attempt) -> tuple[Compare, ...]:
     untouched = compare_value(keys.attempt(occurrence, attempt.n, attempt.r), encode(attempt))
-    still_open = open_at(keys, occurrence, attempt.n, attempt.r)
-    return nested((compare_absent(keys.active(occurrence)), untouched, *still_open), writes)
+    return untouched, *open_at(keys, occurrence, attempt.n, attempt.r)
+
+
+def regain(
+    keys: Keys, occurrence: Occurrence, claim: Active, lease: int, *also: Compare
+) -> Transaction[bool]:
+    """Put the claim of a body that has outlived its lease on another `lease`, if `also` holds.
+
+    Returns False if the attempt has ended, or was recorded as lost or released. The body keeps its fencing
+    token, because no other attempt of the run has begun.
+    """
+    writes = (
+        put_op(keys.active(occurrence), encode(claim), lease),
+        put_op(keys.running(occurrence), encode(claim)),
+    )
+    return only_if((*_undecided(keys, occurrence, claim.as_attempt()), *also), *writes)
 
 
 def retry(
@@ -179,11 +201,17 @@ def abandon(keys: Keys, occurrence: Occurrence, *, token: int, attempt: Attempt)
 
     The leading beat then decides whether to start the run again. Without this step, the claim would last for
     as long as the worker renews its lease. `attempt` is the attempt's record, with the reason why it did not
-    finish. Returns False if the claim was gone already.
+    finish. That reason is also recorded if the lease has expired, and no beat has noticed yet. Returns False
+    if the claim was gone already.
     """
     active = keys.active(occurrence)
     lost = put_attempt(keys, occurrence, attempt)
-    return only_if((compare_created(active, token),), delete_op(active), *lost)
+    return Transaction(
+        compare=(compare_created(active, token),),
+        success=(delete_op(active), *lost),
+        failure=(_without_lease(keys, occurrence, attempt.as_active().as_attempt(), lost),),
+        read=lambda answer: answer.succeeded,
+    )
 
 
 def give_back(
@@ -238,6 +266,8 @@ def release(
     active, entry = keys.active(occurrence), keys.audit(audit.at, nonce)
     again = next_attempt(seen.record, lost=seen.record.lost, not_before=audit.at)
     outcome = put_verdict(keys, occurrence, done) if done else (put_op(keys.open(occurrence), encode(again)),)
+    # A spared body outlives its lease. If its worker is cut off from the store, the leading beat tells it.
+    stop = (put_op(keys.stop(attempt.nonce), encode(attempt)),) if attempt and attempt.spared_s else ()
 
     return Transaction(
         compare=(
@@ -247,6 +277,7 @@ def release(
         success=(
             delete_op(active),
             *outcome,
+            *stop,
             *put_attempt(keys, occurrence, attempt),
             *tell_callers(keys, seen.record, f"released by {audit.by}: {audit.reason}", audit.at),
             put_op(entry, encode(audit)),

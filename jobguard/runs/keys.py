@@ -136,6 +136,10 @@ class Keys:
     def unanswered(self, task_id: str) -> bytes:
         return self.key("unanswered", task_id)
 
+    def stop(self, nonce: str) -> bytes:
+        """Return the key of a released attempt whose worker may be unable to see that in the store."""
+        return self.key("stops", nonce)
+
     def attempts(self, occurrence: Occurrence) -> bytes:
         return self.prefix("attempts", occurrence.job, occurrence.stamp)
 

@@ -33,7 +33,7 @@ from jobguard.runs.state import Phase, RunState
 
 RETRY_GRACE = timedelta(seconds=30)  # how late the message of a retry may come
 DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last moment
-LEASE_EXPIRED = "its lease expired, so its worker died or was cut off"
+LEASE_EXPIRED = "its lease expired, so its worker died or was cut off, in which case jobguard stops the task"
 NO_WORKER = "no worker started it before its start_deadline"
 NOT_PUBLISHED = "it could not be published"
 SEND_FAILED = "; sending failed with "
@@ -172,6 +172,11 @@ def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: da
         again = f" after {record.lost} rerun{'s' * (record.lost > 1)}" if record.lost else ""
         return End(Verdict.LOST, f"{lost}{again}: {why}")
     return Rerun(now + _pause(_RERUN_S, in_vain), f"{lost}: {why}")
+
+
+def is_last(record: Open, checkpoint: Checkpoint | None) -> bool:
+    """Whether no rerun would follow if the open attempt were lost now, whatever policy the beat has."""
+    return record.lost >= record.reruns and not (checkpoint and checkpoint.resumable)
 
 
 def _late(record: Open, workers: Workers) -> Step:

@@ -20,6 +20,7 @@ from jobguard.alarms.sender import BEAT, senders
 from jobguard.celery.beat import answer_callers, heartbeat, overdue_log, unsent_entries
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.beat.check_namespace import NamespaceOwner
+from jobguard.celery.beat.cut_off_workers import CutOffWorkers
 from jobguard.celery.beat.install_definitions import Definitions
 from jobguard.celery.beat.job_source import JobSource
 from jobguard.celery.beat.leader import Leader
@@ -69,7 +70,7 @@ class Loop:
     def __init__(self, app: Celery, settings: Settings, source: JobSource, publisher: Publisher) -> None:
         self.source, self.publisher = source, publisher
         self.term: Term | None = None
-        self._settings, self._keys = settings, Keys(settings.namespace)
+        self._app, self._settings, self._keys = app, settings, Keys(settings.namespace)
         self._client = Client.from_settings(settings)
         self._owner = NamespaceOwner(app, settings, source.jobs)
         kept = "" if source.name == CODE else source.name
@@ -259,7 +260,8 @@ class Loop:
         leader = Leader(definitions, publish, clock, self._sent_offline, publisher.queues, publisher.errors)
         self._fleet.begin_term(fence)
         trimmer = HistoryTrimmer(leader, HistoryLimits.of(settings))
-        term = Term(leader, Upkeep(leader, self._fleet, self.pace), trimmer)
+        cut_off = CutOffWorkers(self._app, leader.client, leader.keys, fence)
+        term = Term(leader, Upkeep(leader, self._fleet, self.pace, cut_off), trimmer)
         unsent = unsent_entries.UnsentReport(leader, source, publisher.allowed, self._leftovers)
         term.duties["the report of entries that are not sent"] = unsent.round
         source.begin_term(term)

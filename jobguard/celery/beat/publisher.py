@@ -172,6 +172,7 @@ class Publisher:
             record.n,
             record.overlap,
             identity=self.identity,
+            asks=True,
             published=record.published,
             without_store=self.without_store,
         )

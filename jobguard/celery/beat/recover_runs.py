@@ -18,6 +18,7 @@ from functools import cached_property
 import msgspec
 from celery.utils.log import get_logger
 
+from jobguard.celery.beat.cut_off_workers import CutOffWorkers
 from jobguard.celery.beat.entries import Job, occurrence_text
 from jobguard.celery.beat.leader import Leader
 from jobguard.celery.beat.leader_transactions import AFTER_FAILURE, isolated
@@ -41,6 +42,7 @@ from jobguard.runs.recovery import (
     Workers,
     attempt_text,
     decide,
+    is_last,
 )
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.state import RunState, states_of
@@ -58,6 +60,7 @@ class OpenRuns:
     """The open runs and their claims, as read from the store at one revision."""
 
     states: dict[Occurrence, RunState]
+    stops: Collection[KeyValue] = ()  # of attempts that operators have released
 
     @cached_property
     def opened(self) -> dict[Occurrence, Seen[Open]]:
@@ -70,6 +73,14 @@ class OpenRuns:
     @cached_property
     def _running_count(self) -> Counter[str]:
         return Counter(each.job for each, state in self.states.items() if state.begun)
+
+    @cached_property
+    def _lapsed(self) -> set[str]:
+        return {each.job for each, state in self.states.items() if state.was_claimed and not state.active}
+
+    def is_behind_lapsed(self, record: Open) -> bool:
+        """Return whether the run would be skipped for another one that may be dead."""
+        return record.overlap == "skip" and record.job in self._lapsed and not record.claimed
 
     def must_wait(self, occurrence: Occurrence) -> bool:
         """Return whether another run of the same job is running, or an earlier one has yet to start."""
@@ -88,6 +99,7 @@ class Upkeep:
     leader: Leader
     fleet: Fleet
     pace: Pace = PACE
+    cut_off: CutOffWorkers | None = None
     open_runs: Collection[Occurrence] = ()  # in the last round
     _resume_from: Occurrence | None = None
     _warned: set[str] = field(default_factory=set)
@@ -105,13 +117,15 @@ class Upkeep:
         """
         self._reran, self._store_was_away, self._unclear = False, store_was_away, []
         until = time.monotonic() + _ROUND_S
-        self._advance_all(until)
+        self._advance_all(runs := self._read(), until)
         if self._reran:  # publish the reruns that need not wait
-            self._advance_all(until)
+            self._advance_all(self._read(), until)
         self.fleet.ask_about(self.leader.jobs, self._unclear)
+        if self.cut_off:
+            self.cut_off.ask(runs.stops)
 
-    def _advance_all(self, until: float) -> None:
-        runs, now = self._read(), self.leader.clock()
+    def _advance_all(self, runs: OpenRuns, until: float) -> None:
+        now = self.leader.clock()
         self.open_runs = runs.opened.keys()
         self.leader.forget_closed(runs.opened.values())
         self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
@@ -140,8 +154,13 @@ class Upkeep:
             state = state.with_attempt(first(answer, 0))
             checkpoint = checkpoints.of_run(first(answer, 1), opened.create_revision)
         attempt = state.attempt.record if state.attempt else None
-        if attempt is not None and not attempt.outcome and self._store_was_away:
-            return
+        if attempt is not None and not attempt.outcome:
+            may_be_spared = attempt.spared_s and is_last(opened.record, checkpoint)
+            is_asked = (
+                may_be_spared and self.cut_off and self.cut_off.may_still_run(occurrence, attempt.as_active())
+            )
+            if is_asked or self._store_was_away:
+                return
         workers = self.fleet.state_for(opened.record, job)
         if workers is Workers.RECEIVED:
             self._received_at[occurrence] = self.leader.clock()
@@ -157,6 +176,8 @@ class Upkeep:
             checkpoint=checkpoint,
             fail_chosen=job is not None and job.policy.on_lost == 0,
         )
+        if step == Publish(first=True) and runs.is_behind_lapsed(opened.record):
+            return
         if attempt is not None:
             ended, error = attempt.ended or self.leader.clock(), attempt.error or LEASE_EXPIRED
             attempt = msgspec.structs.replace(attempt, outcome=Outcome.LOST, ended=ended, error=error)
@@ -164,10 +185,10 @@ class Upkeep:
 
     def _read(self) -> OpenRuns:
         keys = self.leader.keys
-        prefixes = [keys.prefix(part) for part in ("open", "running", "active")]
+        prefixes = [keys.prefix(part) for part in ("open", "running", "active", "stops")]
         answer = self.leader.client.txn(success=[get_prefix_op(prefix) for prefix in prefixes])
-        found = (kvs(answer, position) for position in range(len(prefixes)))
-        return OpenRuns(states_of(keys, *found, unreadable=self._leave_alone))
+        *found, stops = (kvs(answer, position) for position in range(len(prefixes)))
+        return OpenRuns(states_of(keys, *found, unreadable=self._leave_alone), stops)
 
     def _leave_alone(self, kv: KeyValue, error: Exception) -> None:
         key = kv.key.decode(errors="replace")

@@ -25,9 +25,11 @@ from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Unavaila
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.host.boot_clock import boottime
-from jobguard.runs import claim_endings, claims
+from jobguard.jobs.policy import is_set
+from jobguard.runs import checkpoints, claim_endings, claims
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.run import Attempt, Done, Open
+from jobguard.runs.recovery import is_last
 from jobguard.runs.transaction_parts import Seen
 
 # Reasons that may be gone a moment later. A process's incarnation ends with the worker's lease, and another
@@ -99,7 +101,8 @@ def _send_claim(
             lease = process.lease_to_claim_on(_patience(process, delivery, process.lease(), give_up_at))
         except (Unavailable, ServerError) as error:
             return _without_store(process, delivery, error)
-        attempt = delivery.attempt(process.pid, process.incarnation)
+        spared_s = lease.ttl if _may_spare(process, delivery) else 0.0
+        attempt = delivery.attempt(process.pid, process.incarnation, spared_s)
         # Report the nonce before the claim is sent. The worker's main process frees every claim whose nonce
         # no process reports.
         process.report(Activity.CLAIMING, attempt.nonce, lease.id)
@@ -135,10 +138,19 @@ def _send_claim(
         if not process.may_start_on(lease, may_stop=may_stop):  # its attempt would be lost at once
             _take_back(process, delivery, attempt, lease.id)
             _leave_unclaimed(delivery, Unavailable("the worker's lease ended while it waited for the store"))
-        body = StoppableBody(attempt.nonce)
+        checkpoint = checkpoints.of_run(answer.checkpoint, answer.open.create_revision)
+        body = StoppableBody(attempt.nonce, spared=spared_s > 0 and is_last(answer.open.record, checkpoint))
         return Claim(
             attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at, answer.checkpoint
         )
+
+
+def _may_spare(process: PoolProcess, delivery: Delivery) -> bool:
+    """Whether the body may outlive its lease, if the claim shows that no rerun can follow."""
+    job = delivery.header.job
+    must_stop = process.policy(job).on_suspect == "stop" and is_set(process.settings.jobs, job, "on_suspect")
+    # The key of a `jobguard` option, such as `lock`, passes to the next call when the lease expires.
+    return delivery.header.asks and not must_stop and getattr(delivery.task, OPTION, None) is None
 
 
 def _patience(process: PoolProcess, delivery: Delivery, lease: WorkerLease, give_up_at: float) -> float:

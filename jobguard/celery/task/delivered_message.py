@@ -89,11 +89,11 @@ class Delivery:
             progress=progress,
         )
 
-    def attempt(self, pid: int, child: str) -> Attempt:
+    def attempt(self, pid: int, child: str, spared_s: float = 0.0) -> Attempt:
         """Return the record by which a process claims this delivery's attempt."""
         # A retry's arguments are not stored, because the task may have put any of its data there.
         arguments = None if self.r else arguments_text(self.request.args, self.request.kwargs)
-        call: dict[str, Any] = {"task_id": self.request.id, "arguments": arguments}
+        call: dict[str, Any] = {"task_id": self.request.id, "arguments": arguments, "spared_s": spared_s}
         return Attempt(**self._fields(), **call, pid=pid, child=child, since=datetime.now(UTC))
 
     def done_without_claim(self, verdict: Verdict, reason: str, **more: Any) -> Done:

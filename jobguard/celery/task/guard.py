@@ -44,7 +44,7 @@ from jobguard.progress import StoredProgress
 from jobguard.runs import checkpoints, claim_endings
 from jobguard.runs.keys import Keys, Occurrence, cluster_name
 from jobguard.runs.masking import traceback_text
-from jobguard.runs.records.run import Active, Attempt, Done, Open, Outcome, Verdict
+from jobguard.runs.records.run import Active, Done, Open, Outcome, Verdict
 from jobguard.runs.recovery import DEADLINE_GRACE
 from jobguard.runs.restore import RESTORED, is_from_backup
 from jobguard.runs.transaction_parts import Transaction, Written, kvs
@@ -56,6 +56,7 @@ logger = get_logger(__name__)
 
 _SOON_S = 1.0  # from the claim to the body, if the process does not freeze
 _ASK_S = 1.0
+_STOPPED = "jobguard stopped it, because "
 _LEAVING = "its worker is shutting down"
 
 
@@ -209,6 +210,8 @@ class ClaimedRun:
             revision=claim.checkpoint.mod_revision if claim.checkpoint else 0,
             may_resume=not self.in_batch,
             after_resumable=self._leave_if_shutting_down,
+            on_read=partial(process.stop_sparing, claim.stoppable),
+            is_optional=lambda: claim.stoppable.spared,
         )
         run = self.delivery.as_run(claim.token, process.client.cluster_id(), check, self.progress)
         watched = process.watched(claim.stoppable, claim.lease, may_stop=claim.may_stop)
@@ -234,12 +237,12 @@ class ClaimedRun:
             self.progress.commits.is_closed = True
         match end.how:
             case How.STOPPED:
-                raise self.abandon(str(end.value)) from None
+                raise self.abandon(f"{_STOPPED}{end.value}") from None
             case How.TIMED_OUT | How.KILLED | How.SHUT_DOWN | How.EXITED if self.process.report_file:
                 pass  # the main process records the end of a pool process
             case _ if self.claim.stoppable.flagged:
                 # The attempt is lost even if the body returned, because its claim may have ended before.
-                raise self.abandon(self.claim.stoppable.flagged)
+                raise self.abandon(f"{_STOPPED}{self.claim.stoppable.flagged}")
             case _ if notes.retry_at:
                 self._hand_over(notes.retry_at)
             case How.HANDED_OVER:
@@ -322,9 +325,10 @@ class ClaimedRun:
             traceback=traceback,
             has_checkpoint=bool(self.progress and self.progress.revision),
             with_output=kept,
+            spared=self._counts_late,
         )
         answer = self._send(step)
-        if isinstance(answer, Written):
+        if isinstance(answer, Written) or (answer is None and self._counts_late):
             return done
         if answer is None:
             text = "its outcome could not be recorded in time; the worker keeps trying"
@@ -372,7 +376,7 @@ class ClaimedRun:
             case Written():
                 self._log_end(datetime.now(UTC), "retry", f"attempt {attempt.n}.{attempt.r + 1} follows")
             case None:
-                logger.error("%s asked for a retry; the worker keeps trying to record that", self.delivery)
+                logger.warning("%s asked for a retry; the worker keeps trying to record that", self.delivery)
             case claim_endings.Gone():
                 logger.error("%s: its claim was gone when it asked for a retry", self.delivery)
                 raise LockLost(f"{self.delivery} cannot be retried: its claim was lost")
@@ -385,8 +389,21 @@ class ClaimedRun:
         self._log_end(datetime.now(UTC), "stopped", reason, logging.ERROR)
         return LockLost(f"{self.delivery} was stopped: {reason}")
 
+    @property
+    def _counts_late(self) -> bool:
+        """Whether the body's outcome counts even if the store gets it only after the lease has expired."""
+        return self.claim.stoppable.spared and not self.claim.stoppable.warned
+
     def _send(self, step: Transaction[T]) -> T | None:
-        return self.process.send_or_leave(self.unsent_name, step, self.claim.lease)
+        process = self.process
+        if not self._counts_late:
+            return process.send_or_leave(self.unsent_name, step, self.claim.lease)
+        # Callers and the next task need not wait for the store.
+        patience_s = process.settings.timeout if process.lease().id else _ASK_S
+        answer = process.send_briefly(self.unsent_name, step, time.monotonic() + patience_s)
+        if answer is None:
+            logger.warning("%s: the worker records its outcome when the store is back", self.delivery)
+        return answer
 
     def _log_end(self, at: datetime, how: str, why: str, level: int = logging.INFO) -> None:
         attempt, why = self.claim.attempt, why.partition("\n")[0]  # Celery logs an error in full
@@ -408,6 +425,5 @@ def abandoning(
     keys: Keys, occurrence: Occurrence, claim: Active, token: int, reason: str, log: str | None = None
 ) -> Transaction[bool]:
     """Return the step that frees a claim as lost. The leading beat then decides by the policy `on_lost`."""
-    claimed = {name: getattr(claim, name) for name in Active.__struct_fields__}
-    attempt = Attempt(**claimed, outcome=Outcome.LOST, ended=datetime.now(UTC), error=reason, log=log)
+    attempt = claim.as_attempt(outcome=Outcome.LOST, ended=datetime.now(UTC), error=reason, log=log)
     return claim_endings.abandon(keys, occurrence, token=token, attempt=attempt)

@@ -98,7 +98,7 @@ class PoolProcess:
             self.report_file = directory.new_report_file()
             self._end_group_with_process()
         signum = signal.Signals[settings.abort_signal]
-        self.watchdog = Watchdog(self._lease_file, signum, directory.is_asked_to_stop)
+        self.watchdog = Watchdog(directory, signum)
 
     def _end_group_with_process(self) -> None:
         # Signals to the worker's group no longer reach what our bodies start. If the main process is killed,
@@ -156,14 +156,15 @@ class PoolProcess:
         """Raise LockLost if the claim or the key of a running body may be gone. The text names `call`."""
         if body.flagged or self.directory.is_asked_to_stop(body.nonce):
             raise LockLost(f"{call}: {body.flagged or CLAIM_TAKEN}")
-        if not self.holds(lease):
+        if not (self.holds(lease) or (body.spared and boottime() < self.lease().spared_until)):
+            body.warned = True
             raise LockLost(f"{call}: the worker's lease has ended")
 
     @contextmanager
     def watched(self, body: StoppableBody, lease: WorkerLease, *, may_stop: bool = True) -> Iterator[None]:
         """Report the body of a `with` block to the main process, and let the watchdog thread stop it."""
         stops = may_stop and self.can_be_stopped()
-        self.report(Activity.STOPPABLE if stops else Activity.UNSTOPPABLE, body.nonce, lease.id)
+        self.report(Activity.STOPPABLE if stops else Activity.UNSTOPPABLE, body.nonce, lease.id, body.spared)
         if stops:
             self.watchdog.watch(body, lease)
         try:
@@ -171,18 +172,26 @@ class PoolProcess:
         finally:
             self.body_ended(body.nonce, lease)
 
+    def stop_sparing(self, body: StoppableBody) -> None:
+        """Tie a running body to its lease again, because a rerun may follow now."""
+        if not body.spared:
+            return
+        body.spared = False
+        if now := self.report_file.read() if self.report_file else self._reports.get(body.nonce):
+            self.report(now.activity, now.nonce, now.lease)
+
     def body_ended(self, nonce: str, lease: WorkerLease) -> None:
         """Tell the watchdog and the main process that the body has ended, so neither kills this process."""
         if self.can_be_stopped():
             self.watchdog.unwatch()
         self.report(Activity.NOTHING, nonce, lease.id)
 
-    def report(self, activity: Activity, nonce: str, lease: int) -> None:
+    def report(self, activity: Activity, nonce: str, lease: int, spared: bool = False) -> None:
         """Tell the main process what a delivery does next. `nonce` is the random name of its claim."""
         if self.report_file:
-            self.report_file.write(activity, nonce, lease)
+            self.report_file.write(activity, nonce, lease, spared)
         else:
-            self._reports[nonce] = ActivityReport("", activity, nonce, lease)
+            self._reports[nonce] = ActivityReport("", activity, nonce, lease, spared)
 
     def report_end(self, nonce: str) -> None:
         """Tell the main process that a delivery is over, so that it frees a claim that is still stored."""

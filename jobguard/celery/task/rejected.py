@@ -7,7 +7,7 @@ import logging
 import time
 from datetime import UTC, datetime
 from functools import cache, partial
-from typing import Any, NoReturn
+from typing import Any
 
 from celery.utils.log import get_logger
 
@@ -23,7 +23,7 @@ from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.records.worker import RejectedDelivery
 from jobguard.runs.restore import is_of_former_store
-from jobguard.runs.state import reads, state_of
+from jobguard.runs.state import Phase, reads, state_of
 from jobguard.runs.transaction_parts import Seen
 
 logger = get_logger(__name__)
@@ -80,7 +80,7 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
     # If the message was sent without the store, another beat may have planned the run to wait for its turn.
     overlap = refused.waiting.record.overlap if refused.waiting else delivery.header.overlap
     if refused.reason is RejectionReason.OVERLAP and overlap == "skip":
-        _skip(process, delivery, refused)  # its verdict has the reason, so it needs no report
+        _skip_if_in_the_way(process, delivery, refused)  # its verdict has the reason, so it needs no report
     _report(process, delivery, refused)
     if refused.reason is RejectionReason.CHILD:
         process.take_new_incarnation()
@@ -178,15 +178,18 @@ def _is_settled_soon(delivery: Delivery, done: Done) -> bool:
 
 
 def _running_instead(process: PoolProcess, refused: Rejected) -> str:
-    """Describe the run that keeps this one from starting, and when its worker last renewed its lease."""
+    """Describe the run that keeps this one from starting, and when its worker last renewed its lease.
+
+    Returns "" if that run has ended since, or may be dead. This run then waits until the beat has found out.
+    """
     other, claim = refused.other, refused.holder
     assert other is not None, "it overlaps with something"
     assert claim is not None, "which has begun"
     try:
         state = state_of(process.client.txn(success=reads(process.keys, other, claim.n, claim.r)))
-        if not state.begun:  # it has ended since
-            return refused.text
-        if not state.active:  # lost, or between two tries: it counts as running
+        if not state.open or state.phase is Phase.LAPSED:
+            return ""
+        if not state.active:  # it waits for a rerun or a retry, and counts as running
             return claims.overlap_text(other, claim, held=False)
         lease = process.client.time_to_live(state.active.lease)
     except JobguardError:
@@ -214,8 +217,10 @@ def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] 
         opened = process.send_briefly(delivery.nonce, claims.wait(process.keys, opened), until)
 
 
-def _skip(process: PoolProcess, delivery: Delivery, refused: Rejected) -> NoReturn:
+def _skip_if_in_the_way(process: PoolProcess, delivery: Delivery, refused: Rejected) -> None:
     header, reason = delivery.header, _running_instead(process, refused)
+    if not reason:
+        return
     _log_first_skip(header.job)
     blocked_by = refused.other and refused.other.nominal
     done = delivery.done_without_claim(Verdict.SKIPPED, reason, pid=process.pid, blocked_by=blocked_by)

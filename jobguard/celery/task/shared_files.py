@@ -37,13 +37,14 @@ class WorkerLease:
     """The lease in the store that a worker's claims and keys depend on. Id 0 means no lease.
 
     Before it expires, a running body is asked to stop (at `stop_at`), and then its process is killed (at
-    `kill_at`). So no body runs after the lease.
+    `kill_at`). So no body runs after the lease, unless it is spared: see worker/spared_bodies.py.
     """
 
     id: int = 0
     expires_at: float = 0.0  # by `boottime`; the lease lives at least until then
     ttl: float = 0.0
     answer_due_at: float = math.inf  # the store's next renewal or grant; in the past while it is unreachable
+    spared_until: float = 0.0  # no beat gives up a spared body of this worker before then
 
     @property
     def stop_at(self) -> float:
@@ -60,11 +61,16 @@ class WorkerLease:
     def may_start(self) -> bool:
         return self.id != 0 and boottime() < self.stop_at
 
+    def for_spared(self, claimed_on: int, ttl: float) -> "WorkerLease":
+        """Return what stands in for the lease `claimed_on` of a spared body, also after that has ended."""
+        own = self.expires_at if self.id == claimed_on else 0.0
+        return WorkerLease(claimed_on, max(own, self.spared_until), ttl)
+
 
 class LeaseFile:
     """The file in which the main process notes the worker's lease at each renewal. Pool processes read it."""
 
-    _RECORD = struct.Struct("<qddd")
+    _RECORD = struct.Struct("<qdddd")
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
         self._mapped = MappedRecord(path, self._RECORD, create=create)
@@ -72,12 +78,12 @@ class LeaseFile:
             self.write(WorkerLease())
 
     def write(self, lease: WorkerLease) -> None:
-        self._mapped.pack(lease.id, lease.expires_at, lease.ttl, lease.answer_due_at)
+        self._mapped.pack(lease.id, lease.expires_at, lease.ttl, lease.answer_due_at, lease.spared_until)
 
     def read(self) -> WorkerLease:
         match self._mapped.unpack():
-            case (int(id), float(expires_at), float(ttl), float(answer_due_at)):
-                return WorkerLease(id, expires_at, ttl, answer_due_at)
+            case (int(id), float(expires_at), float(ttl), float(answer_due_at), float(spared_until)):
+                return WorkerLease(id, expires_at, ttl, answer_due_at, spared_until)
         return WorkerLease()
 
 
@@ -96,6 +102,7 @@ class ActivityReport:
     activity: Activity
     nonce: str
     lease: int  # of the claim
+    spared: bool = False  # the body may outlive that lease
 
     @property
     def has_body(self) -> bool:
@@ -116,7 +123,7 @@ class ReportFile:
     The file also has a name of the process, its incarnation. Unlike a process id, it is never used again.
     """
 
-    _RECORD = struct.Struct("<32sB32sq")
+    _RECORD = struct.Struct("<32sB32sq?")
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
         self._mapped = MappedRecord(path, self._RECORD, create=create)
@@ -129,13 +136,13 @@ class ReportFile:
         self.incarnation = f"{os.getpid()}-{secrets.token_hex(6)}"
         self.write(Activity.NOTHING)
 
-    def write(self, activity: Activity, nonce: str = "", lease: int = 0) -> None:
-        self._mapped.pack(self.incarnation.encode(), activity, nonce.encode(), lease)
+    def write(self, activity: Activity, nonce: str = "", lease: int = 0, spared: bool = False) -> None:
+        self._mapped.pack(self.incarnation.encode(), activity, nonce.encode(), lease, spared)
 
     def read(self) -> ActivityReport | None:
         match self._mapped.unpack():
-            case (bytes(incarnation), int(activity), bytes(nonce), int(lease)) if incarnation.strip(b"\0"):
-                return ActivityReport(_text(incarnation), Activity(activity), _text(nonce), lease)
+            case (bytes(name), int(activity), bytes(nonce), int(lease), bool(spared)) if name.strip(b"\0"):
+                return ActivityReport(_text(name), Activity(activity), _text(nonce), lease, spared)
         return None
 
 
@@ -156,6 +163,7 @@ class WorkerDirectory:
     guards-<pid>-<task>    the process claims the runs of the task
     ask-<pid>, dump-<pid>  a pipe to ask the process for its stack, and the answer
     log-<pid>              the last log lines of its body
+    killed-<pid>           why jobguard has killed it
     unsent-<nonce>         a transaction that a pool process leaves to the main process to send
     stop-<nonce>           a claim that is gone, so its body shall stop
     leaving                the worker is shutting down, so resumable bodies end at their next checkpoint
@@ -227,10 +235,21 @@ class WorkerDirectory:
 
     def forget(self, pid: int) -> None:
         for name in (
-            *(f"{kind}-{pid}" for kind in ("ask", "dump", "log", "child")),
+            *(f"{kind}-{pid}" for kind in ("ask", "dump", "log", "killed", "child")),
             *(f"guards-{pid}-{task}" for task in self._with_prefix(f"guards-{pid}-")),
         ):
             (self.path / name).unlink(missing_ok=True)
+
+    def note_kill(self, pid: int, reason: str) -> None:
+        with suppress(OSError):  # the kill must follow in any case
+            (self.path / f"killed-{pid}").write_text(reason)
+
+    def why_killed(self, pid: int | None) -> str:
+        """Return why jobguard has killed a pool process, or "" if it has not."""
+        try:
+            return (self.path / f"killed-{pid}").read_text()
+        except OSError:
+            return ""
 
     def mark_guarded(self, pid: int, task: str) -> None:
         with suppress(OSError):

@@ -3,7 +3,7 @@
 A thread, the watchdog, looks at the lease. Shortly before the lease expires, it sends the process a signal of
 our own, whose handler raises RunAborted inside the body. It repeats the signal until the body has ended. If
 the body still runs just before the lease expires, the watchdog kills the process. So a body is stopped in
-time even if the main process hangs.
+time even if the main process hangs. A spared body has more time: see worker/spared_bodies.py.
 
 Celery's soft time limit (SIGUSR1) would not do, because a body's `except Exception` catches it.
 
@@ -24,13 +24,15 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
-from jobguard.celery.task.shared_files import LeaseFile, WorkerLease
+from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
 from jobguard.host.boot_clock import boottime
 
 RESEND_S = 0.25
 
 CLAIM_TAKEN = "its claim was taken from it"
 LEASE_ENDED = "the worker's lease ended before the body began"
+NOT_RENEWED = "the worker's lease was not renewed in time, so the job may start elsewhere"
+UNREACHABLE = "the worker's lease was not renewed, and remote control did not reach it either"
 
 _QUIET_ROUNDS = 8  # without a body, before the watchdog sleeps until the next one
 
@@ -47,6 +49,8 @@ class StoppableBody:
     frame: FrameType | None = field(default=None, repr=False)
     flagged: str | None = None
     flagged_at: float = 0.0
+    spared: bool = False  # no rerun can follow, so it may outlive its lease
+    warned: bool = False  # `check()` has raised, so it may have left work undone
 
     def flag(self, reason: str, at: float) -> None:
         """Mark the body to be stopped. Its attempt then counts as lost, however the body ends."""
@@ -100,8 +104,8 @@ class Stopper:
 class Watchdog:
     """A thread that stops a running body when its worker's lease is about to expire, or its claim is gone."""
 
-    def __init__(self, lease_file: LeaseFile, signum: int, is_asked_to_stop: Callable[[str], bool]) -> None:
-        self._lease_file, self._is_asked_to_stop = lease_file, is_asked_to_stop
+    def __init__(self, directory: WorkerDirectory, signum: int) -> None:
+        self._directory, self._lease_file = directory, directory.lease_file()
         self._stopper = Stopper(signum)
         self._watched: tuple[StoppableBody, WorkerLease] | None = None  # with its lease as it was claimed
         self._wake = threading.Event()
@@ -148,18 +152,21 @@ class Watchdog:
     def _look(self, body: StoppableBody, lease: WorkerLease) -> None:
         """Stop the body if its lease or claim is lost. Kill the process if the body does not stop in time."""
         now, current = boottime(), self._lease_file.read()
+        if body.spared:
+            current = current.for_spared(lease.id, lease.ttl)
         if current.id != lease.id:
-            body.flag("the worker's lease was lost", now)
+            body.flag("the worker's lease was lost, so the job may start elsewhere", now)
         elif now >= current.stop_at:
             # The body's time to stop began at `stop_at`, even if we notice later, because the body must be
             # gone before the lease expires.
-            body.flag("the worker's lease was not renewed in time", current.stop_at)
-        elif self._is_asked_to_stop(body.nonce):
+            body.flag(UNREACHABLE if body.spared else NOT_RENEWED, current.stop_at)
+        elif self._directory.is_asked_to_stop(body.nonce):
             body.flag(CLAIM_TAKEN, now)
         if body.flagged is None:
             return
         self._stopper.interrupt(body)
         if now - body.flagged_at >= lease.grace and body.frame is not None:
+            self._directory.note_kill(os.getpid(), body.flagged)
             kill_group(os.getpid())
 
 

@@ -18,6 +18,7 @@ from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.revoked_messages import on_revoked
 from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.spared_bodies import start_self_check
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.jobs.policy import policy_of
@@ -126,8 +127,9 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
     _timer: Any = None
 
     def start(self, worker: Any) -> None:
-        hub = worker.hub
-        getattr(worker, _MAIN).start(hub.call_soon if hub is not None else None)
+        hub, main = worker.hub, getattr(worker, _MAIN)
+        main.start(hub.call_soon if hub is not None else None)
+        start_self_check(worker.app, main.shared, main.keeper.stopping)
 
     def register_with_event_loop(self, worker: Any, hub: Any) -> None:
         """Let Celery soon notice a killed pool process."""

@@ -56,7 +56,9 @@ def _stop_bodies_without_claim(
     shared: Shared, reports: list[ActivityReport], claimed: set[str], lease: int
 ) -> list[ActivityReport]:
     """Stop the tasks in `reports` whose claims are gone. `claimed` has the nonces of the claims found."""
-    missing = {report.nonce for report in reports if report.has_body and report.lease == lease} - claimed
+    regained = shared.regained_on == lease
+    ours = (each for each in reports if each.has_body and (each.lease == lease or (each.spared and regained)))
+    missing = {report.nonce for report in ours} - claimed
     # `claimed` may lack a new claim, because a node lists the keys of a lease without asking a quorum. So ask
     # a quorum for the missing claims and places before their bodies are stopped.
     if missing:

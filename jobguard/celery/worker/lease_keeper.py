@@ -6,11 +6,12 @@ the lease lives, and kills those whose tasks would outlive it. Background work g
 
 import threading
 from collections.abc import Iterable
+from dataclasses import replace
 
 from celery.utils.log import get_logger
 
 from jobguard.celery.task.shared_files import Activity, ActivityReport, WorkerLease
-from jobguard.celery.task.stopping import kill_group
+from jobguard.celery.task.stopping import NOT_RENEWED, UNREACHABLE, kill_group
 from jobguard.celery.worker.reaper import is_running
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import WorkerEntry
@@ -71,6 +72,9 @@ class LeaseKeeper:
             held = WorkerLease(session.lease_id, deadline, ttl, deadline - ttl * 2 / 3)  # as Session renews
             if session.state is not State.LOST:  # read last, because a lost session has no valid end
                 now = held
+        regained_until = now.expires_at if now.id == self._shared.regained_on else 0.0
+        spared_until = max(self._shared.lease.spared_until, self._shared.reachable_until, regained_until)
+        now = replace(now, spared_until=spared_until)
         if now == self._shared.lease:
             return
         gone = self._shared.lease
@@ -85,15 +89,22 @@ class LeaseKeeper:
         """Kill the processes of tasks that were asked to stop and did not, before their lease can expire."""
         moment = boottime()
         late = {lease for lease, at in self._kill_at.items() if moment >= at}
-        if not late:
+        shared = self._shared
+        ttl = shared.session.ttl if shared.session else 0.0
+
+        def is_late(report: ActivityReport) -> bool:
+            if report.spared:
+                return moment >= shared.lease.for_spared(report.lease, ttl).kill_at
+            return report.lease in late
+
+        if not late and moment < shared.lease.for_spared(0, ttl).kill_at:
             return
-        for pid, report in self._shared.directory.reports().items():
-            if report.activity is Activity.STOPPABLE and report.lease in late and is_running(pid):
-                write_log(logger.error, "jobguard: killing process %d: its body outlives its lease", pid)
+        for pid, report in shared.directory.reports().items():
+            if report.activity is Activity.STOPPABLE and is_late(report) and is_running(pid):
+                shared.directory.note_kill(pid, UNREACHABLE if report.spared else NOT_RENEWED)
                 kill_group(pid)
-        self.log_unstoppable(
-            (report for report in self._shared.reports_here() if report.lease in late), "outlives its lease"
-        )
+        outliving = (each for each in shared.reports_here() if is_late(each) and not each.spared)
+        self.log_unstoppable(outliving, "outlives its lease")
         self._kill_at = {lease: at for lease, at in self._kill_at.items() if at > moment - 60}
 
     def log_unstoppable(self, reports: Iterable[ActivityReport], problem: str) -> None:

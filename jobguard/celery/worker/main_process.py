@@ -1,8 +1,8 @@
 """Start and stop what jobguard does in a worker's main process, from the start of its pool until its end.
 
-It has three threads besides Celery's event loop. The keeper's thread never waits for the store. The
+It has four threads besides Celery's event loop. The keeper's thread never waits for the store. The
 background thread talks to the store, which may take long. The third sleeps until an operator asks for a
-body's stack.
+body's stack, and the fourth talks to the broker if the store is unreachable (spared_bodies.py).
 
 Invariant: nothing talks to the store in the event loop.
 """
@@ -13,7 +13,7 @@ from functools import partial
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.worker import claim_audit
+from jobguard.celery.worker import claim_audit, spared_bodies
 from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
 from jobguard.celery.worker.body_stacks import stack_of
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
@@ -52,9 +52,17 @@ class MainProcess:
         other_beats.listen()
         background.add(other_beats.write, WRITE_S)
         background.add(self._audit, self.shared.settings.session_ttl / 3)
+        background.add(self._regain, LOOK_S)
         background.start()
         self.keeper.thread.start()
         self._stack_requests.start()
+
+    def _regain(self) -> float:
+        shared = self.shared
+        if (lease := shared.lease.id) not in (0, shared.regained_on):
+            spared_bodies.regain_claims(shared, lease)
+            shared.regained_on = lease
+        return LOOK_S
 
     def _audit(self) -> float:
         self.shared.directory.touch()

@@ -11,7 +11,7 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.task.shared_files import REJECTED_MAX
 from jobguard.celery.worker.shared import Shared
-from jobguard.errors import JobguardError, ServerError
+from jobguard.errors import JobguardError, NotPermitted, ServerError
 from jobguard.etcd import wire
 from jobguard.etcd.txn import put_op
 from jobguard.host.background import LOOK_S
@@ -25,7 +25,7 @@ _EXHAUSTED = 8  # the gRPC code of a full store, which may have room again later
 class Outbox:
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
-        self._kept: set[str] = set()  # nonces of transactions for which the store had no room
+        self._kept: set[str] = set()  # nonces of transactions that the store may accept later
         # A new rejected delivery takes the place of the oldest.
         self._slots = (shared.keys.refusal(shared.name, n) for n in itertools.cycle(range(REJECTED_MAX)))
 
@@ -38,10 +38,11 @@ class Outbox:
             try:
                 self._shared.client.txn_until_known(step.compare, step.success, step.failure)
             except ServerError as error:
-                if error.code == _EXHAUSTED:
+                if error.code == _EXHAUSTED or isinstance(error, NotPermitted):  # an operator can fix both
                     if nonce not in self._kept:
+                        why = "is full" if error.code == _EXHAUSTED else "refuses this worker's login"
                         logger.error(
-                            "jobguard: an outcome cannot be recorded while the store is full: %s", error
+                            "jobguard: an outcome cannot be recorded while the store %s: %s", why, error
                         )
                     self._kept.add(nonce)
                     continue

@@ -17,7 +17,6 @@ from functools import partial
 
 import billiard
 from celery.utils.log import get_logger
-from msgspec.structs import asdict
 
 from jobguard.celery.task.body_output import log_left_by
 from jobguard.celery.task.delivered_message import Delivery
@@ -95,7 +94,8 @@ class Reaper:
         def work() -> float | None:
             nonlocal to_end
             if to_end is not None:
-                end_process_group(to_end)
+                if not end_process_group(to_end):
+                    return AGAIN_S  # this thread also gets the worker its lease
                 to_end = None  # only once, because the system may soon give its id to another process
             found: Found = None
             try:
@@ -199,15 +199,22 @@ class Reaper:
         self._shared.background.add(partial(lose_unstarted, self._shared, delivery.header, attempt))
 
 
-def end_process_group(pid: int) -> None:
-    """Wait until a pool process has exited, or kill it after two seconds. Then kill what it had started."""
+def end_process_group(pid: int) -> bool:
+    """Wait until a pool process has exited, or kill it after two seconds. Then kill what it had started.
+
+    Returns False if the process does not die, for example because it waits for a disk.
+    """
     until = time.monotonic() + _EXIT_PATIENCE_S
     while is_running(pid):
+        if time.monotonic() >= until + _EXIT_PATIENCE_S / 2:
+            kill_group(pid)  # in case this process was suspended until now
+            return False
         if time.monotonic() >= until:
             kill_group(pid)
         time.sleep(_EXIT_PAUSE_S)
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)  # a group outlives its leader
+    return True
 
 
 def is_running(pid: int) -> bool:
@@ -239,15 +246,18 @@ def free_claim(
     state = state_of(shared.client.txn(success=reads(keys, run, *at)))
     active, opened, standing = state.active, state.open, state.standing(*at)
     done = state.done.record if state.done and not opened else None
-    if opened and active and active.record.child == report.incarnation:
-        held, token = active.record, int(active.create_revision)
+    # If the lease has expired, the attempt's record is all that is left of the claim.
+    claim = active or (state.attempt if state.attempt and not state.attempt.record.outcome else None)
+    if opened and claim and claim.record.child == report.incarnation:
+        held, token = claim.record, int(claim.create_revision)
         log = log_left_by(shared.directory, held.pid, held.nonce) if shared.settings.record_output else None
         if ending is Verdict.LOST:
             shared.send(abandoning(keys, run, held, token, reason, log))
         else:
             done = verdict_of(opened.record, held, token, Verdict.FAILED, reason=reason, error=reason)
-            kept = None if log is None else Attempt(**asdict(held), log=log)
-            shared.send(claim_endings.finish(keys, run, token=token, done=done, with_output=kept))
+            kept = None if log is None else held.as_attempt(log=log)
+            how = {"attempt": held.as_attempt(), "spared": True} if report.spared else {}
+            shared.send(claim_endings.finish(keys, run, token=token, done=done, with_output=kept, **how))
     elif opened and standing in (Standing.OPEN, Standing.EARLY):
         if opened.record.own_call:  # the header of an old worker's retry does not say so
             return Death.BEFORE_BODY, delivery.with_header(own_call=True)

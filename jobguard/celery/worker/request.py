@@ -95,7 +95,13 @@ class GuardedRequest(AsksBeforeRetry, Request):
             self.send_event(**exc.event)
         if return_ok or not isinstance(exc, _PROCESS_IS_GONE):
             return proceed()  # the body raised it, perhaps about another process
-        delivery, reason = Delivery.of(self.task, context_of(self)), f"{type(exc).__name__}: {exc}"
+        delivery, reason = (
+            Delivery.of(self.task, context_of(self)),
+            f"{type(exc).__name__}: {exc}".rstrip("."),
+        )
+        if why := self._main.shared.directory.why_killed(self.worker_pid):
+            reason = f"jobguard killed its process, because {why}, and the task did not stop when asked to"
+            logger.error("%s: %s", delivery or self, reason)
         reap = partial(self._main.reaper.process_ended, self.worker_pid, delivery)
         if delivery is None:
             if getattr(self.task, OPTION, None) is None:

@@ -85,10 +85,16 @@ class Active(Record, frozen=True, kw_only=True):
     child: str = ""  # the pool process, as its key under children/<lease>/ names it
     task_id: str = ""
     arguments: str | None = None  # of the message, masked and cut; None in a retry, and from older code
+    # If no rerun can follow, the body may outlive its lease, until its worker has been silent for so long.
+    spared_s: float = 0.0
 
     @property
     def holder(self) -> str:
         return f"{self.host} pid {self.pid}"
+
+    def as_attempt(self, **end: Any) -> "Attempt":
+        """Return the record that this claim has written under attempts/. `end` says how it has ended."""
+        return Attempt(**{name: getattr(self, name) for name in Active.__struct_fields__}, **end)
 
 
 class Outcome(StrEnum):

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from jobguard.celery.task import stopping
-from jobguard.celery.task.shared_files import LeaseFile, WorkerLease
+from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory, WorkerLease
 from jobguard.celery.task.stopping import RunAborted, StoppableBody, Stopper, without_soft_limit
 from jobguard.host.boot_clock import boottime
 from tests.harness.stopwatch import Stopwatch
@@ -125,12 +125,13 @@ def test_a_watchdog_that_looks_late_kills_before_the_lease_can_pass_on(
     """The grace was counted from its look, so on a busy host a deaf body outlived the lease."""
     killed: list[int] = []
     monkeypatch.setattr(stopping, "kill_group", killed.append)
-    lease = LeaseFile(tmp_path / "lease", create=True)
+    lease, directory = LeaseFile(tmp_path / "lease", create=True), WorkerDirectory(tmp_path)
     lease.write(WorkerLease(id=7, expires_at=boottime() + 0.01, ttl=60))  # kill_at was three seconds ago
     stoppable = StoppableBody("nonce", frame=sys._getframe())
-    watchdog = stopping.Watchdog(lease, SIGNAL, lambda nonce: False)
+    watchdog = stopping.Watchdog(directory, SIGNAL)
     watchdog._look(stoppable, lease.read())
     assert killed == [os.getpid()]
+    assert directory.why_killed(os.getpid()) == stopping.NOT_RENEWED
 
 
 def test_the_soft_limit_is_ignored_and_then_back() -> None:

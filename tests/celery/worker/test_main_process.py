@@ -301,7 +301,7 @@ def test_a_worker_does_not_reap_itself(
 ) -> None:
     """If a process dies before it begins a revoked task, Celery names the main process in its place."""
     killed: list[int] = []
-    monkeypatch.setattr(reaper, "end_process_group", killed.append)
+    monkeypatch.setattr(reaper, "end_process_group", lambda pid: killed.append(pid) is None)
     occurrence, told = bench.plan("work", "run_once"), list[object]()
     main.reaper.process_ended(os.getpid(), None, Verdict.LOST, "terminated", told.append)
     main.reaper.process_ended(os.getpid(), delivery(occurrence), Verdict.LOST, "terminated", told.append)
@@ -369,7 +369,7 @@ def test_a_process_is_killed_once_however_long_the_store_is_away(
         return Death.OTHERWISE, ours
 
     monkeypatch.setattr(reaper, "free_claim", free)
-    monkeypatch.setattr(reaper, "end_process_group", killed.append)
+    monkeypatch.setattr(reaper, "end_process_group", lambda pid: killed.append(pid) is None)
     monkeypatch.setattr("jobguard.celery.worker.reaper.AGAIN_S", 0.05)
     told = list[object]()
     main.reaper.process_ended(pid, delivery(SOME_RUN), Verdict.LOST, "killed", told.append)

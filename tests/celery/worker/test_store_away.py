@@ -40,7 +40,7 @@ def test_twenty_bodies_while_the_store_is_away(bench: Bench, store: Node) -> Non
         for job, task in TASKS.items()
         for gate in [gates.get(job, "never")]
     }
-    policies = {name: {"on_suspect": "continue"} for name in FENCED}
+    policies = {name: {"on_suspect": "continue"} for name in FENCED} | {"*": {"on_suspect": "stop"}}
     app = {"TEST_ENTRIES": json.dumps(entries), "TEST_JOBS": json.dumps(policies), **LONG_GRACE}
     with beats(bench) as stage, Client([store.url], namespace=bench.namespace, timeout=30) as client:
         beat = stage.start("tests.celery.worker_app", **app)

@@ -20,7 +20,9 @@ from jobguard.celery.install import STEPS
 from jobguard.celery.task.stopping import RunAborted
 from jobguard.errors import LockLost, NotGuarded
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, read_header
+from jobguard.runs.records.run import Active, Open
 from tests.simulation.fleet import standard_library, store
 from tests.simulation.fleet.broker import Transport
 from tests.simulation.fleet.checkpoints import Checkpoints
@@ -230,14 +232,18 @@ class Tasks:
             self.checkpoints.stored(body, step)
 
     def _ask_whether_held(self, run: jobguard.Run) -> None:
-        """Ask `check()`, which may pass only while the store has the body's claim."""
+        """Ask `check()`. It may pass only while the claim holds, or while a spared attempt is still open."""
         try:
             run.check()
         except LockLost:
             return
         cluster = store.Connection.network.store
-        claim = cluster.machine.keys.get(KEYS.active(Occurrence(run.job, run.nominal_time)))
+        keys, occurrence = cluster.machine.keys, Occurrence(run.job, run.nominal_time)
+        claim, opened, last = (keys.get(key(occurrence)) for key in (KEYS.active, KEYS.open, KEYS.running))
         same = claim is not None and claim.create_revision == run.fencing_token
+        if opened and last and decode(last.value, Active).spared_s:
+            record = decode(opened.value, Open)
+            same |= record.n == run.attempt and record.lost >= record.reruns
         if (
             not same
             and run.cluster_id == cluster.cluster_id

@@ -1,0 +1,140 @@
+"""A body that no rerun can follow outlives its worker's lease, and no other start comes alongside it."""
+
+import json
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import pytest
+
+from jobguard import Client, schedules
+from jobguard.observe import NotFound
+from jobguard.observe.consistent_reads import run_id
+from jobguard.operate.audited import Actor
+from jobguard.operate.run_again import repeat_of
+from jobguard.operate.stop_run import run_to_stop, stop_run
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Verdict
+from tests.harness.beats import BeatProcess, beats
+from tests.harness.proxy import proxied
+from tests.harness.stores import Node
+from tests.harness.workers import Bench, until
+
+pytestmark = pytest.mark.covers("on_suspect")
+
+ANN = Actor(by="ann", via="test", reason="not to wait")
+TTL = float(os.environ.get("TEST_TTL", "6"))
+OUTAGE_S = float(os.environ.get("TEST_OUTAGE_S", 2.5 * TTL))
+
+
+@dataclass
+class Project:
+    """A beat with jobs that start by hand. The body of each waits for the gate that has its name."""
+
+    bench: Bench
+    client: Client
+    beat: BeatProcess
+    app: dict[str, str]
+
+    def start(self, job: str) -> Occurrence:
+        return schedules.trigger(self.client, job, actor=ANN)
+
+    def lease_of(self, run: Occurrence) -> int:
+        claim = self.bench.client.get(self.bench.keys.active(run))
+        return claim.lease if claim else 0
+
+
+@contextmanager
+def project(bench: Bench, policies: dict[str, dict[str, str]], **tasks: str) -> Iterator[Project]:
+    entries = {
+        job: {"task": task, "schedule": 3e7, "args": [str(bench.gate(job))]} for job, task in tasks.items()
+    }
+    app = {"TEST_ENTRIES": json.dumps(entries), "TEST_JOBS": json.dumps(policies), "TEST_TTL": str(TTL)}
+    with beats(bench) as stage, Client([bench.store.url], namespace=bench.namespace, timeout=30) as client:
+        beat = stage.start("tests.celery.worker_app", **app)
+        until(lambda: beat.leads, "the beat leads")
+        yield Project(bench, client, beat, app)
+
+
+def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: Node) -> None:
+    tasks = {"during": "run_once", "after": "run_once", "checks": "check", "stops": "cling_to_all"}
+    with project(bench, {"stops": {"on_suspect": "stop"}}, **tasks) as our:
+        worker = bench.worker("-c", "4", "--prefetch-multiplier", "1", **our.app)
+        runs = {job: our.start(job) for job in tasks}
+        started = {job: bench.started(run) for job, run in runs.items()}
+
+        store.kill()
+        began = time.monotonic()
+        try:
+            until(lambda: time.monotonic() > began + 1.5 * TTL, "the worker's lease has ended")
+            bench.gate("during").touch()
+            bench.gate("checks").touch()
+            until(lambda: worker.log.count("] succeeded in") == 2, "callers get results without the store")
+            until(lambda: time.monotonic() > began + OUTAGE_S, "the outage is over")
+        finally:
+            store.start()
+
+        until(lambda: "kept running without the store" in worker.log, "the worker has its claim again")
+        assert bench.verdict(our.start("after")).verdict is Verdict.SKIPPED
+        bench.gate("after").touch()
+        for job in ("during", "after", "checks"):
+            done = bench.verdict(runs[job])
+            assert (done.verdict, done.n, done.token) == (Verdict.RAN, 1, started[job]["token"]), job
+        killed = bench.verdict(runs["stops"])
+        assert killed.verdict is Verdict.LOST
+        assert "jobguard killed its process, because the worker's lease was" in killed.reason
+        errors = [line for line in worker.log.splitlines() if "ERROR" in line]
+        assert any("jobguard killed its process" in line for line in errors)
+        assert not [line for line in errors if "run_once" in line or "during" in line or "after 2" in line]
+
+
+def test_a_run_whose_worker_alone_has_lost_the_store_still_keeps_others_from_starting(bench: Bench) -> None:
+    with project(bench, {}, ends="run_once", hangs="run_once") as our, proxied(bench.store.url) as network:
+        cut_off = bench.worker("-c", "2", "--prefetch-multiplier", "1", TEST_STORE=network.url, **our.app)
+        ends, hangs = our.start("ends"), our.start("hangs")
+        bench.started(ends), bench.started(hangs)
+        bench.worker(**our.app)
+        first = our.lease_of(ends)
+        network.freeze()
+        second = until(lambda: (now := our.lease_of(ends)) != first and now, "the beat holds the claim")
+        until(lambda: our.lease_of(ends) not in (0, second), "and holds it again")
+
+        assert bench.verdict(our.start("ends")).verdict is Verdict.SKIPPED
+        with pytest.raises(NotFound, match="has not ended yet"):
+            repeat_of(our.client, run_id(ends), actor=ANN)
+        bench.gate("ends").touch()
+        done = bench.verdict(ends)
+        assert (done.verdict, done.worker, bench.events(ends)) == (
+            Verdict.RAN,
+            "w1@test",
+            ["started", "finished"],
+        )
+        assert "ERROR" not in cut_off.log
+
+        until(lambda: our.lease_of(hangs), "the beat holds the other claim")
+        stop_run(our.client, run_to_stop(our.client, "hangs"), actor=ANN)
+        until(
+            lambda: "stopped it, because its claim was taken" in cut_off.log, "the beat has told the worker"
+        )
+        assert not bench.running_guarded(bench.started(hangs)["pid"])
+
+
+def test_a_body_whose_worker_cannot_be_asked_is_gone_before_the_next_run_starts(bench: Bench) -> None:
+    """The next run is due while the first is lapsed. It waits for the beat's decision, and is not skipped."""
+    with project(bench, {}, work="run_once") as our:
+        frozen = bench.worker(**our.app)
+        first = our.start("work")
+        pid = bench.started(first)["pid"]
+        bench.worker(**our.app)
+        os.kill(frozen.process.pid, signal.SIGSTOP)
+        until(lambda: not our.lease_of(first), "its lease has expired")
+        assert not bench.running_guarded(pid)
+        second = our.start("work")
+        assert bench.started(second, 2)["pid"] != pid
+        lost = bench.verdict(first)
+        assert lost.verdict is Verdict.LOST
+        assert "jobguard stopped it, because" in lost.reason
+        assert "jobguard stopped it, because the worker's lease was not renewed" in frozen.log
