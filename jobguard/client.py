@@ -3,7 +3,6 @@
 The module can be called: `jobguard.client()` returns the process's own client.
 """
 
-import os
 import sys
 from collections.abc import Sequence
 from datetime import timedelta
@@ -30,6 +29,7 @@ from jobguard.semaphore import Semaphore
 from jobguard.session import Session, close_spare
 from jobguard.settings import Settings
 from jobguard.typed_config import T, TypedConfig, close_configs, config_of
+from jobguard.variables import variable
 from jobguard.watch import Watch
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class Client(EtcdClient):
         Without `endpoints`, and with JOBGUARD_CONFIG_DIR set, the settings of the environment supply the
         store, the namespace, the certificates and the user. `EtcdClient` explains the arguments.
         """
-        if endpoints is _LOCAL_NODE and config_dir.VARIABLE in os.environ:
+        if endpoints is _LOCAL_NODE and variable(config_dir.VARIABLE):
             found = Settings.from_environment()
             endpoints, cacert = found.endpoints, cacert or found.cacert
             cert, key, username = cert or found.cert, key or found.key, username or found.username

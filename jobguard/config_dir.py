@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from jobguard.misspelt_names import misspelt
+from jobguard.variables import misspelt
 
 VARIABLE = "JOBGUARD_CONFIG_DIR"
 

@@ -9,59 +9,40 @@ This module does not import Celery, because programs that only take a lock need 
 """
 
 import json
+import logging
 import os
 import re
 import signal
 from base64 import b64decode
-from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field, fields
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, fields, replace
 from itertools import pairwise
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from jobguard import config_dir
 from jobguard.celery import compat
-from jobguard.errors import ConfigurationError
-from jobguard.misspelt_names import misspelt, misspelt_variable
+from jobguard.errors import ConfigurationError, JobguardError, NotPermitted
 from jobguard.nested_json import TOO_DEEP, TooDeep, is_too_deep
-from jobguard.url_login import UrlLogin, split_login
+from jobguard.url_login import AROUND, endpoint_urls, endpoints_and_login
+from jobguard.variables import misspelt, misspelt_variable, variable
 
-_PREFIX = "jobguard_"
+if TYPE_CHECKING:
+    from jobguard.etcd.client import EtcdClient
+
+logger = logging.getLogger("jobguard.settings")
+
+_PREFIX, _NAMESPACE = "jobguard_", "JOBGUARD_NAMESPACE"
+_LOGIN = ("cacert", "cert", "key", "username", "password", "password_file")
 
 _OTHER_VARIABLES = (
     *("STORE_", "WEB_", "DEMO_", "TEST_", "WORKER_DIRECTORY"),
     *("LOCK", "ONCE", "PLANNED", "TOKEN", "CLUSTER_ID"),  # what `jobguard run` tells its command
+    *("VERSION", "IMAGE"),  # natural names in a Dockerfile
 )
 """Variables whose names begin so after JOBGUARD_ are not settings."""
 
 _SCHEME, _NOTIFY_MAX = r"(?:[\w-]+(?:,[\w-]+)*=)?[A-Za-z0-9]{1,32}://", 20  # perhaps after Apprise's tags
-_AROUND = " \t\r\n\"'"
-# A JSON list, perhaps without quotes, which a shell may have removed. `[::1]` is an address.
-_LIST = re.compile(r"""\[(\s*|\s*["'h].*)\]""", re.DOTALL)
-
-
-def endpoint_urls(value: str | Iterable[object]) -> tuple[str, ...]:
-    """Read the URLs of nodes from a list, or from a text with commas between them.
-
-    It removes the quotes that Docker's --env-file leaves around a value, and the brackets of a JSON list.
-    Raises ConfigurationError if there is no URL.
-    """
-    text = (value if isinstance(value, str) else ",".join(map(str, value))).strip(_AROUND)
-    if listed := _LIST.fullmatch(text):
-        text = listed[1]
-    found = tuple(url for each in text.split(",") if (url := each.strip(_AROUND)))
-    if not found:
-        raise ConfigurationError("at least one endpoint is needed, such as http://127.0.0.1:2379")
-    return found
-
-
-def endpoints_and_login(value: str | Iterable[object]) -> UrlLogin:
-    """Read the URLs of nodes, and take out the user and password. Raises ConfigurationError."""
-    urls = endpoint_urls(value)
-    try:
-        return split_login(urls)
-    except ValueError as error:
-        raise ConfigurationError(str(error)) from None
 
 
 def _task_names(value: Any) -> tuple[str, ...]:
@@ -71,7 +52,7 @@ def _task_names(value: Any) -> tuple[str, ...]:
         isinstance(each, str) for each in value
     ):
         raise ValueError('a list with the names of tasks is needed, such as ["shop.remind", "reports.*"]')
-    return tuple(name for each in value if (name := each.strip(_AROUND)))
+    return tuple(name for each in value if (name := each.strip(AROUND)))
 
 
 def _text(value: Any) -> str:
@@ -84,27 +65,29 @@ def _folder(value: Any) -> str:
     return _text(os.fspath(value) if isinstance(value, os.PathLike) else value)
 
 
-def _amount(of: str) -> Callable[[Any], float]:
+def _amount(of: str, unit_s: float, example: str) -> Callable[[Any], float]:
     def read(value: Any) -> float:
         try:
             number = float(value)
         except (ValueError, TypeError):
-            number = 0.0
+            from jobguard.jobs.host_times import seconds_in  # every `celery` command loads this module
+
+            number = (seconds_in(str(value)) or 0.0) / unit_s
         if not 0 < number < float("inf"):
-            raise ValueError(f"a number of {of} above zero is needed")
+            raise ValueError(f"a number of {of} above zero is needed, or a duration such as {example}")
         return number
 
     return read
 
 
-_seconds, _days = _amount("seconds"), _amount("days")
+_seconds, _days = _amount("seconds", 1, "30s"), _amount("days", 86400, "30d")
 
 
 _SIGNALS_IN_USE = frozenset({"SIGKILL", "SIGSTOP", "SIGTERM", "SIGUSR1", "SIGCHLD"})
 
 
 def _switch(value: Any) -> bool:
-    word = str(value).strip(_AROUND).lower()
+    word = str(value).strip(AROUND).lower()
     if word not in ("1", "true", "yes", "on", "0", "false", "no", "off", ""):
         raise ValueError("1 or 0 is needed")
     return word in ("1", "true", "yes", "on")
@@ -120,7 +103,9 @@ def _signal(value: Any) -> str:
 def _whole(least: int) -> Callable[[Any], int]:
     def read(value: Any) -> int:
         try:
-            number = int(value)
+            # Helm prints a large number that has no quotes as 1.798326e+09.
+            is_large = isinstance(value, str) and "e+" in value and float(value).is_integer()
+            number = int(float(value) if is_large else value)
         except (ValueError, TypeError):
             number = least - 1
         if number < least:
@@ -165,13 +150,13 @@ def _page_url(value: Any) -> str:
 
 
 def _notify_urls(value: Any) -> tuple[str, ...]:
-    text = (value if isinstance(value, str) else " ".join(map(str, value))).strip(_AROUND)
+    text = (value if isinstance(value, str) else " ".join(map(str, value))).strip(AROUND)
     if text.startswith("[") and text.endswith("]"):
-        text = text[1:-1].strip(_AROUND)
+        text = text[1:-1].strip(AROUND)
     # A comma may also be a part of a URL, as between the addresses of an e-mail. So look for each beginning.
     starts = [found.start() for found in re.finditer(rf"""(?<![^\s,;"']){_SCHEME}""", text)]
     cuts = sorted({0, *starts, len(text)})
-    urls = tuple(text[start:end].strip(f"{_AROUND},;") for start, end in pairwise(cuts))
+    urls = tuple(text[start:end].strip(f"{AROUND},;") for start, end in pairwise(cuts))
     if len(urls) > _NOTIFY_MAX or not all(re.match(_SCHEME, url) for url in urls):
         raise ValueError(f"up to {_NOTIFY_MAX} URLs for Apprise are needed, such as slack://… or mailtos://…")
     return urls
@@ -332,7 +317,7 @@ class Settings:
         if "config_dir" in given:
             folder = _checked(*given["config_dir"], _folder, secret=False)
             given = _from_folder(folder, [*given, *_set_by_urls(given)]) | given
-        return cls._of(given)
+        return cls._of(given) if configured("namespace") else with_namespace_in_use(cls._of(given))
 
     @classmethod
     def _of(cls, given: Mapping[str, tuple[str, Any]]) -> "Settings":
@@ -355,7 +340,54 @@ def is_enabled(app: Any) -> bool:
 def _look_up(name: str, configured: Any) -> tuple[str, Any]:
     """Return a setting's name as the user wrote it, and its value. The configuration comes first."""
     source = f"{_PREFIX}{name}"
-    return (source.upper(), os.environ.get(source.upper())) if configured is None else (source, configured)
+    if configured is not None:
+        return source, configured
+    value = variable(source := source.upper())
+    if value is None and name == "allowed_tasks" and source in os.environ:
+        value = ""  # if an empty list counted as unset, it would allow all tasks
+    return source, value
+
+
+_namespaces: dict[tuple[object, ...], str] = {}  # as the store has answered, so that they never change
+
+
+def with_namespace_in_use(settings: Settings) -> Settings:
+    """Keep the quotes and spaces around JOBGUARD_NAMESPACE, if an older release has stored its data so."""
+    written = os.environ.get(_NAMESPACE)
+    if written == settings.namespace or variable(_NAMESPACE) != settings.namespace:
+        return settings
+    from jobguard.etcd.client import EtcdClient
+
+    if (key := (written, settings.endpoints)) not in _namespaces:
+        _namespaces[key] = settings.namespace
+        login = {name: getattr(settings, name) for name in _LOGIN}
+        try:
+            with EtcdClient(settings.endpoints, timeout=min(settings.timeout, 2.0), **login) as client:
+                _namespaces[key] = quoted_namespace(client, settings.namespace) or settings.namespace
+        except JobguardError as error:  # a beat asks again before it leads
+            logger.info("jobguard: cannot tell whether the namespace %r has data: %s", written, error)
+        if _namespaces[key] == written:
+            text = "jobguard: the namespace is %r, with the quotes or spaces of %s, because it has the data"
+            logger.warning(text, written, _NAMESPACE)
+    return replace(settings, namespace=_namespaces[key])
+
+
+def quoted_namespace(client: "EtcdClient", namespace: str) -> str:
+    """Return JOBGUARD_NAMESPACE as it is written, if that has the data, and not the trimmed `namespace`."""
+    from jobguard.etcd.txn import namespaced_key, prefix_end
+
+    def use_of(name: str) -> tuple[bool, bool]:
+        prefix = f"{namespaced_key(name)}/".encode()
+        try:  # a beat writes the identity; a single worker with another value leaves keys, too
+            return bool(client.get(prefix + b"identity")), bool(
+                client.range(prefix, prefix_end(prefix), limit=1).kvs
+            )
+        except NotPermitted:
+            return False, False
+
+    written = os.environ.get(_NAMESPACE, namespace)
+    is_trimmed = written != namespace and variable(_NAMESPACE) == namespace
+    return written if is_trimmed and use_of(written) > use_of(namespace) else ""
 
 
 def _set_by_urls(given: Mapping[str, tuple[str, Any]]) -> list[str]:

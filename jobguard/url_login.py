@@ -1,11 +1,19 @@
-"""Take the user and password out of endpoints such as `https://app:secret@db1:2379`.
+"""Read lists of endpoints, and take the user and password out of URLs such as `https://app:secret@db1:2379`.
 
 Invariant: this happens before the URLs are checked, kept or printed, and no error here contains them.
 """
 
+import re
 from collections.abc import Iterable
 from typing import NamedTuple
 from urllib.parse import unquote
+
+from jobguard.errors import ConfigurationError
+
+AROUND = " \t\r\n\"'"
+# A JSON list, perhaps without quotes, which a shell may have removed. `[::1]` is an address.
+_LIST = re.compile(r"""\[(\s*|\s*["'h].*)\]""", re.DOTALL)
+_BETWEEN = re.compile(r",|\s+(?=https?://|[^@]*$)")  # a password may have a space
 
 
 class UrlLogin(NamedTuple):
@@ -50,3 +58,27 @@ def _parts(url: str) -> tuple[str, str, str]:
     scheme, rest = (name + separator, rest) if separator and name.isalnum() else ("", url)
     login, _, host = rest.rpartition("@")
     return scheme, login, host
+
+
+def endpoint_urls(value: str | Iterable[object]) -> tuple[str, ...]:
+    """Read the URLs of nodes from a list, or from a text with commas or spaces between them.
+
+    It removes the quotes that Docker's --env-file leaves around a value, and the brackets of a JSON list.
+    Raises ConfigurationError if there is no URL.
+    """
+    text = (value if isinstance(value, str) else ",".join(map(str, value))).strip(AROUND)
+    if listed := _LIST.fullmatch(text):
+        text = listed[1]
+    found = tuple(url for each in _BETWEEN.split(text) if (url := each.strip(AROUND)))
+    if not found:
+        raise ConfigurationError("at least one endpoint is needed, such as http://127.0.0.1:2379")
+    return found
+
+
+def endpoints_and_login(value: str | Iterable[object]) -> UrlLogin:
+    """Read the URLs of nodes, and take out the user and password. Raises ConfigurationError."""
+    urls = endpoint_urls(value)
+    try:
+        return split_login(urls)
+    except ValueError as error:
+        raise ConfigurationError(str(error)) from None

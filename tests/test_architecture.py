@@ -47,16 +47,16 @@ jobguard.election jobguard.once jobguard.semaphore
 jobguard.once_start
 jobguard.lock jobguard.history
 jobguard.lock_queue jobguard.blocks jobguard.stack_requests
-jobguard.watch jobguard.session jobguard.progress
+jobguard.watch jobguard.session jobguard.progress jobguard.settings
 jobguard.commits
 jobguard.runs
 jobguard.jobs
 jobguard.fencing
 jobguard.etcd
-jobguard.host jobguard.settings
+jobguard.host
 jobguard.celery.compat jobguard.celery.current
 jobguard.nested_json jobguard.config_dir jobguard.url_login
-jobguard.errors jobguard.control_characters jobguard.misspelt_names jobguard.celery.protocols
+jobguard.errors jobguard.control_characters jobguard.variables jobguard.celery.protocols
 
 jobguard_store.grpc
 jobguard_store.__main__
@@ -123,7 +123,7 @@ SHARED_WITH_THE_STORE = (
     "jobguard.etcd.tls",
     "jobguard.etcd.expiry",
     "jobguard.etcd.loopback",
-    "jobguard.misspelt_names",
+    "jobguard.variables",
     "jobguard.config_dir",
     "jobguard.url_login",
 )

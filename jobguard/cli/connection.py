@@ -7,7 +7,8 @@ from typing import Any
 import click
 
 from jobguard.client import Client
-from jobguard.settings import Settings, endpoint_urls, endpoints_and_login
+from jobguard.settings import Settings, with_namespace_in_use
+from jobguard.url_login import endpoint_urls, endpoints_and_login
 
 SETTING = "setting_"
 """Begins the parameters of all settings, so that none has the name of a command's own argument."""
@@ -55,4 +56,5 @@ def read_settings(options: Mapping[str, str | None]) -> Settings:
             said = {"username": None, "password": None, "password_file": None} | said
     if said.get("password_file"):
         said["password"] = None
-    return replace(Settings.current(folder=said.get("config_dir")), **said)
+    settings = replace(Settings.current(folder=said.get("config_dir")), **said)
+    return settings if "namespace" in said else with_namespace_in_use(settings)  # in the store that they name

@@ -7,7 +7,7 @@ import click
 from jobguard.cli.command import Invocation, command, print_table
 from jobguard.errors import ConfigurationError
 from jobguard.operate.copy_keys import Comparison, compare_stores, copy_keys
-from jobguard.settings import endpoint_urls
+from jobguard.url_login import endpoint_urls
 
 
 @command(

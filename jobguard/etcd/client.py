@@ -51,8 +51,7 @@ from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
 from jobguard.host.boot_clock import boottime
 from jobguard.host.struct_types import build_decoders
 from jobguard.host.threads import write_log
-from jobguard.settings import endpoints_and_login
-from jobguard.url_login import UrlLogin
+from jobguard.url_login import UrlLogin, endpoints_and_login
 
 log = logging.getLogger("jobguard.client")
 

@@ -21,7 +21,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.provision.certificates import Authority, expiry
 from jobguard.provision.files import Files, create_folders, explained, replace_file
 from jobguard.provision.hosts import ADMIN, APP, Host
-from jobguard.settings import endpoint_urls
+from jobguard.url_login import endpoint_urls
 
 CA, CA_KEY = "ca.pem", "ca-key.pem"
 NODE_CERT, NODE_KEY = "node.pem", "node-key.pem"

@@ -20,14 +20,14 @@ from typing import Any, TypeVar
 import click
 import uvloop
 
-from jobguard.misspelt_names import misspelt_variable
+from jobguard.variables import misspelt_variable
 from jobguard_store import config as defaults
 from jobguard_store import open_ports
 from jobguard_store.api.metrics_port import MetricsPorts
 from jobguard_store.api.server import bind, serve
 from jobguard_store.backup.commands import backup, recover, restore
 from jobguard_store.config import NodeConfig
-from jobguard_store.config_dir_option import node_folder
+from jobguard_store.config_dir_option import FromVariable, node_folder
 from jobguard_store.errors import Removed, StartupError
 from jobguard_store.node.initial_users import turn_authentication_on
 from jobguard_store.node.node import Node
@@ -51,10 +51,10 @@ COLLECTOR_THRESHOLDS = 10_000, 20, 20
 def flag(name: str, help: str, default: str | int | None = None) -> Callable[[F], F]:
     return click.option(
         f"--{name}",
+        cls=FromVariable,
         envvar=_variable(name),
         default=default,
         show_default=default is not None,
-        show_envvar=True,
         help=help,
     )
 
@@ -62,13 +62,13 @@ def flag(name: str, help: str, default: str | int | None = None) -> Callable[[F]
 def switch(name: str, help: str) -> Callable[[F], F]:
     return click.option(
         f"--{name}",
+        cls=FromVariable,
         envvar=_variable(name),
         type=bool,
         default=False,
         is_flag=False,  # as in etcd, `--client-cert-auth=true` is allowed, too
         flag_value="true",
         metavar="",
-        show_envvar=True,
         help=help,
     )
 

@@ -5,15 +5,24 @@ Flags and environment variables come before the folder.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 import click
 
-from jobguard import config_dir
+from jobguard import config_dir, variables
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+
+class FromVariable(click.Option):
+    """An option whose environment variable may have quotes and spaces around it, or be empty."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, show_envvar=True, **kwargs)
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        return variables.variable(str(self.envvar))
 
 
 def node_folder(*, all_flags: bool) -> Callable[[F], F]:
@@ -29,7 +38,7 @@ def node_folder(*, all_flags: bool) -> Callable[[F], F]:
 def admin_folder() -> Callable[[F], F]:
     def defaults(context: click.Context, folder: str) -> dict[str, Any]:
         values = config_dir.read(folder, config_dir.CLIENT_FILE)
-        if "JOBGUARD_PASSWORD" in os.environ:
+        if variables.variable("JOBGUARD_PASSWORD"):
             values.pop("password_file", None)
         return values
 
@@ -54,8 +63,8 @@ def _option(
     return click.option(
         "--config-dir",
         metavar="DIR",
+        cls=FromVariable,
         envvar=variable,
-        show_envvar=True,
         is_eager=True,
         expose_value=False,
         callback=use,

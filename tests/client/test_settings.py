@@ -1,5 +1,6 @@
 """Settings come from the app, then the environment. Unknown names and unusable values are refused."""
 
+from dataclasses import fields
 from types import SimpleNamespace
 from typing import Any
 
@@ -63,6 +64,59 @@ def test_endpoints_are_understood_as_they_were_pasted(monkeypatch: pytest.Monkey
         assert Settings.from_environment().endpoints == urls
 
 
+WRITTEN = {
+    "ENABLED": "true",
+    "ENDPOINTS": "http://a:2379,http://b:2379",
+    "CACERT": "/etc/ca.pem",
+    "PASSWORD": "it's",
+    "SESSION_TTL": "30",
+    "SCHEDULE_VERSION": "7",
+    "ABORT_SIGNAL": "SIGURG",
+    "HEARTBEAT": "https://beat.example/ping",
+    "UI_URL": "https://jobs.example",
+    "JOBS": '{"*": {"overlap": "allow"}}',
+    "ALLOWED_TASKS": "a,b",
+}
+
+
+@pytest.mark.parametrize("form", ['"{}"', "'{}'", " {} ", "{}\r", '"{}"\r\n'])
+def test_quotes_and_spaces_around_a_variable_mean_nothing(monkeypatch: pytest.MonkeyPatch, form: str) -> None:
+    def read(form: str) -> Settings:
+        for name, value in WRITTEN.items():
+            monkeypatch.setenv(f"JOBGUARD_{name}", form.format(value))
+        return Settings.from_environment()
+
+    assert read(form) == read("{}") != Settings()
+
+
+@pytest.mark.parametrize("empty", ["", '""', " \r"])
+def test_an_empty_variable_is_unset_but_an_empty_allowlist_allows_nothing(
+    monkeypatch: pytest.MonkeyPatch, empty: str
+) -> None:
+    for each in fields(Settings):
+        monkeypatch.setenv(f"JOBGUARD_{each.name.upper()}", empty)
+    assert Settings.from_environment() == Settings(allowed_tasks=())
+
+
+@pytest.mark.parametrize(
+    ("name", "written", "meant"),
+    [
+        ("session_ttl", "30s", 30),
+        ("claim_timeout", "1m30s", 90),
+        ("history_days", "30d", 30),
+        ("history_days", "12h", 0.5),
+        ("schedule_version", "1.798326e+09", 1_798_326_000),
+        ("endpoints", "http://a:1 http://b:1  c:1", ("http://a:1", "http://b:1", "c:1")),
+        ("password", '""in quotes""', '"in quotes"'),
+    ],
+)
+def test_variables_are_read_as_people_write_them(
+    monkeypatch: pytest.MonkeyPatch, name: str, written: str, meant: object
+) -> None:
+    monkeypatch.setenv(f"JOBGUARD_{name.upper()}", written)
+    assert getattr(Settings.from_environment(), name) == meant
+
+
 def test_brackets_of_an_ipv6_address_are_no_list() -> None:
     assert Client("[::1]:1,[fe80::1]:2").urls == ("http://[::1]:1", "http://[fe80::1]:2")
     assert Client('["[::1]:1"]').urls == ("http://[::1]:1",)
@@ -102,7 +156,7 @@ def test_a_misspelt_variable_is_refused_with_a_suggestion(monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     "name",
     [
-        *("WEB_TOKEN", "STORE_NAME", "SERVICE_HOST", "PORT", "PORT_2379_TCP_ADDR"),
+        *("WEB_TOKEN", "STORE_NAME", "SERVICE_HOST", "PORT", "PORT_2379_TCP_ADDR", "VERSION", "IMAGE"),
         *(
             "ETCD_SERVICE_HOST",
             "ETCD_SERVICE_PORT_CLIENT",

@@ -3,7 +3,6 @@
 Everything that must outlive a request is in the store.
 """
 
-import os
 from importlib.metadata import version
 from typing import Any
 
@@ -14,8 +13,8 @@ from werkzeug.wrappers import Response
 from jobguard import Client, config_dir
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.time_zones import zone_name
-from jobguard.misspelt_names import misspelt_variable
 from jobguard.settings import Settings
+from jobguard.variables import misspelt_variable, variable
 from jobguard_webui import api, auth, charts, compression, errors, formats, health, metrics
 from jobguard_webui.auth import Visitor
 from jobguard_webui.configured_token import configured_token
@@ -122,7 +121,7 @@ def client_for(settings: Settings) -> Client:
 
 
 def _token_from_environment() -> str:
-    if configured := configured_token(os.environ.get(config_dir.VARIABLE)):
+    if configured := configured_token(variable(config_dir.VARIABLE)):
         return configured.value
     token = generate_token()
     print_once(token)
@@ -130,7 +129,7 @@ def _token_from_environment() -> str:
 
 
 def _trusted_proxies() -> int:
-    said = os.environ.get("JOBGUARD_WEB_PROXIES", "").strip() or "0"
+    said = variable("JOBGUARD_WEB_PROXIES") or "0"
     if not said.isdecimal():
         raise ConfigurationError(f"JOBGUARD_WEB_PROXIES = {said!r} is not a number of proxies, such as 1")
     return int(said)

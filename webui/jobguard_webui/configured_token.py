@@ -1,10 +1,10 @@
 """Find the token that opens the web UI: in JOBGUARD_WEB_TOKEN, or else in the config folder."""
 
-import os
 from typing import NamedTuple
 
 from jobguard import config_dir
 from jobguard.errors import ConfigurationError
+from jobguard.variables import variable
 
 
 class Token(NamedTuple):
@@ -13,7 +13,7 @@ class Token(NamedTuple):
 
 
 def configured_token(folder: str | None) -> Token | None:
-    if value := os.environ.get("JOBGUARD_WEB_TOKEN", "").strip():
+    if value := variable("JOBGUARD_WEB_TOKEN"):
         return Token(value, "JOBGUARD_WEB_TOKEN")
     if not folder:
         return None

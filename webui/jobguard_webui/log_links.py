@@ -1,12 +1,12 @@
 """Link an attempt of a run to its lines in the place where the operators keep their logs."""
 
-import os
 from datetime import timedelta
 from string import Formatter
 from urllib.parse import quote, urlsplit
 
 from jobguard.errors import ConfigurationError
 from jobguard.observe import Run, RunAttempt
+from jobguard.variables import variable
 
 VARIABLE = "JOBGUARD_WEB_LOG_URL"
 _KNOWN = ("job", "task_id", "worker", "host", "started", "ended")
@@ -15,7 +15,7 @@ _ROUND_UP = timedelta(seconds=1)  # so that the link includes the lines of the l
 
 def log_url_from_environment() -> str:
     """Raises ConfigurationError if the address cannot be filled in."""
-    url = os.environ.get(VARIABLE, "").strip()
+    url = variable(VARIABLE) or ""
     try:
         names = {name for _, name, _, _ in Formatter().parse(url) if name is not None}
     except ValueError as error:

@@ -4,13 +4,13 @@ Invariant: the header counts only if the request comes straight from a listed ad
 write it.
 """
 
-import os
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 
 from flask import Request
 
 from jobguard.errors import ConfigurationError
+from jobguard.variables import variable
 
 HEADER, FROM = "JOBGUARD_WEB_SIGN_ON_HEADER", "JOBGUARD_WEB_SIGN_ON_FROM"
 SOCKET = "unix"
@@ -26,7 +26,7 @@ class ProxySignOn:
     @classmethod
     def from_environment(cls) -> "ProxySignOn | None":
         """Raises ConfigurationError if one variable lacks the other, or has no addresses."""
-        header, said = (os.environ.get(name, "").strip() for name in (HEADER, FROM))
+        header, said = (variable(name) or "" for name in (HEADER, FROM))
         if not header and not said:
             return None
         if not header or not said:

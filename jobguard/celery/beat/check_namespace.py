@@ -1,13 +1,13 @@
 """Find out whether the namespace belongs to this beat's project, or to another project or store.
 
-Two projects in one namespace would remove each other's schedules, and two stores behind one broker would
-start every run twice. A beat that finds this out does not lead, and says which setting to change.
+Two projects in one namespace would remove each other's schedules. One project with two stores, or with two
+namespaces, would start every run twice. A beat that finds this out does not lead, and says what to change.
 
 Hosts may know one broker by different addresses, and a broker may move. So another address does not prove
 that it is another broker, and the beat asks the workers instead.
 
-Of two stores, the one with the older `Identity` stays in use. If both are new and have none, each beat first
-writes its own, and then looks at the other store. So at least one of them sees the other.
+Of two stores or namespaces, the one with the older `Identity` stays in use. If both are new and have none,
+each beat first writes its own, and then looks at the other. So at least one of them sees the other.
 """
 
 import secrets
@@ -33,7 +33,7 @@ from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import first, see
-from jobguard.settings import Settings
+from jobguard.settings import Settings, quoted_namespace
 from jobguard.url_login import without_login
 
 logger = get_logger("jobguard.beat")
@@ -90,6 +90,10 @@ def _decoded_if_readable(kv: KeyValue) -> StoredSchedule | None:
         return None  # written by newer code
 
 
+def _is_older(theirs: Identity, ours: Identity | None) -> bool:
+    return ours is None or (theirs.since, theirs.id) < (ours.since, ours.id)
+
+
 class NamespaceOwner:
     """Finds out whether this beat may lead in its namespace, before an election and during leadership."""
 
@@ -137,15 +141,24 @@ class NamespaceOwner:
             return objection
         if not ask_workers:
             return ""
+        if quoted := quoted_namespace(client, self._settings.namespace):
+            return (
+                f"the project's data is in the namespace {quoted!r}, with the quotes or spaces of "
+                "JOBGUARD_NAMESPACE: restart the beats and workers that started while the store was down"
+            )
         answering = self._ask("ping")
         self._met_new_store = False
         self._unsure = not answering or owner is None or client.store_time() - owner.since < _NEW_STORE
         if answering is None:
             return ""
         listed = {parts[1] for parts in self._keys_under(client, "workers")}
-        return self._of_another_broker(client, owner, answering.keys()) or self._of_another_store(
-            owner, sorted(answering.keys() - listed), cluster_name(client.known_cluster_id)
-        )
+        if objection := self._of_another_broker(client, owner, answering.keys()):
+            return objection
+        others = self._other_guarded_workers(sorted(answering.keys() - listed))
+        here = {node: each for node, each in others.items() if each.namespace == self._settings.namespace}
+        elsewhere = {node: each for node, each in others.items() if node not in here}
+        objection = self._of_another_store(owner, here, cluster_name(client.known_cluster_id))
+        return objection or self._of_another_namespace(owner, elsewhere, has_workers=bool(listed or here))
 
     def _keys_under(self, client: Client, part: str) -> list[tuple[str, ...]]:
         found = client.prefix(self._keys.prefix(part), keys_only=True).kvs
@@ -187,14 +200,40 @@ class NamespaceOwner:
             "project, or stop those workers if the broker has moved"
         )
 
-    # --- another store ---
+    # --- another namespace or store ---
 
-    def _of_another_store(self, owner: Identity | None, strangers: Sequence[str], our_cluster: str) -> str:
-        """Return why this beat must not lead if workers on its queues use an older store; empty if none does.
+    def _of_another_namespace(
+        self, owner: Identity | None, others: Mapping[str, Serves], has_workers: bool
+    ) -> str:
+        """Return why this beat must not lead, if all its app's workers use another namespace.
 
-        `strangers` are the workers that this beat's store does not list.
+        If only some do, the older namespace stays in use.
         """
-        for node, serves in self._other_guarded_workers(strangers).items():
+        for node, serves in others.items():
+            theirs = serves.identity
+            if theirs and "" not in (theirs.app, self.project.app) and theirs.app != self.project.app:
+                continue
+            self._met_new_store |= theirs is None
+            text = (
+                f"worker {node} takes messages from the same queue, and uses the namespace "
+                f"{serves.namespace!r} instead of {self._settings.namespace!r}: "
+                "set jobguard_namespace to the same for all beats and workers"
+            )
+            if not has_workers or (theirs and _is_older(theirs, owner)):
+                return text
+            self._warn_once(text)
+        return ""
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            logger.warning("jobguard: %s", text)
+
+    def _of_another_store(
+        self, owner: Identity | None, others: Mapping[str, Serves], our_cluster: str
+    ) -> str:
+        """Return why this beat must not lead, if one of the workers `others` uses an older store."""
+        for node, serves in others.items():
             theirs = serves.identity
             if theirs is None:
                 self._met_new_store = True
@@ -209,11 +248,9 @@ class NamespaceOwner:
             )
             # Of two stores, the older one stays in use. A store restored from a backup counts as newer.
             restored = same and owner is not None and is_from_backup(owner, our_cluster)
-            if owner is None or restored or (theirs.since, theirs.id) < (owner.since, owner.id):
+            if restored or _is_older(theirs, owner):
                 return f"{text}: set jobguard_endpoints to one store for all beats and workers"
-            if text not in self._warned:
-                self._warned.add(text)
-                logger.warning("jobguard: %s: set jobguard_endpoints there to this store", text)
+            self._warn_once(f"{text}: set jobguard_endpoints there to this store")
         return ""
 
     def _other_guarded_workers(self, strangers: Sequence[str]) -> dict[str, Serves]:
@@ -237,8 +274,7 @@ class NamespaceOwner:
 
     def _ask_for_stores(self, nodes: Sequence[str]) -> dict[str, Serves]:
         told = self._ask("registered", nodes, taskinfoitems=[SERVES], builtins=True) or {}
-        found = {node: serves for node, tasks in told.items() if (serves := read_serves(tasks))}
-        return {node: each for node, each in found.items() if each.namespace == self._settings.namespace}
+        return {node: serves for node, tasks in told.items() if (serves := read_serves(tasks))}
 
     def _queues_of_jobs(self) -> set[str | None]:
         # Projects often share a queue for Celery's own entry.

@@ -3,7 +3,6 @@
 If the store or the broker does not answer, it is not asked again, but all other checks still run.
 """
 
-import os
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -55,6 +54,7 @@ from jobguard.operate.import_schedules import imported
 from jobguard.runs.records.schedule import RUN_TIME
 from jobguard.runs.records.worker import Worker
 from jobguard.settings import Settings, is_enabled
+from jobguard.variables import variable
 
 _INSPECT_S = 1.0
 _KILLS_BODIES = "prefork"
@@ -189,7 +189,7 @@ def _unset(app: Celery) -> Iterator[Finding]:
         if (
             key is None
             or app.conf.get(f"jobguard_{name}") is not None
-            or f"JOBGUARD_{name.upper()}" in os.environ
+            or variable(f"JOBGUARD_{name.upper()}")
             or getattr(Settings.from_app(app), name) != getattr(Settings(), name)  # from a config folder
         ):
             continue

@@ -5,7 +5,6 @@ Each prints a line or two when it succeeds, or one sentence with exit code 1 whe
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable
 from functools import wraps
@@ -16,6 +15,7 @@ import click
 from click.core import ParameterSource
 
 from jobguard.url_login import UrlLogin, split_login
+from jobguard.variables import variable
 from jobguard_store import config as defaults
 from jobguard_store.addresses import parse_urls
 from jobguard_store.backup import restore as restoring
@@ -28,7 +28,7 @@ from jobguard_store.backup.restore import (
     examine,
 )
 from jobguard_store.config import NodeConfig
-from jobguard_store.config_dir_option import admin_folder, node_folder
+from jobguard_store.config_dir_option import FromVariable, admin_folder, node_folder
 from jobguard_store.errors import StartupError
 from jobguard_store.tls.flags import TlsFiles
 
@@ -63,28 +63,28 @@ def skip_revisions_option(help: str) -> Callable[[Function], Function]:
 @admin_folder()
 @click.option(
     "--endpoints",
+    cls=FromVariable,
     envvar="JOBGUARD_ENDPOINTS",
-    show_envvar=True,
     default=defaults.DEFAULT_CLIENT_URL,
     show_default=True,
     help="Where the store is, comma-separated; the first endpoint that answers is used.",
 )
 @click.option(
     "--cacert",
+    cls=FromVariable,
     envvar="JOBGUARD_CACERT",
-    show_envvar=True,
     help="The CA certificate to verify an https store with.",
 )
-@click.option("--cert", envvar="JOBGUARD_CERT", show_envvar=True, help="The client certificate.")
-@click.option("--key", envvar="JOBGUARD_KEY", show_envvar=True, help="Its key.")
+@click.option("--cert", cls=FromVariable, envvar="JOBGUARD_CERT", help="The client certificate.")
+@click.option("--key", cls=FromVariable, envvar="JOBGUARD_KEY", help="Its key.")
 @click.option(
-    "--username", envvar="JOBGUARD_USERNAME", show_envvar=True, help="root, if authentication is enabled."
+    "--username", cls=FromVariable, envvar="JOBGUARD_USERNAME", help="root, if authentication is enabled."
 )
 @click.option(
     "--password-file",
     type=click.Path(path_type=Path, dir_okay=False),
+    cls=FromVariable,
     envvar="JOBGUARD_PASSWORD_FILE",
-    show_envvar=True,
     help="A file with the user's password, in place of JOBGUARD_PASSWORD.",
 )
 @explained
@@ -118,7 +118,7 @@ def backup(
 def _account(in_urls: UrlLogin, username: str | None, file: Path | None) -> Account | None:
     """Choose the login. One in the URLs comes before a config folder's, and if typed, before any variable."""
     source = click.get_current_context().get_parameter_source
-    password, weaker = os.environ.get("JOBGUARD_PASSWORD"), [ParameterSource.DEFAULT_MAP]
+    password, weaker = variable("JOBGUARD_PASSWORD"), [ParameterSource.DEFAULT_MAP]
     is_typed = source("endpoints") is ParameterSource.COMMANDLINE and in_urls.password is not None
     if is_typed and source("username") is not ParameterSource.COMMANDLINE:
         password, weaker = None, [*weaker, ParameterSource.ENVIRONMENT]

@@ -269,9 +269,9 @@ def test_of_two_stores_with_one_namespace_the_older_one_goes_on(
 ) -> None:
     ours = led_by(stage, "shop", A, "orders")
 
-    def beside(since: datetime, queue: str = "celery", namespace: str = stage.keys.namespace) -> str:
+    def beside(since: datetime, queue: str = "celery") -> str:
         identity = Identity(id="second", since=since)
-        serves = Serves(namespace=namespace, endpoints=(f"http://{REFUSING}",), identity=identity)
+        serves = Serves(namespace=stage.keys.namespace, endpoints=(f"http://{REFUSING}",), identity=identity)
         workers = Workers(w1=({queue}, serves))
         return namespace_owner(stage, "shop", A, workers, "orders").objection(stage.client)
 
@@ -280,10 +280,54 @@ def test_of_two_stores_with_one_namespace_the_older_one_goes_on(
     assert beside(newer) == ""
     assert "set jobguard_endpoints there to this store" in caplog.text
     assert beside(older, queue="blog") == ""  # two projects, with a store each, on one broker
-    assert beside(older, namespace="staging") == ""
     stage.client.delete(stage.keys.identity())  # a new store has none yet
     assert "set jobguard_endpoints to one store" in beside(newer)
     assert ours.app == "shop"
+
+
+@pytest.mark.parametrize(
+    ("year", "app", "has_workers", "may"),
+    [
+        (2020, "shop", True, False),
+        (2030, "shop", True, True),
+        (2030, "shop", False, False),
+        (None, "", True, True),  # one worker has a misspelt namespace
+        (None, "", False, False),  # the beat has
+        (2020, "blog", False, True),
+    ],
+)
+def test_a_beat_does_not_lead_if_the_workers_of_its_app_use_another_namespace(
+    stage: Stage, year: int | None, app: str, has_workers: bool, may: bool
+) -> None:
+    led_by(stage, "shop", A, "orders")
+    if has_workers:
+        guards(stage, "w2", A)
+    identity = Identity(id="second", since=datetime(year, 1, 1, tzinfo=UTC), app=app) if year else None
+    workers = Workers(w1=({"celery"}, Serves(namespace="shpo", endpoints=("here",), identity=identity)))
+    objection = namespace_owner(stage, "shop", A, workers, "orders").objection(stage.client)
+    assert objection == "" if may else f"'shpo' instead of {stage.keys.namespace!r}" in objection
+
+
+def test_data_under_a_namespace_with_quotes_stays_in_use(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Releases up to 0.2.0 took the quotes of Docker's --env-file for a part of the name."""
+    name, quoted = stage.keys.namespace, f'"{stage.keys.namespace}"'
+    monkeypatch.setenv("JOBGUARD_ENDPOINTS", ",".join(stage.client.urls))
+    monkeypatch.setenv("JOBGUARD_NAMESPACE", quoted)
+
+    def of_new_process() -> str:
+        monkeypatch.setattr("jobguard.settings._namespaces", {})
+        return Settings.from_environment().namespace
+
+    assert of_new_process() == name
+    stage.client.put(Keys(quoted).identity(), encode(Identity(id="old", since=START)))
+    assert Settings.from_environment().namespace == name, "a process keeps its namespace"
+    assert repr(quoted) in namespace_owner(stage, "shop", A, Workers()).objection(stage.client)
+    guards(stage, "w1", A)
+    assert of_new_process() == quoted
+    led_by(stage, "shop", A)  # the other hosts have always had no quotes
+    assert of_new_process() == name
 
 
 def of_another_store(stage: Stage, identity: Identity | None) -> tuple[set[str], Serves]:

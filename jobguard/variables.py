@@ -1,4 +1,4 @@
-"""Find misspelt settings and environment variables, and suggest the nearest name.
+"""Read environment variables as people write them, and find misspelt names of variables and settings.
 
 The store, the web UI and the client share this module, so it imports nothing of jobguard.
 """
@@ -12,6 +12,18 @@ _SERVICE_LINK = re.compile(r"(^|_)(SERVICE_(HOST|PORT\w*)|PORT(_\d+_(TCP|UDP|SCT
 """Variables that Kubernetes sets in every pod if there is a service called jobguard or jobguard-ui."""
 
 
+def variable(name: str) -> str | None:
+    """Return a variable's value without the spaces, line ends and one pair of quotes around it.
+
+    Returns None if that leaves nothing. Docker's --env-file keeps quotes, and Compose makes an unset variable
+    an empty one.
+    """
+    value = os.environ.get(name, "").strip()
+    if len(value) > 1 and value[0] == value[-1] and value[0] in "\"'":
+        value = value[1:-1]
+    return value if value.strip() else None
+
+
 def misspelt_variable(prefix: str, known: Collection[str], others: tuple[str, ...] = ()) -> str:
     """Find an environment variable that begins with `prefix` but is no setting, and say what is wrong.
 
@@ -20,7 +32,7 @@ def misspelt_variable(prefix: str, known: Collection[str], others: tuple[str, ..
     """
     for key in os.environ:
         short = key.removeprefix(prefix)
-        if short == key or short.startswith(others) or _SERVICE_LINK.search(short):
+        if short == key or short.startswith(others) or _SERVICE_LINK.search(short) or not variable(key):
             continue
         if wrong := misspelt(key, short.lower(), prefix, known):
             return wrong
