@@ -5,7 +5,7 @@ Invariant: importing this module does not import Celery, because settings.py nee
 
 import sys
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from inspect import signature
 from operator import attrgetter
 from typing import Any
@@ -25,6 +25,7 @@ crontab_as_written: Callable[[object], tuple[Any, ...]] = attrgetter(*_CRONTAB)
 
 def check() -> None:
     """Raise ConfigurationError if the installed Celery lacks a name that this module relies on."""
+    import celery.app.trace
     import celery.beat
     import celery.worker.request
 
@@ -35,6 +36,7 @@ def check() -> None:
         ("Request", request, (*needed, "_apply_result")),
         ("Task", celery.Task, ("_default_request", "__trace__")),
         ("Signal", celery.utils.dispatch.Signal, ("_clear_dead_receivers",)),
+        ("celery.app.trace", celery.app.trace, ("send_prerun", "send_postrun")),
         ("Scheduler", celery.beat.Scheduler, ("_ensure_connected",)),
         ("crontab", celery.schedules.crontab(), _CRONTAB),
         ("celery._state", sys.modules.get("celery._state"), ("_tls", "default_app")),
@@ -74,6 +76,15 @@ def own_body(task: Task) -> Callable[..., Any]:
 
 def set_tracer(task: Any, tracer: Callable[..., Any]) -> None:
     task.__trace__ = tracer
+
+
+def wrap_run_signals(prerun: Callable[..., None], postrun: Callable[..., None]) -> None:
+    """Let Celery's tracer call these instead of sending the signals. Each first gets the real `send`."""
+    from celery import signals
+    from celery.app import trace
+
+    trace.send_prerun = partial(prerun, signals.task_prerun.send)
+    trace.send_postrun = partial(postrun, signals.task_postrun.send)
 
 
 class AsksBeforeRetry:

@@ -25,8 +25,7 @@ class MappedRecord:
         descriptor = os.open(path, flags | os.O_CLOEXEC, 0o600)
         try:
             if create:  # write all bytes now, because a page that finds the disk full later raises SIGBUS
-                with os.fdopen(descriptor, "wb", closefd=False) as file:
-                    file.write(bytes(2 * self._size))
+                os.pwrite(descriptor, bytes(2 * self._size), 0)
             access = mmap.ACCESS_WRITE if writes else mmap.ACCESS_READ
             self._memory = mmap.mmap(descriptor, 2 * self._size, access=access)
         finally:

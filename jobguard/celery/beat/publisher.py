@@ -166,6 +166,7 @@ class Publisher:
         return changed
 
     def header(self, record: Open) -> dict[str, Any]:
+        is_first = not (record.claimed or record.published or self.without_store)
         return header(
             self._namespace,
             record.occurrence,
@@ -173,6 +174,7 @@ class Publisher:
             record.overlap,
             identity=self.identity,
             asks=True,
+            deadline=record.deadline.timestamp() if record.deadline and is_first else 0.0,
             published=record.published,
             without_store=self.without_store,
         )

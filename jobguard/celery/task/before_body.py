@@ -1,10 +1,10 @@
 """Hold back what Celery does before the body of a scheduled run, until the run is claimed.
 
-Celery stores the state STARTED and calls `before_start` before it calls the task, and so before the claim.
-All copies of a message have one task id. So a copy that we drop would overwrite the run's result with
-STARTED, and call a `before_start` that no `after_return` follows.
+Celery sends `task_prerun`, stores the state STARTED and calls `before_start` before it calls the task, and so
+before the claim. All copies of a message have one task id. So a copy that we drop would overwrite the run's
+result with STARTED, and the application's own record of the task, too.
 
-The signal `task_prerun` is not held back, because Celery also sends `task_postrun` for a dropped copy.
+Invariant: a delivery sends both `task_prerun` and `task_postrun`, or neither.
 """
 
 from collections.abc import Callable
@@ -15,15 +15,18 @@ import celery
 from celery.exceptions import Ignore
 from celery.states import STARTED
 
+from jobguard.celery import compat
 from jobguard.celery.protocols import Context
-from jobguard.celery.task.notes import Notes, notes_of
+from jobguard.celery.task.dropped import Dropped
+from jobguard.celery.task.notes import Notes, noted, notes_of
 from jobguard.runs.records.header import HEADER
 
 _MARK = "__jobguard__"
 
 
 def hold_back(task: Any) -> None:
-    """Wrap the task's `before_start` and its result backend, if it uses them. A second call does nothing."""
+    """Wrap the signals, the task's `before_start` and its result backend. A second call does nothing."""
+    compat.wrap_run_signals(_held_prerun, _paired_postrun)
     if type(task).before_start is not celery.Task.before_start and not hasattr(task.before_start, _MARK):
         task.before_start = _held_hook(task, task.before_start)
     # The backend's class is wrapped, because each thread has a backend of its own.
@@ -31,15 +34,37 @@ def hold_back(task: Any) -> None:
         backend.store_result = _held_state(backend.store_result)
 
 
-def catch_up(notes: Notes) -> None:
-    """Do what was held back, in Celery's order. A second call does nothing."""
-    steps, notes.held_back = notes.held_back, ()
+def catch_up(notes: Notes) -> bool:
+    """Do what was held back, in Celery's order, and return whether there was anything."""
+    steps = (notes.prerun, *notes.held_back) if notes.prerun else notes.held_back
+    notes.prerun, notes.held_back, notes.began = None, (), True
     try:
         for step in steps:
             step()
     except Ignore:
         notes.skipped = "the task's before_start raised Ignore"
         raise
+    return bool(steps)
+
+
+def _held_prerun(send: Callable[..., Any], *, task: Any, **named: Any) -> None:
+    if _is_unclaimed(task.request):
+        notes_of(task.request).prerun = partial(send, task=task, **named)
+    else:
+        send(task=task, **named)
+
+
+def _paired_postrun(send: Callable[..., Any], *, task: Any, **named: Any) -> None:
+    notes, error = noted(task.request), named["retval"]
+    if notes and notes.passed and not notes.began:
+        if isinstance(error, Dropped):
+            # The traceback has the frame of Celery's tracer, which has the error. Python would find this
+            # circle only after hundreds of them, with 200 kB each.
+            error.__traceback__ = error.__context__ = error.__cause__ = None
+        return
+    if notes and notes.prerun:  # a library has called the body past the guard
+        notes.prerun()
+    send(task=task, **named)
 
 
 def _held_hook(task: Any, hook: Callable[..., Any]) -> Callable[..., Any]:
@@ -62,8 +87,12 @@ def _held_state(store: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _now_or_later(request: Context, step: Callable[[], Any]) -> Any:
-    is_scheduled = getattr(request, HEADER, None) is not None
-    if not is_scheduled or request.called_directly or request.is_eager or notes_of(request).passed:
+    if not _is_unclaimed(request):
         return step()
     notes_of(request).held_back += (step,)
     return None
+
+
+def _is_unclaimed(request: Context) -> bool:
+    is_scheduled = getattr(request, HEADER, None) is not None
+    return is_scheduled and not (request.called_directly or request.is_eager or notes_of(request).passed)

@@ -29,7 +29,7 @@ from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.body_output import BodyOutput
 from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.delivered_message import Delivery
-from jobguard.celery.task.dropped import Revoked
+from jobguard.celery.task.dropped import Dropped, Revoked
 from jobguard.celery.task.message_fate import Event
 from jobguard.celery.task.notes import noted, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
@@ -89,6 +89,9 @@ class Guard:
                 return body()
 
             return body_end.run(process, partial(run.call, begin), run.record)
+        except Dropped:
+            _hear_of_ends()  # so that before_body.py can free the memory of the error
+            raise
         finally:
             if notes.hand_over is None:
                 process.report_end(delivery.nonce)
@@ -124,6 +127,11 @@ def held_tokens(process: PoolProcess, claims: Sequence[Claim], prefix: bytes) ->
     except JobguardError:
         return None
     return {kv.key: kv.create_revision for kv in kvs(answer, 0)}
+
+
+def _hear_of_ends() -> None:
+    # Connected at the first need, so that other workers do not pay for a call after every task.
+    signals.task_postrun.connect(after_delivery, weak=False, dispatch_uid=__name__)
 
 
 def after_delivery(task: Task, state: str, **_: Any) -> None:
@@ -343,8 +351,7 @@ class ClaimedRun:
 
     def _hand_over(self, eta: datetime) -> None:
         """Let the next retry begin, due at `eta`, once Celery has finished this delivery."""
-        # Connected at the first retry, so that other workers do not pay for a call after every task.
-        signals.task_postrun.connect(after_delivery, weak=False, dispatch_uid=__name__)
+        _hear_of_ends()
         notes_of(self.delivery.request).hand_over = partial(self._end_delivery, eta)
 
     def _end_delivery(self, eta: datetime, state: str) -> None:

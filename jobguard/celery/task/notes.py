@@ -14,6 +14,8 @@ from jobguard.celery.task.stopping import StoppableBody
 class Notes:
     passed: bool = False  # the guard has seen this delivery of a scheduled run
     held_back: tuple[Callable[[], object], ...] = ()  # see before_body.py
+    prerun: Callable[[], object] | None = None  # sends the signal that was held back
+    began: bool = False  # the application has seen this delivery begin
     claimed: tuple[StoppableBody, WorkerLease] | None = None  # the run's body, and the lease of its claim
     in_turn: bool = False  # it has asked for the key of the task's `jobguard` option
     skipped: str = ""  # why it did not get that key

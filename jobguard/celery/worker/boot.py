@@ -4,6 +4,7 @@ Invariant: in a process that is no worker, this module starts no thread and open
 """
 
 import os
+import sys
 from functools import partial
 from typing import Any
 
@@ -47,6 +48,16 @@ def _guard_spawned_process(sender: str, **_: object) -> None:
         compat.set_tracer(task, build_tracer(name, task, app.loader, sender, app=app))
 
 
+def _refuse_eventlet(pool: str) -> None:
+    # A green thread would renew the lease. So a task that waits in C code would lose its claim.
+    patcher = sys.modules.get("eventlet.patcher")
+    if pool == "eventlet" or (patcher and patcher.is_monkey_patched("thread")):
+        raise CannotGuard(
+            "a worker with eventlet cannot keep its claims: use the pool gevent, threads or prefork, or "
+            "switch jobguard off in this worker and give it no scheduled tasks"
+        )
+
+
 class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
     """The boot step that guards the tasks. It starts first and stops last.
 
@@ -67,8 +78,9 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
             policy_of(settings.jobs, job)  # so that a mistake shows now, and not at the first delivery
         # guard_if_spawned has connected it if another worker's body started this worker.
         signals.worker_process_init.disconnect(dispatch_uid=__name__)
-        directory = WorkerDirectory.make()
         pool = worker.pool_cls.__module__.rpartition(".")[2]
+        _refuse_eventlet(pool)
+        directory = WorkerDirectory.make()
         self._guard = Guard(app)
         entry = advertisement(worker.hostname, pool, worker.concurrency or 0, remote_control.asked_at(app))
         main = MainProcess(Shared(settings, directory, worker.hostname, self._guard.reports), entry)

@@ -61,7 +61,7 @@ class MainProcess:
         shared = self.shared
         if (lease := shared.lease.id) not in (0, shared.regained_on):
             spared_bodies.regain_claims(shared, lease)
-            shared.regained_on = lease
+            shared.regained_on, shared.clock_offset = lease, shared.client.clock_offset()
         return LOOK_S
 
     def _audit(self) -> float:
@@ -69,6 +69,7 @@ class MainProcess:
         self.reaper.forget_dead_processes()
         if lease := self.shared.lease.id:
             self.keeper.log_unstoppable(claim_audit.compare_claims(self.shared, lease), "has lost its claim")
+            self.shared.clock_offset = self.shared.client.clock_offset()
         return self.shared.settings.session_ttl / 3
 
     def stop(self) -> None:

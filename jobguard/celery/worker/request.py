@@ -6,13 +6,15 @@ task, which passes on what happens, so that the claim is freed.
 Invariant: nothing here waits for the store, because it runs in Celery's event loop.
 """
 
+import itertools
 import time
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from billiard.einfo import ExceptionWithTraceback
-from celery.exceptions import Reject, Retry, Terminated, TimeLimitExceeded, WorkerLostError
+from celery import signals
+from celery.exceptions import Reject, Retry, TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.log import get_logger
 from celery.worker.state import task_ready
 
@@ -22,7 +24,7 @@ from jobguard.celery.protocols import Context
 from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.delivered_message import Delivery
-from jobguard.celery.task.dropped import Dropped
+from jobguard.celery.task.dropped import Dropped, Revoked
 from jobguard.celery.task.message_fate import Action, Callers, Death, Fate
 from jobguard.celery.task.saved_results import is_settled
 from jobguard.celery.worker import remote_control
@@ -30,11 +32,15 @@ from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.reaper import Found
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.recovery import DEADLINE_GRACE
 
 logger = get_logger(__name__)
 
 _HANGS_S = 60.0
 """After so long, a process that has a message and has not claimed its run probably hangs."""
+_LATE_S = DEADLINE_GRACE.total_seconds() + 1.0  # the clocks may differ by a second
+_LATE_IN_A_ROW, _late_messages = 50, itertools.count(1)
+"""After each message that is dropped so, Celery takes the next one by recursion. So some go to the pool."""
 _UNSTARTED = (Death.BEFORE_BODY, Death.NOT_NEEDED)
 
 if TYPE_CHECKING:
@@ -55,6 +61,8 @@ class GuardedRequest(AsksBeforeRetry, Request):
         # Celery derives a class with an `on_success` of its own, which it calls when a body has ended.
         if "on_success" in cls.__dict__:
             cls.on_success = _noticing_the_end(cls.__dict__["on_success"])  # type: ignore[attr-defined]
+        if execute := cls.__dict__.get("execute_using_pool"):
+            cls.execute_using_pool = _unless_late(execute)  # type: ignore[attr-defined]
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -79,6 +87,27 @@ class GuardedRequest(AsksBeforeRetry, Request):
         self._hangs = True
         return True
 
+    def drop_if_late(self) -> None:
+        """Raise TaskRevokedError if this is the first message of a run whose deadline is long past.
+
+        To find that out in the store may cost as much as to run the task. A worker that has fallen behind
+        would then do nothing else. The leading beat gives the run its verdict, and notifies its callers.
+        """
+        delivery, offset = Delivery.of(self.task, context_of(self)), self._main.shared.clock_offset
+        if delivery is None or offset is None or not delivery.header.deadline:
+            return
+        message, header = delivery.message, delivery.header
+        is_first = not (message.r or message.redelivered or message.is_redelivery or header.own_call)
+        is_late = (
+            header.ns == self._main.shared.keys.namespace and time.time() + offset > header.deadline + _LATE_S
+        )
+        if is_first and is_late and next(_late_messages) % _LATE_IN_A_ROW:
+            logger.info("%s not run: its start_deadline has passed", delivery)
+            task_ready(self)
+            self._announce(Revoked())
+            super().acknowledge()  # type: ignore[misc]
+            raise TaskRevokedError(self.id)
+
     def acknowledge(self) -> None:
         """Notice a message that a library such as celery-batches runs in its own way."""
         # Celery acknowledges a message only after a pool process has taken it. Such a library does so
@@ -92,7 +121,7 @@ class GuardedRequest(AsksBeforeRetry, Request):
         exc = _unwrapped(exc_info.exception)
         proceed = partial(super().on_failure, exc_info, send_failed_event, return_ok)  # type: ignore[misc]
         if isinstance(exc, Dropped):
-            self.send_event(**exc.event)
+            self._announce(exc)
         if return_ok or not isinstance(exc, _PROCESS_IS_GONE):
             return proceed()  # the body raised it, perhaps about another process
         delivery, reason = (
@@ -127,6 +156,12 @@ class GuardedRequest(AsksBeforeRetry, Request):
                     self._fail_cancelled(exc, delivery.request)
 
         return reap(Verdict.LOST, reason, then, self._found_late)
+
+    def _announce(self, dropped: Dropped) -> None:
+        self.send_event(**dropped.event)
+        if isinstance(dropped, Revoked):  # or the application's own record of the task would wait forever
+            how = {"terminated": False, "signum": None, "expired": False, "by_jobguard": True}
+            signals.task_revoked.send(self.task, request=context_of(self), **how)
 
     def _repeats_after_limit(self) -> bool:
         """Whether Celery alone would deliver the task again and again after a hard time limit.
@@ -192,6 +227,16 @@ class GuardedRequest(AsksBeforeRetry, Request):
         fate = delivery.fate(death, unacknowledged=unacknowledged, celery_requeues=celery_requeues)
         give_up = partial(self._main.reaper.give_up, delivery)
         return resend.carry_out(delivery, fate, tell_beat=give_up, patience_s=0)
+
+
+def _unless_late(execute_using_pool: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(execute_using_pool)
+    def execute(self: GuardedRequest, *args: Any, **kwargs: Any) -> Any:
+        if HEADER in self.request_dict:
+            self.drop_if_late()
+        return execute_using_pool(self, *args, **kwargs)
+
+    return execute
 
 
 def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:

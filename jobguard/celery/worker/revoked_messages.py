@@ -20,13 +20,14 @@ def on_revoked(
     request: Context,
     terminated: bool = False,
     expired: bool = False,
+    by_jobguard: bool = False,
     **_: object,
 ) -> None:
     """Receive Celery's signal. With `terminated`, a process had the message, and Celery has ended it."""
     delivery = Delivery.of(sender, request)
     # If the body has begun under a claim, the store does not let us end the run here. Celery also sets
     # `terminated` for messages that were not revoked. They are delivered again, so their runs stay open.
-    if delivery is None or (terminated and request.id not in revoked):
+    if delivery is None or by_jobguard or (terminated and request.id not in revoked):
         return
     why = "its message expired" if expired else "its task was revoked"
     verdict, reason = Verdict.EXPIRED, f"{why} before a worker started it"

@@ -29,6 +29,7 @@ class Shared:
         self.background = BackgroundWork()
         self.session: Session | None = None  # until the worker has had its first lease
         self.lease = WorkerLease()  # as the pool processes know it
+        self.clock_offset: float | None = None  # as the client knows it, for code that must not ask the store
         self.regained_on = 0  # the lease that has the claims of all spared bodies
         self.reachable_until = 0.0  # a TTL after remote control has last reached this worker
 

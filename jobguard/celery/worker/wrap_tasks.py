@@ -108,8 +108,7 @@ def _wrapped_call(cls: type) -> Method:
 
         def in_turn() -> Any:
             nonlocal args, kwargs
-            if notes.held_back:
-                before_body.catch_up(notes)
+            if before_body.catch_up(notes):
                 args, kwargs = tuple(request.args or ()), dict(request.kwargs or {})  # a hook may change them
             if option is None or notes.in_turn:
                 return previous(self, *args, **kwargs)

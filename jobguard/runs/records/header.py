@@ -32,6 +32,7 @@ class Header(Record, frozen=True, kw_only=True):
     published: int = 0  # as in Open, before this message was sent
     without_store: bool = False  # sent while the store was unreachable, so perhaps no beat will send it again
     task_id: str = ""  # of the run's message; older code does not set it, and drops it when it resends
+    deadline: float = 0.0  # as in Open, in seconds since 1970; only in the first message of a run
     asks: bool = False  # the beat asks a worker whose lease has expired whether the body still runs
 
     @property

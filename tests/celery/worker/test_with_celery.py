@@ -1,24 +1,30 @@
 """A guarded worker gets along with the rest of Celery, whose requests and tracer run in this process."""
 
+import gc
+import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from billiard.einfo import ExceptionInfo
 from celery import Celery, Task, chain
 from celery.app.trace import build_tracer, reset_worker_optimizations, setup_worker_optimizations
-from celery.exceptions import Ignore
-from celery.signals import after_task_publish
+from celery.exceptions import Ignore, TaskRevokedError
+from celery.signals import after_task_publish, task_postrun, task_prerun, task_revoked
+from celery.worker.request import create_request_cls
 
 from jobguard.celery.message_header import header_kept
+from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Verdict
-from tests.harness.workers import Bench
+from tests.harness.workers import Bench, until
 
 Message = tuple[dict[str, Any], Any]  # its headers and its body
 
@@ -178,6 +184,74 @@ def test_a_dropped_copy_is_not_stored_as_started_and_calls_no_hook(worker: Worke
     worker.deliver(message)
     assert report.calls == ONCE
     assert report.backend.get_task_meta(message[0]["id"], cache=False)["status"] == "FAILURE"
+
+
+@pytest.fixture
+def heard() -> Iterator[list[tuple[str, str]]]:
+    """The signals by which an application keeps its own list of tasks, each with its task id."""
+    found: list[tuple[str, str]] = []
+
+    def note(signal: Any, task_id: str = "", request: Any = None, **_: Any) -> None:
+        found.append((signal.name, task_id or request.id))
+
+    for each in (task_prerun, task_postrun, task_revoked):
+        each.connect(note)
+    yield found
+    for each in (task_prerun, task_postrun, task_revoked):
+        each.disconnect(note)
+
+
+@pytest.mark.covers("T14")
+def test_the_application_sees_no_dropped_message_start(worker: Worker, heard: list[tuple[str, str]]) -> None:
+    @worker.app.task(shared=False)
+    def poll() -> None:
+        worker.deliver(first)
+        worker.deliver(second)
+
+    (_, first), (_, second) = worker.planned(poll), worker.planned(poll)
+    worker.deliver(first)
+    worker.deliver(first)
+    ran, skipped = first[0]["id"], second[0]["id"]
+    assert heard == [("task_prerun", ran), ("task_revoked", skipped), ("task_postrun", ran)]
+
+
+def test_dropped_messages_leave_nothing_to_the_garbage_collector(worker: Worker) -> None:
+    """Each left 200 kB, and a pool process grew by 100 MB before Python looked for circles."""
+    report = bracketed(worker)
+    _, message = worker.planned(report)
+    worker.deliver(message)
+    gc.collect()
+    gc.disable()
+    try:
+        for _ in range(5):
+            worker.deliver(message)
+        kept = [each for each in gc.get_objects() if type(each) is ExceptionInfo and each.type is Dropped]
+    finally:
+        gc.enable()
+    assert kept == []
+
+
+@pytest.mark.parametrize(
+    ("late_s", "more", "is_dropped"), [(60, {}, True), (-60, {}, False), (60, {"retries": 1}, False)]
+)
+def test_a_worker_that_has_fallen_behind_drops_late_runs_without_its_pool_and_the_store(
+    worker: Worker, heard: list[tuple[str, str]], late_s: float, more: dict[str, int], is_dropped: bool
+) -> None:
+    """Otherwise, dropping the late runs may take all of its time, and every run is late."""
+    report, taken, acknowledged = bracketed(worker), [], []
+    _, (headers, body) = worker.planned(report)
+    headers |= {HEADER: headers[HEADER] | {"deadline": time.time() - late_s}, **more}
+    wrap_tasks(worker.app, Guard(worker.app), worker.main)
+    until(lambda: worker.main.shared.clock_offset is not None, "the worker knows the store's time")
+    pool = SimpleNamespace(apply_async=lambda *_, **named: taken.append(named["correlation_id"]))
+    kind = create_request_cls(report.Request, report, pool, "w", None, app=worker.app)
+    received = SimpleNamespace(headers=headers, payload=body, body=body, delivery_info={}, properties={})
+    received.content_type = received.content_encoding = ""
+    request = kind(received, on_ack=lambda *_: acknowledged.append(True), app=worker.app, task=report)
+    with pytest.raises(TaskRevokedError) if is_dropped else nullcontext():
+        request.execute_using_pool(pool)
+    assert (taken, acknowledged) == (([], [True]) if is_dropped else ([request.id], []))
+    assert heard == [("task_revoked", request.id)] * is_dropped
 
 
 def test_an_ordinary_call_starts_as_ever(worker: Worker) -> None:

@@ -426,6 +426,13 @@ def test_a_task_that_cannot_be_guarded_stops_the_worker() -> None:
         boot(app)
 
 
+def test_a_worker_with_eventlet_is_refused_in_one_sentence() -> None:
+    app = Celery("green", set_as_current=False, broker="memory://")
+    pool = type("TaskPool", (), {"__module__": "celery.concurrency.eventlet"})
+    with pytest.raises(SystemExit, match="eventlet cannot keep its claims: use the pool gevent"):
+        GuardTasks(SimpleNamespace(app=app, pool_cls=pool))
+
+
 def test_a_misspelt_setting_stops_the_worker() -> None:
     app = Celery("misspelt", set_as_current=False, broker="memory://")
     app.conf.jobguard_endpoint = "http://127.0.0.1:1"
