@@ -3,7 +3,7 @@
 import dataclasses
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
@@ -12,6 +12,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
+from jobguard.celery.current import current
 from jobguard.celery.task import call_limit, guard, resend
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.call_limit_queue import Call, HeldKey
@@ -24,12 +25,13 @@ from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import LockLost, Unavailable
 from jobguard.host.boot_clock import boottime
+from jobguard.runs import claims
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed
 from jobguard.runs.claims import Claimed, Rejected, RejectionReason, overlap_text
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, header
-from jobguard.runs.records.run import Active, Verdict
+from jobguard.runs.records.run import Active, Attempt, Verdict
 from tests.harness.workers import Bench, until
 
 
@@ -353,10 +355,54 @@ def test_a_window_ends_by_the_stores_clock(
     assert decode(completed.value, Completed).until < datetime.now(UTC)
 
 
-def test_a_run_that_has_ended_since_is_not_to_run_again(bench: Bench, app: Celery, task: Any) -> None:
-    """It kept another one from starting, and ended before that one had its verdict."""
+def test_no_run_is_skipped_for_one_that_has_ended_since(bench: Bench, app: Celery, task: Any) -> None:
     other = bench.plan("overlap", "t")
     Guard(app).run(task, task.request, header(bench.namespace, other, 1), lambda: None)
     claim = Active(n=1, r=0, host="here", pid=1, nonce="n", since=other.nominal)
     refused = Rejected(RejectionReason.OVERLAP, overlap_text(other, claim), claim, other=other)
-    assert _running_instead(Guard(app).own_process(), refused) == refused.text
+    assert _running_instead(Guard(app).own_process(), refused) == ""
+
+
+def test_a_run_behind_one_that_may_be_dead_goes_back_to_the_beat(
+    bench: Bench, app: Celery, task: Any
+) -> None:
+    """After an outage, the catch-up run was skipped for a run that ended as lost a moment later."""
+    dead, catch_up = bench.plan("outage", "t"), bench.plan("outage", "t")
+    attempt = Attempt(n=1, r=0, host="here", pid=1, nonce="n", since=dead.nominal)
+    claims.claim(bench.keys, dead, attempt, lease=0).send(bench.client)
+    bench.client.delete(bench.keys.active(dead))
+    with pytest.raises(Ignore):
+        Guard(app).run(task, task.request, header(bench.namespace, catch_up, 1), lambda: None)
+    opened = bench.open(catch_up)
+    assert opened is not None
+    assert opened.published == 0
+
+
+@pytest.mark.covers("on_suspect")
+@pytest.mark.parametrize(
+    "case", ["default", "continue", "stop", "stop for all", "rerun", "older beat", "resumable", "warned"]
+)
+def test_only_a_body_that_nothing_can_replace_outlives_its_lease(
+    bench: Bench, app: Celery, task: Any, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    if case.startswith(("continue", "stop")):
+        app.conf.jobguard_jobs = {"*" if "all" in case else "work": {"on_suspect": case.split()[0]}}
+    run = bench.plan("work", "t", reruns=int(case == "rerun"))
+    sent = header(bench.namespace, run, 1, asks=case != "older beat")
+
+    def body() -> str:
+        if case == "resumable":
+            assert current().last_checkpoint is None
+        bench.client.delete(bench.keys.active(run))  # its lease has expired
+        if case in ("default", "continue"):
+            current().checkpoint(1, done=1)
+        if case == "warned":
+            monkeypatch.setattr(PoolProcess, "lease", lambda _: WorkerLease())
+            with pytest.raises(LockLost):
+                current().check()
+        return "result"
+
+    is_spared = case in ("default", "continue")
+    with nullcontext() if is_spared else pytest.raises(LockLost):
+        Guard(app).run(task, task.request, sent, body)
+    assert bench.verdict(run).verdict is (Verdict.RAN if is_spared else Verdict.UNRECORDED)

@@ -13,7 +13,9 @@ import pytest
 
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.masking import MASK
+from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.transaction_parts import next_attempt
 from tests.harness.ports import refusing_port
 from tests.harness.stores import PLUGINS_KINDS
 from tests.harness.workers import Bench, until
@@ -128,6 +130,8 @@ def test_one_that_waits_to_run_again_overlaps_too_and_is_not_said_to_run(bench: 
     pid = bench.started(first)["pid"]
     os.kill(pid, signal.SIGKILL)
     until(lambda: bench.active(first) is None, "its claim is freed")
+    rerun = next_attempt(until(lambda: bench.open(first), "it is open"), lost=1, not_before=first.nominal)
+    bench.client.put(bench.keys.open(first), encode(rerun))  # as a beat does
     bench.send(second, "run_once", 1)
     done = bench.verdict(second)
     assert done.verdict is Verdict.SKIPPED

@@ -40,7 +40,7 @@ from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.client import Client
-from jobguard.errors import ServerError, Unavailable
+from jobguard.errors import NotPermitted, ServerError, Unavailable
 from jobguard.etcd.wire import LeaseTimeToLiveResponse, TxnRequest, encode, int64
 from jobguard.host.background import BackgroundWork
 from jobguard.host.boot_clock import boottime
@@ -669,10 +669,18 @@ def test_the_keeper_goes_on_after_a_bug(
     until(lambda: main.keeper._lease_file.read().expires_at > before, "the next renewal is told")
 
 
-def test_an_outcome_waits_for_a_store_that_is_full(
-    bench: Bench, main: MainProcess, report: ReportFile, monkeypatch: pytest.MonkeyPatch, caplog: Any
+@pytest.mark.parametrize(
+    "refusal", [ServerError(8, "space exceeded"), NotPermitted(3, "invalid password")], ids=str
+)
+def test_an_outcome_waits_for_a_store_that_is_full_or_refuses_the_login(
+    bench: Bench,
+    main: MainProcess,
+    report: ReportFile,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: Any,
+    refusal: ServerError,
 ) -> None:
-    """It has room later. Otherwise a run that has finished would count as lost, and run again."""
+    """An operator fixes that. Otherwise a run that has finished would count as lost, and run again."""
     occurrence = claim(bench, main, report)
     active = bench.client.get(bench.keys.active(occurrence))
     assert active
@@ -690,19 +698,28 @@ def test_an_outcome_waits_for_a_store_that_is_full(
 
     def refuse(self: Client, compare: Any = (), *args: Any, **kwargs: Any) -> Any:
         if full and tuple(compare) == step.compare:
-            raise ServerError(8, "etcdserver: mvcc: database space exceeded")
+            raise refusal
         return original(self, compare, *args, **kwargs)
 
     monkeypatch.setattr(Client, "txn_until_known", refuse)
     main.shared.directory.leave_unsent("a" * 32, encode(request))
     report.write(Activity.NOTHING)
-    until(lambda: "database space exceeded" in caplog.text, "it was refused")
+    until(lambda: refusal.text in caplog.text, "it was refused")
     for _ in range(3):
         main.outbox.send_unsent()
-    assert caplog.text.count("database space exceeded") == 1
+    assert caplog.text.count(refusal.text) == 1
     full = False
     assert bench.verdict(occurrence).verdict is Verdict.RAN
     until(lambda: not main.shared.directory.unsent(), "nothing is left to send")
+
+
+def test_a_process_that_cannot_be_killed_does_not_hold_up_the_thread_that_gets_leases(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reaper, "is_running", lambda _: True)
+    monkeypatch.setattr(reaper, "kill_group", lambda _: None)
+    monkeypatch.setattr(reaper, "_EXIT_PATIENCE_S", 0.01)
+    assert not reaper.end_process_group(2**22 + 1)
 
 
 def test_background_work_with_a_bug_is_not_dropped(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:

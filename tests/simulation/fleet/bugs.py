@@ -523,5 +523,24 @@ _BUGS = [
 """,
         _DEPLOYS,
     ),
+    Bug(
+        "gives_up_a_cut_off_worker",
+        "A beat calls a run lost whose worker has only lost the store. The next run starts alongside it.",
+        "",
+        "jobguard.celery.beat.cut_off_workers",
+        "CutOffWorkers.may_still_run",
+        r"""
+-        return question.silent_s < claim.spared_s
++        return False
+""",
+        Temper(
+            faults=("cut_off_from_store", "lose_quorum", "cut_off_from_broker", "release"),
+            pause_s=4,
+            habits=("works long",),
+            options={"soft_time_limit": None, "time_limit": None, "jobguard": None},
+            policy={"overlap": "skip", "on_lost": "fail", "no_quorum": "skip"},
+            every_s=5,
+        ),
+    ),
 ]
 BUGS = {bug.name: bug for bug in _BUGS}

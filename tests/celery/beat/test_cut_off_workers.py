@@ -1,0 +1,104 @@
+"""What the leading beat does with a lapsed attempt whose body may have outlived its lease."""
+
+import itertools
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from jobguard.celery.beat import cut_off_workers
+from jobguard.celery.beat.cut_off_workers import CutOffWorkers
+from jobguard.celery.beat.recover_runs import Upkeep
+from jobguard.etcd import wire
+from jobguard.etcd.txn import put_op
+from jobguard.runs import claim_endings, claims
+from jobguard.runs.records.run import Attempt, Verdict
+from tests.celery.stage import Stage, job
+
+SPARED_S = 10
+
+
+class Lapsed:
+    """A run whose worker's lease has expired. Each question to that worker takes a second."""
+
+    def __init__(self, stage: Stage, monkeypatch: pytest.MonkeyPatch, reruns: int = 0) -> None:
+        self.stage, self.leader = stage, stage.term(job(reruns=reruns))
+        self.answer: Callable[[], dict[str, Any]] = dict
+        stage.at(60)
+        self.leader.plan_due()
+        (self.record,) = stage.open()
+        self.run = self.record.occurrence
+        self.attempt = Attempt(
+            n=1, r=0, host="h", pid=7, nonce="a", since=stage.now, worker="w", spared_s=float(SPARED_S)
+        )
+        claims.claim(stage.keys, self.run, self.attempt, lease=0).send(stage.client)
+        stage.lapse(1)
+        monkeypatch.setattr(cut_off_workers, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+        monkeypatch.setattr(cut_off_workers, "can_be_asked", lambda _: True)
+        monkeypatch.setattr(cut_off_workers, "ask", lambda *_, **__: self.answer())
+        self.asking = CutOffWorkers(None, stage.client, stage.keys, self.leader.fence)
+        self.upkeep = Upkeep(self.leader, stage.fleet, cut_off=self.asking)  # type: ignore[arg-type]
+
+    def rounds(self, count: int) -> None:
+        for _ in range(count):
+            self.upkeep.round()
+            if self.asking._thread:
+                self.asking._thread.join()
+
+
+@pytest.fixture
+def lapsed(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> Lapsed:
+    return Lapsed(stage, monkeypatch)
+
+
+def test_a_silent_worker_gets_the_time_to_stop_the_body_and_the_next_run_waits(lapsed: Lapsed) -> None:
+    stage = lapsed.stage
+    stage.at(120)
+    lapsed.leader.plan_due()
+    claims.wait(stage.keys, stage.reject(2).waiting).send(stage.client)  # type: ignore[arg-type]
+    lapsed.rounds(SPARED_S)
+    assert (stage.done(), len(stage.sent)) == ([], 2)
+    lapsed.rounds(2)
+    assert [each.verdict for each in stage.done()] == [Verdict.LOST]
+    assert stage.sent[2:] == [("02:02:00", 1, 0)]
+
+
+def test_a_beat_without_the_broker_waits_longer_but_not_forever(lapsed: Lapsed) -> None:
+    def refuse() -> dict[str, Any]:
+        raise ConnectionRefusedError
+
+    lapsed.answer = refuse
+    lapsed.rounds(5 * SPARED_S)
+    assert lapsed.stage.done() == []
+    lapsed.rounds(6 * SPARED_S)
+    assert [each.verdict for each in lapsed.stage.done()] == [Verdict.LOST]
+
+
+def test_a_rerun_waits_for_no_answer(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    Lapsed(stage, monkeypatch, reruns=1).rounds(1)
+    assert stage.sent[-1] == ("02:01:00", 2, 0)
+
+
+def test_the_outcome_counts_although_the_beat_holds_the_claim(lapsed: Lapsed) -> None:
+    stage, lapsed.answer = lapsed.stage, lambda: {"w": {"a": ""}}
+    lapsed.rounds(2 * SPARED_S)
+    assert stage.client.get(stage.keys.active(lapsed.run))
+    done = lapsed.record.ended(Verdict.RAN, nonce="a", finished=stage.now)
+    step = claim_endings.finish(
+        stage.keys, lapsed.run, token=1, done=done, attempt=lapsed.attempt, spared=True
+    )
+    step.send(stage.client)
+    assert (stage.done(), stage.client.get(stage.keys.active(lapsed.run))) == ([done], None)
+
+
+def test_an_answer_cannot_write_keys_outside_its_run(
+    lapsed: Lapsed, caplog: pytest.LogCaptureFixture
+) -> None:
+    stage, key = lapsed.stage, lapsed.stage.keys.schedule("other")
+    ending = wire.encode(wire.TxnRequest(success=(put_op(key, b"{}"),))).decode()
+    lapsed.answer = lambda: {"w": {"a": ending}}
+    lapsed.rounds(SPARED_S + 1)
+    assert stage.client.get(key) is None
+    assert "cannot record the answer of w" in caplog.text
+    assert [each.verdict for each in stage.done()] == [Verdict.LOST]
