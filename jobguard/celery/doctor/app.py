@@ -5,7 +5,7 @@ If the store or the broker does not answer, it is not asked again, but all other
 
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import celery
@@ -28,7 +28,7 @@ from jobguard.celery.install import STEPS
 from jobguard.celery.old_schedules import SCHEDULERS, old_schedules
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.guard import Guard
-from jobguard.celery.worker.remote_control import SERVES, has_no_lease
+from jobguard.celery.worker.remote_control import SERVES, has_no_lease, read_serves
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.client import Client
 from jobguard.doctor import (
@@ -68,6 +68,9 @@ class WorkerReports:
     tasks: Mapping[str, Iterable[str]]
     guarding: Mapping[str, Worker]
     cut_off: frozenset[str] = frozenset()  # guard their tasks, but have no lease and so no entry
+    elsewhere: Mapping[str, str] = field(
+        default_factory=dict
+    )  # those with another namespace, and what is wrong
 
     def without_strangers(self, app: Celery, planned: Iterable[Job]) -> "WorkerReports":
         """Leave out the answers of other projects' workers, because remote control reaches them, too."""
@@ -319,6 +322,11 @@ def _ask_workers(app: Celery, client: Client, store_answers: bool, broker_answer
         tasks=(ask.registered() or {}) if answered else {},
         guarding=guarding,
         cut_off=frozenset(node for node, tasks in serves.items() if has_no_lease(tasks)),
+        elsewhere={
+            node: f"{node} uses the namespace {theirs.namespace!r}, and this app {client.namespace!r}"
+            for node, tasks in serves.items()
+            if (theirs := read_serves(tasks)) and theirs.namespace != client.namespace
+        },
     )
 
 
@@ -338,7 +346,12 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
             f"{named(workers.cut_off)} cannot reach the store, and so cannot start scheduled runs",
             "check the network, jobguard_endpoints and the login there; the worker's log has the error",
         )
-    unguarded = workers.answered.keys() - workers.guarding.keys() - workers.cut_off
+    elsewhere = sorted(workers.answered.keys() & workers.elsewhere.keys())
+    for node in elsewhere:
+        yield failed(
+            "workers", workers.elsewhere[node], "set jobguard_namespace to the same for all beats and workers"
+        )
+    unguarded = workers.answered.keys() - workers.guarding.keys() - workers.cut_off - set(elsewhere)
     if unguarded:
         yield failed(
             "workers",
@@ -347,7 +360,7 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
             "set JOBGUARD_ENABLED=1 there, or call jobguard.install(app), with the same endpoints and "
             "namespace",
         )
-    elif not workers.cut_off:
+    elif not workers.cut_off and not elsewhere:
         count = len(workers.answered)
         yield passed("workers", "1 answers, and guards" if count == 1 else f"{count} answer, and all guard")
     versions = {worker.version for worker in workers.guarding.values()}

@@ -70,7 +70,7 @@ def test_a_beat_with_a_store_of_its_own_behind_the_same_broker_stands_back(
     stage_of_beats: Beats, bench: Bench, stores: Callable[[Kind], Cluster]
 ) -> None:
     """Two hosts each have a store on 127.0.0.1, and share a broker. Each run was sent twice."""
-    (other,) = stores("jobguard").nodes
+    (other,) = stores("etcd-now").nodes
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     schedule = dict.fromkeys(("a", "b", "c", "d"), 1.0)  # more at once than the first worker takes
     first = stage_of_beats.start(TEST_SCHEDULE=schedule)
@@ -90,7 +90,7 @@ def test_a_beat_with_a_store_of_its_own_behind_the_same_broker_stands_back(
 def test_of_two_beats_that_start_together_on_two_new_stores_only_one_ever_leads(
     stage_of_beats: Beats, bench: Bench, stores: Callable[[Kind], Cluster]
 ) -> None:
-    (other,) = stores("jobguard").nodes
+    (other,) = stores("etcd-now").nodes
     urls = (bench.store.url, other.url)
     for url in urls:
         bench.worker(app="tests.celery.beat_app", TEST_GUARD="1", TEST_STORE=url)

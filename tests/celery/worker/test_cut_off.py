@@ -44,3 +44,16 @@ def test_the_doctor_says_that_a_worker_cannot_reach_the_store(bench: Bench) -> N
         (finding,) = doctor._workers(until(ask, "the worker answers", 30), store_answers=True)
     assert finding.status == "fail"
     assert finding.text == "w1@test cannot reach the store, and so cannot start scheduled runs"
+
+
+def test_the_doctor_names_both_namespaces_if_a_worker_uses_another(bench: Bench) -> None:
+    with Celery(broker=bench.broker, set_as_current=False) as app:
+        bench.worker(TEST_NAMESPACE=f"{bench.namespace}-shpo")
+
+        def ask() -> doctor.WorkerReports | None:
+            workers = doctor._ask_workers(app, bench.client, store_answers=True, broker_answers=True)
+            return workers if workers.answered and workers.elsewhere else None
+
+        (finding,) = doctor._workers(until(ask, "the worker answers", 30), store_answers=True)
+    assert finding.status == "fail"
+    assert finding.text == f"w1@test uses the namespace '{bench.namespace}-shpo', and this app 'default'"
