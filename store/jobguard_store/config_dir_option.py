@@ -19,7 +19,8 @@ class FromVariable(click.Option):
     """An option whose environment variable may have quotes and spaces around it, or be empty."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, show_envvar=True, **kwargs)
+        super().__init__(*args, **kwargs)
+        self.show_envvar = True
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
         return variables.variable(str(self.envvar))

@@ -247,17 +247,17 @@ def free_claim(
     active, opened, standing = state.active, state.open, state.standing(*at)
     done = state.done.record if state.done and not opened else None
     # If the lease has expired, the attempt's record is all that is left of the claim.
-    claim = active or (state.attempt if state.attempt and not state.attempt.record.outcome else None)
-    if opened and claim and claim.record.child == report.incarnation:
-        held, token = claim.record, int(claim.create_revision)
+    last = active or (state.attempt if state.attempt and not state.attempt.record.outcome else None)
+    if opened and last and last.record.child == report.incarnation:
+        held, token = last.record, int(last.create_revision)
         log = log_left_by(shared.directory, held.pid, held.nonce) if shared.settings.record_output else None
         if ending is Verdict.LOST:
             shared.send(abandoning(keys, run, held, token, reason, log))
         else:
             done = verdict_of(opened.record, held, token, Verdict.FAILED, reason=reason, error=reason)
             kept = None if log is None else held.as_attempt(log=log)
-            how = {"attempt": held.as_attempt(), "spared": True} if report.spared else {}
-            shared.send(claim_endings.finish(keys, run, token=token, done=done, with_output=kept, **how))
+            finish = partial(claim_endings.finish, keys, run, token=token, done=done, with_output=kept)
+            shared.send(finish(attempt=held.as_attempt(), spared=True) if report.spared else finish())
     elif opened and standing in (Standing.OPEN, Standing.EARLY):
         if opened.record.own_call:  # the header of an old worker's retry does not say so
             return Death.BEFORE_BODY, delivery.with_header(own_call=True)
