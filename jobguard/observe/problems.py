@@ -202,6 +202,13 @@ class Kind(StrEnum):
         fix="correct or disable each of these entries",
         check="entries",
     )
+    WITHOUT_JOB = Row(
+        *("without job", SCHEDULE, URGENT, "Waiting although the job is gone: {runs}"),
+        text="{job} was removed, renamed or disabled while its run of {due} was open: {why}.",
+        fix="check that a worker reads its queue; or bring the job back, if its arguments are not plain "
+        "JSON; or end the run with: jobguard runs stop {quoted}",
+        check="entries",
+    )
     EMPTY = Row(
         *("empty", SCHEDULE, ADVICE, "The schedule is empty"),
         text="A beat leads, but its schedule has no jobs of your own.",

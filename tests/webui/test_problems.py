@@ -168,6 +168,7 @@ CASES = {
     Kind.NOT_SENT: Case(
         lambda s: s.put(s.keys.unsent(), Unsent(leader=s.leader, count=1, reasons={"a": "b"}))
     ),
+    Kind.WITHOUT_JOB: Case(lambda s: s.waits(job="removed", overlap="wait")),
     Kind.EMPTY: advice(lambda s: s.client.delete(s.keys.schedule("digest"))),
     Kind.TOO_LARGE: advice(lambda s: s.patch.setattr("jobguard.observe.health.attention.JOBS_MAX", 0)),
     Kind.UNREADABLE_RECORDS: Case(lambda s: s.client.put(s.keys.schedule("digest"), b'{"v":2}')),

@@ -22,6 +22,7 @@ from jobguard.celery.beat.entries import Job, planned_times, stored_job
 from jobguard.celery.beat.leader_transactions import LONG_AGO, NamespaceTaken, Stale, send, send_all
 from jobguard.celery.beat.original_jobs import OriginalJobs
 from jobguard.client import Client
+from jobguard.errors import ServerError
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.moved_times import RUNS_COMPARED, owed_run
@@ -40,6 +41,7 @@ from jobguard.runs.transaction_parts import Fence, Led, Seen, Transaction, Writt
 logger = get_logger("jobguard.beat")
 
 StoredRecords = tuple[KeyValue | None, ...]  # of a job: definition, cursor, control
+_SHADOWED = "a schedule that was created at run time has the same name: rename or remove one of the two"
 READ_TOGETHER = 32  # jobs, because etcd allows 128 operations in a transaction
 
 
@@ -72,7 +74,7 @@ class Definitions:
     project: Project = NAMELESS
     source: str = CODE
     is_code_current: bool = True
-    shadowed: set[str] = field(default_factory=set)  # names in `code` that a run-time schedule has taken
+    left_out: dict[str, str] = field(default_factory=dict)  # why a job in `code` is not installed, by name
     jobs: dict[str, Job] = field(default_factory=dict)
     cursors: dict[str, Seen[Cursor]] = field(default_factory=dict)
     controls: dict[str, Seen[Control] | None] = field(default_factory=dict)
@@ -107,7 +109,7 @@ class Definitions:
         parts = [self._read(part) for part in ("schedules", "cursors", "controls")]
         self.jobs, self.cursors, self.controls, self.revisions = {}, {}, {}, {}
         schedules = parts[0]
-        self.shadowed, self._finished = set(), {}
+        self.left_out, self._finished = {}, {}
         self._is_ours_in_force = self._register(schedules)
         if self.source != CODE:
             self._is_ours_in_force = self.is_code_current
@@ -232,9 +234,8 @@ class Definitions:
         Otherwise, put the job into `jobs` if this beat can plan it.
         """
         schedule_kv, cursor_kv, control_kv = self._stored[name]
-        for known in (self.cursors, self.jobs, self.revisions, self._finished):
+        for known in (self.cursors, self.jobs, self.revisions, self.left_out, self._finished):
             known.pop(name, None)
-        self.shadowed.discard(name)
         old, cursor = see(schedule_kv, StoredSchedule), see(cursor_kv, Cursor)
         self.controls[name] = see(control_kv, Control)
         own = self.code.get(name)
@@ -243,7 +244,7 @@ class Definitions:
             own = self._renamed(own, now) or own.settled(old.record if old else None, now, is_new=is_new)
         if old and old.record.made_at_run_time:
             if own:
-                self.shadowed.add(name)
+                self.left_out[name] = _SHADOWED
                 logger.error(
                     "jobguard: %s was created at run time by %s; the beat entry of that name is not planned: "
                     "rename or remove one of the two",
@@ -381,7 +382,12 @@ class Definitions:
 
     def install(self, installations: Sequence[Installation]) -> None:
         """Write up to TOGETHER definitions in one transaction. Raises Stale if the store has changed."""
-        outcomes = send_all(self.client, [each.step for each in installations])
+        try:
+            outcomes = send_all(self.client, [each.step for each in installations])
+        except ServerError as error:
+            if len(installations) == 1:
+                self.left_out[installations[0].job.name] = f"the store rejects its definition ({error})"
+            raise
         for each, outcome in zip(installations, outcomes, strict=True):
             name = each.job.name
             if not isinstance(outcome, Written):

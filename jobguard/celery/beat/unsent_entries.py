@@ -24,7 +24,6 @@ from jobguard.runs.transaction_parts import put_as_leader
 logger = get_logger("jobguard.beat")
 
 _LOOK_S = 10.0
-_SHADOWED = "a schedule that was created at run time has the same name: rename or remove one of the two"
 _ROW = (
     "it is a row of django-celery-beat, which the beats do not read: start them with JOBGUARD_ENABLED=1 and "
     "its DatabaseScheduler, or disable the row"
@@ -51,8 +50,8 @@ class UnsentReport:
 
     def round(self) -> None:
         leader, (reasons, unreadable) = self._leader, self._source.unsent()
-        shadowed = dict.fromkeys(leader.definitions.shadowed, _SHADOWED)
-        unsent = Unsent.of({**self._left.found, **reasons, **dict(self._refused()), **shadowed})
+        left_out = leader.definitions.left_out
+        unsent = Unsent.of({**self._left.found, **reasons, **dict(self._refused()), **left_out})
         unsent = msgspec.structs.replace(unsent, unreadable=unreadable)
         if unsent == self._written:
             return

@@ -4,6 +4,7 @@ A concern disappears as soon as its cause is gone.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from shlex import quote
 
 from msgspec.structs import replace
 
@@ -15,8 +16,10 @@ from jobguard.observe.facts.schedulers import Schedulers
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.health.job_concerns import began, job_concerns, shortened
 from jobguard.observe.health.job_health import JobHealth, need_beat
+from jobguard.observe.health.overdue import Late
 from jobguard.observe.health.store import store_concerns
 from jobguard.observe.problems import BEATS, STORE_FIRST, Kind
+from jobguard.runs.keys import stamp
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 
@@ -30,13 +33,14 @@ def attention(
     unreadable: Sequence[str] = (),
     *,
     unguarded: Sequence[Open] = (),
+    without_job: Sequence[Late] = (),
     unknown_times: Sequence[str] = (),
     has_workers: bool = True,
 ) -> list[Concern]:
     """Return what is wrong: first with the store, then what is urgent, then what can wait.
 
-    `others` has the beats without jobguard. `unreadable`, `unguarded` and `unknown_times` are as in
-    HealthCheck.
+    `others` has the beats without jobguard. `unreadable`, `unguarded`, `without_job` and `unknown_times` are
+    as in HealthCheck.
     """
     sources = schedulers or Schedulers()
     beat = next((each for each in leaders if each.election == "beat"), None)
@@ -47,6 +51,7 @@ def attention(
         *(_beats(beat, held_up, store_is_down=cluster.health == "down") if beat or need_beat(jobs) else ()),
         *(() if has_workers else _no_workers(jobs)),
         *_unguarded(unguarded),
+        *_without_job(without_job),
         *map(_sent_twice, others),
         *_schedulers(sources, jobs, held_up),
         *_schedule(jobs, unreadable, unknown_times),
@@ -110,6 +115,20 @@ def _unguarded(runs: Sequence[Open]) -> Iterator[Concern]:
             runs=f"a run of {shortened(first.job)}" if len(runs) == 1 else f"{len(runs)} runs",
             job=first.job,
             worker=first.unguarded,
+        )
+
+
+def _without_job(runs: Sequence[Late]) -> Iterator[Concern]:
+    if runs:
+        first = runs[0]
+        yield system_concern(
+            Kind.WITHOUT_JOB,
+            since=first.nominal_time,
+            runs=f"a run of {shortened(first.job)}" if len(runs) == 1 else f"{len(runs)} runs",
+            job=shortened(first.job),
+            due=stamp(first.nominal_time),
+            why=first.why,
+            quoted=quote(first.job),
         )
 
 

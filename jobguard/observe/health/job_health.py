@@ -116,6 +116,7 @@ class HealthCheck:
         # Nothing changes for a job that does not run, until its summary, next time or definition does.
         self._idle: dict[str, tuple[JobSummary, datetime | None, StoredSchedule | None, JobHealth]] = {}
         self.runs: list[Run] = []  # the runs that had not ended at the last look
+        self.without_job: list[Late] = []  # those of them that were late, and whose job was gone
         self.unreadable: list[str] = []  # the jobs whose schedule, pause or open run could not be read then
 
     @property
@@ -155,6 +156,8 @@ class HealthCheck:
         behind: dict[str, list[Late]] = {}
         for each in lateness.found(opened, running, elections, now):
             behind.setdefault(each.job, []).append(each)
+        gone = behind.keys() - lateness.schedules.revisions.keys() - lateness.once.revisions.keys()
+        self.without_job = [each for job in sorted(gone) for each in behind[job]]
         abandoned = {run.job: run for run in self.runs if run.abandoned}
         told = summaries.found(mark, ended, snapshot.cluster, snapshot.revision)
         busy = going.keys() | behind.keys() | abandoned.keys() | lateness.controls.revisions.keys()

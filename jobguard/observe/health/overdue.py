@@ -157,12 +157,15 @@ class Lateness:
     ) -> Iterator[Late]:
         states = states_of(self._keys, opened, running, unreadable=lambda *_: None)  # newer code wrote it
         busy = {run.job for run, state in states.items() if state.begun}
+        sent = {run.job for run, state in states.items() if state.open and state.open.record.planner}
         self.unguarded = []
         for state in states.values():
             if state.open is None or state.was_claimed:
                 continue
             record = state.open.record
-            if record.overlap == "wait" and not state.begun and (record.job in busy or not record.planner):
+            # If its job is gone, no beat may be able to send it, and no other run of the job will show that.
+            is_queued = not record.planner and (record.job in sent or record.job in self.schedules.revisions)
+            if record.overlap == "wait" and not state.begun and (record.job in busy or is_queued):
                 continue  # its turn has not come
             due = max(filter(None, (record.due, record.eta, record.requested_at)))
             if now - max(due, _could_start(record)) <= self._patience:

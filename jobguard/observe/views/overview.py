@@ -138,6 +138,7 @@ class FirstPage:
             schedulers(client, stale=stale),
             self._health.unreadable,
             unguarded=self._health.unguarded,
+            without_job=self._health.without_job,
             unknown_times=self._health.unknown_times,
             has_workers=snapshot.counts[-1] > 0,
         )

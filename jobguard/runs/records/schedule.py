@@ -32,7 +32,7 @@ TOO_MANY_JOBS = (
 )
 SPLIT_THE_JOBS = "split the jobs over several namespaces (docs/performance.md shows how)"
 
-_UNSENT_NAMED_MAX, _REASON_MAX = 20, 500
+_UNSENT_NAMED_MAX, _NAME_MAX, _REASON_MAX = 20, 1000, 500
 
 MESSAGE_FIELDS = ("args", "kwargs", "options")
 """What a schedule hands to Celery. There may be secrets in it."""
@@ -168,7 +168,8 @@ class Unsent(Record, frozen=True, kw_only=True):
     @classmethod
     def of(cls, reasons: Mapping[str, str]) -> "Unsent":
         first = sorted(reasons)[:_UNSENT_NAMED_MAX]
-        return cls(count=len(reasons), reasons={name: reasons[name][:_REASON_MAX] for name in first})
+        cut = {name[:_NAME_MAX]: reasons[name][:_REASON_MAX] for name in first}
+        return cls(count=len(reasons), reasons=cut)
 
 
 class Deploy(Record, frozen=True, kw_only=True):

@@ -27,7 +27,7 @@ from jobguard.progress import StoredProgress
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Attempt, Open, Verdict
-from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX
+from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, Unsent
 from jobguard.runs.recovery import Workers
 from jobguard.schedules import Actor, Definition
 from tests.celery.stage import START, Stage, operators
@@ -276,6 +276,14 @@ def test_a_larger_schedule_is_refused_only_if_the_store_would_reject_it(project:
     project.change("small")
     project.deploy()
     assert project.upkeep() == [("mail", LARGE * 3)]
+
+
+def test_a_job_that_the_store_rejects_is_reported_and_harms_no_other(project: Project) -> None:
+    project.deploy(entry(name="x" * 400_000), entry(task="x" * 900_000))
+    assert set(project.leader.jobs) == {"other"}
+    unsent = Unsent.of(project.leader.definitions.left_out)
+    assert list(unsent.reasons) == ["work", "x" * 1000]
+    assert all("the store rejects its definition" in why for why in unsent.reasons.values())
 
 
 # --- a renamed row ---
