@@ -1,6 +1,7 @@
 """Whether a job is well is decided in one place, and does not depend on how many other runs there were."""
 
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import msgspec
 import pytest
@@ -12,7 +13,7 @@ from jobguard.observe.facts import job_summaries
 from jobguard.observe.health.job_health import HealthCheck, JobHealth, is_slower, job_health
 from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import JobSummary, Pace, Summarised, add, summed_up
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Checkpoint, Done, Open, Verdict
 from tests.harness.sample_records import NOT_SOON, done, ended, occurrence, put, run_of
@@ -128,6 +129,24 @@ def test_a_repeated_look_keeps_no_more_than_a_new_one_reads(
     for day in range(5, 0, -1):
         ended(client, done("digest", 86400 * day, Verdict.FAILED))
         assert check.look().items == job_health(client).items
+
+
+def test_the_first_look_at_a_restored_store_shows_only_its_own_verdicts(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    schedules.add(client, "digest", NIGHTLY, actor=ANN)
+    check, failed = HealthCheck(client), done("digest", 60, Verdict.FAILED)
+    ended(client, failed)
+    assert [each.state for each in check.look().items] == ["failed"]
+    client.delete(Keys(client.namespace).done(Occurrence("digest", failed.nominal)))
+    txn = client.txn
+
+    def in_another_cluster(*args: Any, **kwargs: Any) -> Any:
+        answer = txn(*args, **kwargs)
+        return msgspec.structs.replace(answer, header=msgspec.structs.replace(answer.header, cluster_id=7))
+
+    monkeypatch.setattr(client, "txn", in_another_cluster)
+    assert [each.state for each in check.look().items] == ["new"]
 
 
 def test_a_paused_job_that_failed_still_needs_somebody(client: Client) -> None:

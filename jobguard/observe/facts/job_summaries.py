@@ -35,9 +35,13 @@ class JobSummaries:
             self._known, self._later = (counted.cluster, _revision(counted.ranges[0])), {}
         return [mark, ended_after(self._keys, self._known[1], limit=NEWER_MAX, newest=True)]
 
-    def found(
-        self, mark: tuple[KeyValue, ...], ended: Iterable[KeyValue], cluster: int, revision: int
-    ) -> dict[str, JobSummary]:
+    def continues(self, cluster: int, revision: int) -> bool:
+        """Note who has answered `asked`. After a restored store or a node that lags, ask again."""
+        went_on = self._known is not None and self._known[0] == cluster and self._known[1] <= revision
+        self._known = (cluster, revision) if went_on else None
+        return went_on
+
+    def found(self, mark: tuple[KeyValue, ...], ended: Iterable[KeyValue]) -> dict[str, JobSummary]:
         counted = _revision(mark)
         self._later.update((kv.key, kv) for kv in ended)
         later = [kv for kv in self._later.values() if kv.mod_revision > counted]
@@ -46,9 +50,6 @@ class JobSummaries:
         found = dict(self.written.records)
         for done in readable(later, Done):
             found[done.job] = add(found.get(done.job, JobSummary()), done)
-        # If another node or a restored store has answered, start over the next time.
-        went_on = self._known is not None and self._known[0] == cluster and self._known[1] <= revision
-        self._known = (cluster, revision) if went_on else None
         return found
 
 

@@ -144,6 +144,8 @@ class HealthCheck:
         asked = [*open_ranges(self._keys), under(self._keys.prefix("elections"))]
         asked += summaries.asked(self._client, stale=stale)
         snapshot = read_again(self._client, records, asked, stale=stale)
+        if not summaries.continues(snapshot.cluster, snapshot.revision):
+            return self.look(stale=stale)
         *unended, elections, mark, ended = snapshot.ranges
         opened, running, *_ = unended
         now = self._client.store_time()
@@ -159,7 +161,7 @@ class HealthCheck:
         gone = behind.keys() - lateness.schedules.revisions.keys() - lateness.once.revisions.keys()
         self.without_job = [each for job in sorted(gone) for each in behind[job]]
         abandoned = {run.job: run for run in self.runs if run.abandoned}
-        told = summaries.found(mark, ended, snapshot.cluster, snapshot.revision)
+        told = summaries.found(mark, ended)
         busy = going.keys() | behind.keys() | abandoned.keys() | lateness.controls.revisions.keys()
         before, self._idle = self._idle, {}
         items = []
