@@ -22,14 +22,21 @@ from jobguard_store.machine.results import ChangeEvent, Record
 from tests.simulation.fleet.clock_changes import CLOCKS
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS, records
-from tests.simulation.fleet.reference import DAY, MOMENT, SOON, PlannedRun, Use, broken_promises
+from tests.simulation.fleet.reference import (
+    DAY,
+    MOMENT,
+    SOON,
+    STANDS_STILL_S,
+    PlannedRun,
+    Use,
+    broken_promises,
+)
 from tests.simulation.fleet.standard_library import EPOCH
 
 if TYPE_CHECKING:
     from tests.simulation.fleet.world import World
 
 CALM = 130.0, 150.0  # the last bodies of the trouble have ended, and there is time to start
-_STANDS_STILL_S = 16.0  # the longest that a process does
 _ASKS_AGAIN_S = 10.0  # a worker that has two questions to the store, while answers are lost
 _NOTICES_S = 5.0  # from the first answer of a restored store until a beat knows that it is another one
 
@@ -206,7 +213,7 @@ class History:
                 run.decided = min(run.done.finished.timestamp() - EPOCH, now)
                 writer = self.world.system.running
                 if writer and writer.stopped_until > now - MOMENT:
-                    run.decided -= _STANDS_STILL_S  # it may have known the verdict before
+                    run.decided -= STANDS_STILL_S  # it may have known the verdict before
                 elif now < self.world.network.lossy_until + _ASKS_AGAIN_S:
                     run.decided -= _ASKS_AGAIN_S
                 # The first beat that leads in the new store cannot know when the old one ended, nor can one

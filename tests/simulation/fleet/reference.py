@@ -12,6 +12,7 @@ from tests.simulation.fleet.project import SESSION_TTL_S, PlannedJob
 
 DAY = 86_400.0
 MOMENT = 3.0  # what a beat or worker needs to do what it has decided
+STANDS_STILL_S = 16.0  # the longest that a process does
 SOON = 10.0  # in which a run starts if nothing is in trouble and nothing in its way
 
 
@@ -207,7 +208,8 @@ def _wrong_start(run: PlannedRun, others: Sequence[PlannedRun], clocks_ahead: fl
         yield "catch_up does not include it, and it started"
     is_late = run.started > run.latest_start + (run.recorded - run.planned) + MOMENT + clocks_ahead
     # If a worker without jobguard began the run, its first body here may be a retry, which has no deadline.
-    if is_late and not (run.bodies[0].retry and run.ran_unguarded):
+    # Nor has the rerun of an attempt that was lost just as it was claimed, see docs/limits.md.
+    if is_late and not (run.bodies[0].retry and run.ran_unguarded) and run.bodies[0].run.attempt == 1:
         yield f"it started after its start_deadline, at {run.started:.3f}"
     # Celery counts down by the worker's clock, which may be much further ahead than a leading beat's.
     if run.began < (run.nominal - clocks_ahead if clocks_ahead else run.due):
@@ -260,6 +262,8 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             return unstarted and (not run.is_included(-slack) or run.planned > run.latest_start - slack)
         case "late":
             latest = run.latest_start
+            if run.trigger == "manual":  # it counts from the command, which may have stood still since
+                latest -= min(run.planned - run.nominal, STANDS_STILL_S)
             # It keeps others waiting only for a period.
             if (run.waits or run.extension) and run.open and run.open.unguarded:
                 latest = min(latest, run.planned + run.job.policy.get("start_deadline", max(run.every_s, 60)))
