@@ -64,3 +64,19 @@ def test_a_failed_run_resumes_unless_it_is_to_start_over(client: Client, run: Ru
     (resumed,) = observe.runs(client, job="a", verdict="waiting").items
     assert "Started by: " in run("runs", "show", "a", stamp(resumed.nominal_time)).stdout
     assert run("runs", "again", "b", "--start-over").stdout.endswith(".000001Z.\n")
+
+
+def test_a_failed_run_does_not_resume_with_other_arguments(client: Client, run: Run) -> None:
+    actor = schedules.Actor(by="ann", via="test")
+    schedules.add(client, "a", schedules.Definition(task="t", cron=NOT_SOON, args=["december"]), actor=actor)
+    ended(client, failed := done("a", 60, Verdict.FAILED))
+    last = Checkpoint(value="7", at=NOW, resumable=True)
+    put(client, Keys(client.namespace).checkpoint(failed.occurrence), last)
+    january = schedules.Definition(task="t", cron=NOT_SOON, args=["january"], kwargs={"password": "s3cr3t"})
+    schedules.change(client, "a", january, actor=actor)
+    for words, code in ((["a"], 2), (["--confirm", "1"], 1)):
+        refused = run("runs", "again", *words)
+        assert (refused.exit_code, "--start-over" in refused.stderr) == (code, True)
+    assert not observe.runs(client, verdict="waiting").items
+    said = run("runs", "again", "a", "--start-over").stdout
+    assert said.endswith(' It uses the job\'s current arguments: ["january"] {"password":"••••••"}\n')

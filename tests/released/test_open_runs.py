@@ -3,6 +3,8 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from jobguard import Client, observe, schedules
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
@@ -12,6 +14,8 @@ from tests.harness.stores import eventually
 from tests.released.test_upgrade import PATIENCE_S, TODAY, Project, node, project, released, store
 
 __all__ = ["node", "project", "released", "store"]
+
+pytestmark = pytest.mark.long
 
 JOBS = ("unchanged", "changed", "removed", "changed-before", "removed-before")
 APP = """

@@ -215,3 +215,17 @@ def test_an_operator_chooses_between_resuming_and_starting_over(
         "page": ("412", 0),
         "rest": ("412", 0),
     }
+
+
+def test_a_run_whose_job_has_other_arguments_is_not_resumed(
+    client: Client, pages: FlaskClient, api: FlaskClient
+) -> None:
+    fail(client, "mail")
+    run = occurrence("mail", 60)
+    put(client, Keys(client.namespace).checkpoint(run), Checkpoint(value="7", at=NOW, resumable=True))
+    schedules.change(client, "mail", schedules.Definition(task="t", cron=NOT_SOON, args=[2]), actor=ANN)
+    form = {"run": run_id(run), "reason": "fixed"}
+    assert "mail cannot resume" in pages.post("/again/", data=form, headers=OURS, follow_redirects=True).text
+    refused = api.post(f"/api/v1/runs/{run_id(run)}/again", json={"reason": "fixed"})
+    assert (refused.status_code, "mail cannot resume" in refused.text) == (400, True)
+    assert not client.prefix(Keys(client.namespace).prefix("open")).kvs

@@ -7,6 +7,7 @@ Invariant: no attempt continues the work of an earlier one with another task or 
 """
 
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
@@ -77,12 +78,13 @@ class OriginalJobs:
         opened_at: dict[str, list[int]] = {}
         for run in self.client.prefix(self.keys.prefix("open"), keys_only=True).kvs if copies else ():
             opened_at.setdefault(self.keys.parts(run.key)[1], []).append(int(run.create_revision))
-        return [
-            kv.key
-            for kv in copies
-            for job, revisions in [self.keys.in_force(kv)]
-            if not any(each in revisions for each in opened_at.get(job, ()))
-        ]
+        unneeded = []
+        for kv in copies:
+            with suppress(ValueError):  # newer code may have written the key
+                job, revisions = self.keys.in_force(kv)
+                if not any(each in revisions for each in opened_at.get(job, ())):
+                    unneeded.append(kv.key)
+        return unneeded
 
 
 def _sends_the_same(present: Job, record: StoredSchedule) -> bool:

@@ -198,14 +198,15 @@ def test_a_copy_is_kept_only_while_a_run_needs_it(project: Project) -> None:
     project.deploy(entry("december"))
     assert project.copies() == 0
     run = project.trigger()
+    project.stage.client.put(project.stage.keys.key("former", "not ours"), "")
     for month in ("january", "february"):
         project.deploy(entry(month))
     project.upkeep()
-    assert project.copies() == 1
+    assert project.copies() == 1 + 1
     project.work(run, fails=True)
     project.trigger()
     project.upkeep(later_s=100)
-    assert project.copies() == 0
+    assert project.copies() == 1
 
 
 def test_a_copy_is_not_trusted_more_than_the_store(project: Project) -> None:
