@@ -50,7 +50,7 @@ from jobguard.jobs.host_times import CLOCK_OFF_MAX
 from jobguard.progress import StoredProgress
 from jobguard.runs import once
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.masking import error_text, kept_text, masked
+from jobguard.runs.masking import error_text, kept_text, masked, masked_command
 from jobguard.runs.records.run import Done
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.session import Session, State, borrow, give_back
@@ -172,7 +172,7 @@ class Start(ABC):
                 zone=self.zone,
                 latest=planned,
                 by=host,
-                task=masked(self.task),
+                task=masked_command(self.task),
                 source=HOSTS,
                 about=self.about,
                 started_by=self.started_by,

@@ -109,7 +109,11 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
     seconds = _seconds(done)
     return JobSummary(
         last=msgspec.structs.replace(
-            done, result=None, error=done.error[:_TEXT_MAX], reason=done.reason[:_TEXT_MAX]
+            done,
+            result=None,
+            encrypted_result=None,
+            error=done.error[:_TEXT_MAX],
+            reason=done.reason[:_TEXT_MAX],
         ),
         succeeded_at=done.finished if ran else summary.succeeded_at,
         succeeded_for=max(filter(None, (summary.succeeded_for, done.nominal if ran else None)), default=None),

@@ -6,6 +6,7 @@ an innocent name, or none, is shown.
 
 import json
 import re
+import shlex
 import traceback
 from collections.abc import Iterator
 from datetime import date, datetime, time, timedelta
@@ -37,11 +38,31 @@ _SYSTEM_ERROR = (
 )
 _IN_TEXT = re.compile(
     rf"""((?:passw(?:or)?d|passphrase|pwd|secret|token|credentials?|signature|authorization
-         |(?:api|access|private)[_-]?key)["']?\s*[=:]\s*)(?!(?:{_SYSTEM_ERROR})\b)
+         |(?:api|access|private|secret)[_-]?key)["']?\s*[=:]\s*)(?!(?:{_SYSTEM_ERROR})\b)
         (?:(?:basic|bearer|token)\s+)?
         (?:"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|[^\s,;&)\]}}]+)""",
     re.IGNORECASE | re.VERBOSE,
 )
+
+_SHELL_WORD = re.compile(r"""(?:[^\s'"\\;|&]|\\.|'[^']*'|"(?:[^"\\]|\\.)*")+""", re.DOTALL)
+_SECRET_NAME = (
+    r"(?!--(?:no|ask)-)[\w-]*(?:passw(?:or)?d|passphrase|(?<!by)pass|pwd|secret|token"
+    r"|(?:api|access|private|secret)[_-]?key)"
+)
+# Each is matched with the word before and the word itself, joined by a NUL. The secret follows the match.
+_BEFORE_SECRET = (
+    rf"(?i:[^\0]*\0{_SECRET_NAME}=|(?=-){_SECRET_NAME}\0(?!-))",
+    r"(?:(?:-[a-zA-Z]*u|-U|--(?:proxy-)?user)\0|[^\0]*\0(?:-[uU]|--(?:proxy-)?user=))(?!\d+:\d+$)[\w.@\\-]*[:%]",
+    r"[^\0]*\0-p(?![a-z_]*$|[\d:]+$)",  # but not -print or -p22
+)
+_BEFORE_SECRET_OF = {
+    r"(?:mysql|mariadb)[\w-]*|7z[ar]?": r"[^\0]*\0-p",
+    r"sshpass|mongo\w*|login": r"-p\0",
+    r"(?:redis|valkey)-cli": r"-a\0",
+    r"sqlcmd|bcp|zip|unzip": r"-P\0",
+    r"ldap\w+": r"-w\0",
+}
+"""The short options that mean a password only to certain programs."""
 
 
 def is_secret(name: str) -> bool:
@@ -58,6 +79,26 @@ def masked(value: Any) -> Any:
         case list():
             return [masked(each) for each in value]
     return value
+
+
+def masked_command(command: str) -> str:
+    """Return a shell's command line with its passwords masked, also those in a script after `sh -c`."""
+    before, special = "", ""
+
+    def mask(found: re.Match[str]) -> str:
+        nonlocal before, special
+        word = "".join(shlex.split(found[0]))
+        pair, before = f"{before}\0{word}", word
+        for pattern in (*_BEFORE_SECRET, *filter(None, [special])):
+            if (shown := re.match(pattern, pair)) and shown.end() < len(pair):
+                before, special = "", "" if pattern == special else special
+                return shown[0].partition("\0")[2] + MASK
+        program = word.rpartition("/")[2]
+        special = next((it for name, it in _BEFORE_SECRET_OF.items() if re.fullmatch(name, program)), special)
+        inside = masked_command(word) if len(word) < len(found[0]) else word  # it was in quotes
+        return found[0] if inside == word else shlex.quote(inside)
+
+    return str(masked(_SHELL_WORD.sub(mask, command)))
 
 
 def restored(edited: Any, stored: Any) -> Any:

@@ -33,6 +33,7 @@ from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.jobs.times import FromMidnight, times_of, upcoming
 from jobguard.runs.keys import Keys, Occurrence, stamp
+from jobguard.runs.masking import masked_command
 from jobguard.runs.records.encoding import Record, encode
 from jobguard.runs.records.run import Checkpoint, Done, Verdict
 from jobguard.runs.records.schedule import Control, StoredSchedule
@@ -203,6 +204,7 @@ class Situation:
             task, host, work = self.done.task, self.done.host, self.done.work
         else:
             return ""
+        task = masked_command(task)  # older code masks less
         other = f"another one on {'this host' if host == me.holder.host else host}, {task!r}"
         if task and me.job.task and task != me.job.task:
             return other

@@ -330,3 +330,11 @@ def test_a_command_that_dies_of_a_signal_without_a_name_has_failed(
 def test_a_command_under_a_lock_whose_background_work_was_stopped_is_no_success(jobguard_run: Start) -> None:
     code, _, said = end_of(jobguard_run("--lock", "reports", "--", "sh", "-c", "sleep 600 & exit 0"))
     assert (code, said.count("left processes behind")) == (125, 1)
+
+
+@on_our_store
+def test_a_password_on_the_command_line_is_not_stored(client: Client, jobguard_run: Start) -> None:
+    assert end_of(jobguard_run(*NIGHTLY, "--", "true", "--password", "hunter2"))[0] == 0
+    stored = [kv.value for kv in client.prefix(Keys(client.namespace).prefix()).kvs]
+    assert any(b"true --password" in each for each in stored)
+    assert not any(b"hunter2" in each for each in stored)

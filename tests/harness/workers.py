@@ -35,6 +35,7 @@ from tests.harness.stores import Node, eventually
 
 T = TypeVar("T")
 
+RESULT_KEY = "5e" * 16
 PATIENCE_S = 120.0  # some things are tried again after a minute
 PUBLISHED_AGAIN_S = 3.0
 
@@ -185,7 +186,7 @@ class Bench:
         With `own_call` it looks as if the run's own earlier try had sent it. With `replaces` it looks like a
         message that a worker sends in place of one whose process died.
         """
-        ours = {"own_call": own_call, "replaces": replaces}
+        ours = {"own_call": own_call, "replaces": replaces, "result_key": RESULT_KEY}
         return self._publish(
             task,
             args,

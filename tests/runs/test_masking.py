@@ -1,5 +1,7 @@
 """Secrets in arguments and in error texts are hidden from people who may look at a schedule."""
 
+import re
+import shlex
 from datetime import date
 from typing import Any
 
@@ -11,6 +13,7 @@ from jobguard.runs.masking import (
     TRACEBACK_MAX,
     error_text,
     masked,
+    masked_command,
     restored,
     traceback_text,
     value_text,
@@ -115,3 +118,41 @@ def test_a_large_or_endless_value_is_cut() -> None:
 
 def test_an_error_without_a_text_can_be_stored() -> None:
     assert error_text(ValueError(Hostile())) == "ValueError: (its text cannot be shown)"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "backup --password <s> --all",
+        "backup --db-pass=<s,t&u> --all",
+        "backup '--password=<s t>' --all",
+        "backup --api-key <'s t'> --all",
+        "backup -p<S3cret> --all",
+        "/usr/bin/mysqldump -u root -p<secret> shop",
+        "nice mariadb -p<1234> shop",
+        "sshpass -p <secret> ssh -p 22 db1",
+        "mongodump -u root -p <secret>",
+        "docker login -u ada -p <secret> example.org",
+        "redis-cli -a <secret> save",
+        "curl -u ada:<secret> https://example.org",
+        "curl --user=ada:<s:t> https://example.org",
+        "curl -fsu ada:<secret> https://example.org",
+        "curl -uada:<secret> https://example.org",
+        "smbclient -U ada%<secret> //files/share",
+        "openssl enc -pass <pass:secret>",
+        "env PGPASSWORD=<secret> DB_PASS=<secret> SECRET_KEY=<secret> backup",
+        "psql postgres://ada:<secret>@db1/shop",
+        "sh -c 'mysqldump -p<secret> shop|gzip; curl -u ada:<secret>'",
+        """sh -c 'mysqldump -p<'"'"'s t'"'"'> shop'""",
+        "mysql -p shop",
+        "psql --no-password shop --password-file /etc/shop --bypass cache",
+        "find . -print -perm 600; mkdir -pv a; ssh -p22 db1; docker run -u 1000:1000 -p 80:80 app",
+        "sh -c 'echo \"it is'",
+    ],
+)
+def test_passwords_on_a_command_line_are_masked(command: str) -> None:
+    """Each secret stands in angle brackets."""
+    given, expected = re.sub("[<>]", "", command), re.sub("<.*?>", MASK, command)
+    shown = masked_command(shlex.join(shlex.split(given)) if "&" in given else given)
+    assert shown.replace("'", "") == expected.replace("'", "")
+    assert masked_command(shown) == shown

@@ -8,6 +8,8 @@ is the run. The others are ordinary calls, so they are left out when the run is 
 """
 
 import copy
+import hmac
+import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -62,6 +64,7 @@ class Publisher:
         self.allowed = AllowedTasks(settings.allowed_tasks)
         self.identity = ""  # of the namespace, when this beat last led
         self.without_store = False
+        self._secret = secrets.token_bytes(32)  # from which all copies of a message get the same `result_key`
         self.errors: dict[str, str] = {}  # by job, why its last message failed
         self._sent_queues = SentQueues()
         self.queues = self._sent_queues.by_job
@@ -167,6 +170,7 @@ class Publisher:
 
     def header(self, record: Open) -> dict[str, Any]:
         is_first = not (record.claimed or record.published or self.without_store)
+        attempt = task_id(self._namespace, record.occurrence, record.n).encode()
         return header(
             self._namespace,
             record.occurrence,
@@ -177,6 +181,7 @@ class Publisher:
             deadline=record.deadline.timestamp() if record.deadline and is_first else 0.0,
             published=record.published,
             without_store=self.without_store,
+            result_key=hmac.digest(self._secret, attempt, "sha256")[:16].hex(),
         )
 
 

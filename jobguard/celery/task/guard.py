@@ -76,7 +76,7 @@ class Guard:
         try:
             claimed = claim(process, delivery)
             if isinstance(claimed, Done):
-                return replay(claimed)
+                return replay(claimed, delivery)
             if isinstance(claimed, UnguardedRun):
                 return body_end.run(process, partial(claimed.call, body), claimed.record)
             notes.claimed = claimed.stoppable, claimed.lease
@@ -264,7 +264,10 @@ class ClaimedRun:
                 self._finish(Verdict.SKIPPED, reason=notes.skipped)
             case How.RETURNED:
                 self.output.returned = end.value
-                self._finish(Verdict.RAN, result=saved_results.encode_result(task, request, end.value))
+                result = saved_results.encode_result(task, request, end.value)
+                self._finish(
+                    Verdict.RAN, **saved_results.for_verdict(result, self.delivery.header.result_key)
+                )
             case How.IGNORED if notes.replaced:
                 self._hand_over(datetime.now(UTC))
             case How.IGNORED if notes.failure:

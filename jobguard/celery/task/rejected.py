@@ -15,7 +15,13 @@ from jobguard.celery.task import resend
 from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Event
 from jobguard.celery.task.pool_process import HOST, PoolProcess
-from jobguard.celery.task.saved_results import awaits_retry, decode_result, is_readable, is_settled
+from jobguard.celery.task.saved_results import (
+    awaits_retry,
+    decode_result,
+    is_readable,
+    is_settled,
+    kept_result,
+)
 from jobguard.errors import JobguardError
 from jobguard.runs import claims
 from jobguard.runs.claims import Rejected, RejectionReason
@@ -51,11 +57,11 @@ class RunFailed(JobguardError):
     """The recorded error of an attempt that failed, but whose process died before Celery stored the error."""
 
 
-def replay(done: Done) -> Any:
+def replay(done: Done, delivery: Delivery) -> Any:
     """End as a completed attempt did, whose result Celery has not stored."""
     if done.verdict is Verdict.FAILED:
         raise RunFailed(done.error)
-    return decode_result(done.result)
+    return decode_result(kept_result(done, delivery.header.result_key))
 
 
 def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
@@ -150,7 +156,7 @@ def _completed(delivery: Delivery, done: Done) -> tuple[Event, str]:
     why = f"this attempt {done.verdict} already"
     if _is_settled_soon(delivery, done):
         return Event.ANSWERED, why
-    if done.verdict is Verdict.RAN and done.result is None:
+    if done.verdict is Verdict.RAN and kept_result(done, delivery.header.result_key) is None:
         return Event.OVER, f"{why}, and its result was not kept"
     return Event.RESULT_MISSING, why
 

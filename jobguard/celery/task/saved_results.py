@@ -2,8 +2,13 @@
 
 Our verdict is recorded first. Then Celery stores the result, calls the links and continues the chain. If the
 process dies in between, the next delivery of the same attempt needs the result for those steps.
+
+A result may be secret, and verdicts last for weeks, also in backups. So it is encrypted with a key that only
+the run's message has. Once the broker has dropped that message, the result cannot be read any more.
 """
 
+import hashlib
+import hmac
 from typing import Any
 
 from celery.backends.base import DisabledBackend
@@ -12,9 +17,11 @@ from celery.states import READY_STATES, RETRY
 from kombu.utils import json  # Celery's own, which keeps dates, bytes and decimals
 
 from jobguard.celery.protocols import Context, Task
+from jobguard.runs.records.run import Done
 
 RESULT_BYTES_MAX = 4 * 1024
 LINKED_RESULT_BYTES_MAX = 64 * 1024  # a lost one stops a chain, so more is kept
+_TAG_BYTES = 16
 
 
 def encode_result(task: Task, request: Context, result: Any) -> str | None:
@@ -32,6 +39,33 @@ def encode_result(task: Task, request: Context, result: Any) -> str | None:
 
 def decode_result(encoded: str | None) -> Any:
     return None if encoded is None else json.loads(encoded)  # type: ignore[no-untyped-call]
+
+
+def for_verdict(encoded: str | None, key: str) -> dict[str, Any]:
+    """Return the fields of `Done` that keep a result. The message of an older beat has no `key`."""
+    if encoded is None or not key:
+        return {"result": encoded}
+    tag = _tag(key, encoded.encode())
+    return {"encrypted_result": tag + _with_key_stream(key, tag, encoded.encode())}
+
+
+def kept_result(done: Done, key: str) -> str | None:
+    """Return a verdict's encoded result. None if it has none, or if it was encrypted with another key."""
+    if done.encrypted_result is None:
+        return done.result
+    tag, rest = done.encrypted_result[:_TAG_BYTES], done.encrypted_result[_TAG_BYTES:]
+    plain = _with_key_stream(key, tag, rest)
+    return plain.decode() if hmac.compare_digest(tag, _tag(key, plain)) else None
+
+
+def _tag(key: str, plain: bytes) -> bytes:
+    return hmac.digest(key.encode(), plain, "sha256")[:_TAG_BYTES]
+
+
+def _with_key_stream(key: str, tag: bytes, data: bytes) -> bytes:
+    """Encrypt or decrypt. The tag is the nonce, as in SIV, so different results never share a stream."""
+    stream = hashlib.shake_256(key.encode() + tag).digest(len(data))
+    return (int.from_bytes(data) ^ int.from_bytes(stream)).to_bytes(len(data))
 
 
 def is_settled(task: Task, request: Context) -> bool:

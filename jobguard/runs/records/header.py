@@ -34,6 +34,7 @@ class Header(Record, frozen=True, kw_only=True):
     task_id: str = ""  # of the run's message; older code does not set it, and drops it when it resends
     deadline: float = 0.0  # as in Open, in seconds since 1970; only in the first message of a run
     asks: bool = False  # the beat asks a worker whose lease has expired whether the body still runs
+    result_key: str = ""  # encrypts the result in the run's verdict, so it is never stored; in hexadecimal
 
     @property
     def occurrence(self) -> Occurrence:

@@ -203,6 +203,7 @@ class Done(Record, frozen=True, kw_only=True):
     started: datetime | None = None
     error: str = ""
     result: str | None = None  # the return value as JSON, if another delivery may have to pass it on
+    encrypted_result: bytes | None = None  # instead, if its message has a `result_key`
     output: str = ""  # the last lines that a command has printed
     count: int = 1  # one record may stand for many missed runs, up to `until`
     until: datetime | None = None

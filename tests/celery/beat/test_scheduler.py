@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import celery.beat
+import msgspec
 import pytest
 from amqp.exceptions import MessageNacked
 from celery import Celery, Task
@@ -270,6 +271,17 @@ def test_a_message_carries_our_header_and_id_beside_what_the_entry_says(
     assert header
     assert header.occurrence == record().occurrence
     assert "jobguard" not in app.conf.beat_schedule["work"]["options"]["headers"]
+
+
+def test_copies_of_a_message_share_a_result_key_that_others_cannot_derive(
+    app: Celery, published: list[dict[str, Any]]
+) -> None:
+    scheduler = Scheduler(app)
+    for beat, n in ((scheduler, 1), (scheduler, 1), (scheduler, 2), (Scheduler(app), 1)):
+        publish(beat, msgspec.structs.replace(record(), n=n))
+    first, copy, rerun, of_another_beat = (each["headers"]["jobguard"]["result_key"] for each in published)
+    assert first == copy
+    assert len({first, rerun, of_another_beat}) == 3
 
 
 def test_a_message_carries_our_header_though_its_task_replaces_the_headers(app: Celery) -> None:

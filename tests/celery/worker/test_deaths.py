@@ -15,6 +15,7 @@ import pytest
 from celery import Celery
 from sqlalchemy import create_engine, text
 
+from jobguard.celery.task.saved_results import kept_result
 from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory
 from jobguard.client import Client
 from jobguard.fencing.sqlalchemy import advance, create_guards
@@ -24,7 +25,7 @@ from jobguard.runs.records.run import Attempt, Done, Verdict
 from tests.harness.redis_broker import is_running
 from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.stores import Node
-from tests.harness.workers import PATIENCE_S, Bench, WorkerProcess, until
+from tests.harness.workers import PATIENCE_S, RESULT_KEY, Bench, WorkerProcess, until
 
 TTL = 4.0  # where the end of a lease is the subject
 SHORT = {"TEST_TTL": f"{TTL:.0f}"}
@@ -110,7 +111,7 @@ def test_what_a_body_started_dies_with_its_worker(
 def test_what_a_finished_body_left_running_outlives_an_orderly_exit(bench: Bench) -> None:
     worker = bench.worker("--max-tasks-per-child", "1")
     done = bench.run(bench.plan("launch", "start_programs"), "start_programs")
-    with _ended_afterwards(json.loads(done.result or "")) as started:
+    with _ended_afterwards(json.loads(kept_result(done, RESULT_KEY) or "")) as started:
         until(lambda: not is_running(done.pid), "the pool process is replaced")
         worker.stop()
         assert all(map(is_running, started))
