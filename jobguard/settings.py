@@ -235,6 +235,9 @@ class Settings:
     allowed_tasks: tuple[str, ...] | None = _setting(None, _task_names)
     """The tasks that schedules in the store may start, as names or patterns with `*`. By default all."""
 
+    all_workers_guarded: bool = _setting(False, _switch)
+    """Whether every worker has jobguard. A beat then resends lost messages even if it cannot ask workers."""
+
     history_count: int = _setting(1000, _positive)
     """How many verdicts are kept per job."""
 

@@ -1,15 +1,23 @@
-"""Ask the workers on a broker which tasks they can run, and which of them they guard.
+"""Ask the workers which tasks they can run and which they guard, and the broker how long a queue is.
 
 Celery's remote control reaches every program on the broker, also beats, and workers of other projects. If a
 worker takes a message from its queue and does not know the task, it throws the message away.
+
+Invariant: every question goes through `ask`, which sends nothing where there is no remote control. On SQS, a
+question would create queues in the user's account.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from bisect import bisect
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from celery import Celery
 from celery.exceptions import QueueNotFound
+from kombu.exceptions import ContentDisallowed, OperationalError
+from kombu.transport import virtual
+
+from jobguard.runs.masking import error_text
 
 PATIENCE_S = 1.0
 """How long to wait for answers. A worker answers in that time unless its main process is busy."""
@@ -20,6 +28,9 @@ GUARDED = "jobguard_guarded"
 So a beat learns with one answer that a worker takes its messages, and that it guards them. If the worker died
 between two answers, the beat would have to take it for one without jobguard, and send nothing again.
 """
+
+UNSEEN_WORKERS = "A worker without jobguard would go unnoticed, so a lost message is not sent again"
+SAY_ALL_GUARDED = "set JOBGUARD_ALL_WORKERS_GUARDED=1 for the beats once every worker has jobguard"
 
 _GUARDED_TASK = "Request=<class 'jobguard."
 """What remote control reports about a guarded task, with every version of Celery and of jobguard."""
@@ -32,6 +43,8 @@ class Route:
     task: str
     queue: str | None  # None if only the broker knows
     refused: str = ""  # why Celery would not send the message
+    key: str = ""  # the routing key with which the message arrives
+    priority: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +71,7 @@ class WorkerNode:
 def route_of(app: Celery, task: str, options: Mapping[str, Any]) -> Route:
     """Find out to which queue a message for this task goes if it is sent with these `apply_async` options."""
     known = app.tasks.get(task)
-    own = {name: getattr(known, name, None) for name in ("queue", "exchange", "routing_key")}
+    own = {name: getattr(known, name, None) for name in ("queue", "exchange", "routing_key", "priority")}
     said = {name: value for name, value in own.items() if value} | dict(options)
     try:
         sent = app.amqp.router.route(said, task, (), {}, known)
@@ -69,13 +82,37 @@ def route_of(app: Celery, task: str, options: Mapping[str, Any]) -> Route:
     queue = sent.get("queue")
     if queue is None or sent.get("exchange") or queue.exchange.type == "fanout":
         return Route(task, None)
-    return Route(task, queue.name)
+    # Celery addresses a queue of a direct exchange by its name.
+    key = queue.name if queue.exchange.type == "direct" else sent.get("routing_key") or queue.routing_key
+    return Route(task, queue.name, key=key, priority=priority_number(sent.get("priority")))
+
+
+def priority_number(priority: object) -> int:
+    return int(str(priority)) if str(priority).isdecimal() else 0
+
+
+def why_no_remote_control(app: Celery, failure: Exception | None = None) -> str:
+    """Return why the app's workers cannot be asked, or an empty string if they can.
+
+    `failure` is the error of a question. It counts only if the broker is up, and so has refused the question.
+    """
+    with app.connection_for_read() as connection:
+        if not connection.supports_exchange_type("fanout"):  # which sends one message to all workers
+            return "this broker cannot broadcast to workers"
+    if not app.conf.worker_enable_remote_control:
+        return "worker_enable_remote_control is off"
+    if isinstance(failure, ContentDisallowed):
+        return (
+            f"a worker answers in a form that this app refuses ({failure}; if it is another project's, set "
+            "control_exchange to another name in one of the two projects)"
+        )
+    if failure is None or isinstance(failure, OSError) or connection_error(app):
+        return ""
+    return f"the broker refuses it ({error_text(failure)})"
 
 
 def can_be_asked(app: Celery) -> bool:
-    # Remote control sends one message to all workers. SQS cannot do that.
-    with app.connection_for_read() as connection:
-        return bool(connection.supports_exchange_type("fanout"))
+    return not why_no_remote_control(app)
 
 
 def find_workers(app: Celery, listed: Collection[str], routes: Collection[Route]) -> list[WorkerNode]:
@@ -110,7 +147,7 @@ def tasks_of_workers(app: Celery) -> frozenset[str]:
 
 def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **arguments: Any) -> dict[str, Any]:
     """Send a remote-control command to these nodes, or to all workers. Return the answers by node name."""
-    if nodes is not None and not nodes:
+    if (nodes is not None and not nodes) or not can_be_asked(app):
         return {}
     answers = app.control.broadcast(
         command,
@@ -124,14 +161,6 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
     return {node: answer for node, answer in told.items() if not _is_error(answer)}
 
 
-def holds_messages(app: Celery, queue: str) -> bool:
-    with app.connection_for_read() as connection:
-        try:
-            return bool(connection.default_channel.queue_declare(queue, passive=True).message_count)
-        except connection.channel_errors:  # there is no such queue, as Redis forgets an empty one
-            return False
-
-
 def _is_error(answer: object) -> bool:
     return isinstance(answer, dict) and "error" in answer
 
@@ -142,3 +171,61 @@ def queue_names(queues: Iterable[Mapping[str, Any]]) -> frozenset[str]:
 
 def task_names(tasks: Iterable[str]) -> frozenset[str]:
     return frozenset(text.partition(" [")[0] for text in tasks)
+
+
+# --- the broker ---
+
+
+def connection_error(app: Celery) -> Exception | None:
+    """Return why a new connection does not reach the broker, or None if the broker answers."""
+    # With predefined queues, kombu calls SQS only to use one of them.
+    predefined = (app.conf.broker_transport_options or {}).get("predefined_queues") or ()
+    with app.connection_for_write() as connection:
+        try:
+            connection.ensure_connection(max_retries=0)
+            _length(connection, next(iter(predefined), None))
+        except Exception as error:  # noqa: BLE001 - other errors are answers, such as a missing permission
+            return error if isinstance(error, (OperationalError, *connection.connection_errors)) else None
+    return None
+
+
+def queue_lengths(app: Celery, queues: Iterable[str | None]) -> dict[str | None, int | None]:
+    """Return how many messages wait in each queue, at any priority; None if the broker does not say."""
+    with app.connection_for_write() as connection:
+        connection.ensure_connection(max_retries=0)
+        return {queue: _length(connection, queue) for queue in queues}
+
+
+def _length(connection: Any, queue: str | None) -> int | None:
+    with connection.channel() as channel:  # RabbitMQ closes a channel after an error
+        if queue is None:
+            return None
+        try:
+            # Kombu's passive declaration finds no queue on Redis if the keys have a prefix.
+            passive = not isinstance(channel, virtual.Channel)
+            return int(channel.queue_declare(queue, passive=passive).message_count)
+        except connection.connection_errors:
+            raise
+        except Exception as error:  # noqa: BLE001 - such as a missing permission, in each transport's words
+            return 0 if getattr(error, "reply_code", None) == 404 else None
+
+
+def broker_kind(app: Celery) -> str:
+    """Return kombu's name for the kind of the app's broker, such as "redis", "amqp" or "sqs"."""
+    with app.connection_for_write() as connection:
+        return str(connection.transport.driver_type)
+
+
+def urgency(app: Celery, queue: str) -> Callable[[int], int]:
+    """Return a function that ranks the priorities of a queue. A higher rank is delivered first."""
+    kind, declared = broker_kind(app), app.amqp.queues.get(queue)
+    if kind == "redis":
+        steps = (app.conf.broker_transport_options or {}).get("priority_steps", (0, 3, 6, 9))
+        return lambda priority: -bisect(steps, priority)
+    if kind != "amqp" or declared is None:
+        return lambda _: 0
+    arguments = declared.queue_arguments or {}
+    if arguments.get("x-queue-type") == "quorum":
+        return lambda priority: priority
+    highest = int(declared.max_priority or arguments.get("x-max-priority") or 0)
+    return lambda priority: min(priority, highest)

@@ -18,7 +18,7 @@ def workers(call: Invocation) -> None:
             each.worker,
             f"{each.host} pid {each.pid}",
             utc(each.since),
-            _queues(each.queues),
+            "none, shutting down" if each.shutting_down else _queues(each.queues),
             f"{len(each.holds)} of {each.concurrency or 'any'}",
             ", ".join(lock.name for lock in each.holds) or "nothing",
         )

@@ -113,6 +113,13 @@ def mark_published(
     return note(keys, fence, seen, noted)
 
 
+def give_way(keys: Keys, fence: Fence, seen: Seen[Open]) -> Transaction[Led]:
+    """Let other runs of the job start, although this one waits for a retry or a rerun."""
+    run = seen.record.occurrence
+    goes = [delete_op(keys.running(run))]
+    return put_as_leader(fence, keys.open(run), seen.record, _unclaimed_as_seen(keys, seen), goes)
+
+
 def reopen(
     keys: Keys, fence: Fence, seen: Seen[Open], *, attempt: Attempt | None, not_before: datetime
 ) -> Transaction[Led]:

@@ -9,24 +9,21 @@ An attempt is lost in these cases, and `_lost` decides what follows:
 
 A rerun or retry is also lost if, for a day, no worker starts it or has its message (`_unstarted_for_long`).
 
-A broker cannot be asked whether it still holds a message. So if no worker claims a run, its message is sent
-again, but only if a second copy is harmless. It is harmless if all workers that could have taken the first
-copy claim a run before they start it.
+If no worker claims a run, `lost_messages` decides where its message is. It is sent again only if it is lost.
+A copy of a message that merely waits would do harm, although it never runs: the application's signals see it,
+and Celery counts it against the task's rate limit.
 
 A worker without jobguard claims nothing. So during a roll-out, a second copy could start a run twice, which
 Celery's own beat does not do. That may happen even just after the last worker was upgraded, because the store
 does not know what the old workers ran.
-
-Celery counts a copy against the task's rate limit before a worker can see that it is a copy. So no copy is
-sent while a worker says that it has the message.
 
 Invariant: a decision reads no clock and no store, and guesses nothing about the broker.
 """
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from enum import Enum, auto
 
+from jobguard.runs.lost_messages import Workers as Workers
 from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Checkpoint, Open, Verdict
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.state import Phase, RunState
@@ -55,18 +52,6 @@ class Pace:
 PACE = Pace()
 
 
-class Workers(Enum):
-    """What the leading beat knows of the workers that may have a run's message."""
-
-    UNKNOWN = auto()  # not asked lately
-    NONE = auto()  # none answered
-    MIXED = auto()  # some do not guard their tasks, and may have taken the message
-    UNASKED = auto()  # not asked about this run; all guard their tasks, or the run names the others
-    RECEIVED = auto()  # one that guards its tasks has received the message
-    PERHAPS = auto()  # all guard their tasks; one is silent, or the queue is held up and may have it
-    GUARDED = auto()  # all guard their tasks, and none has the message
-
-
 @dataclass(frozen=True, slots=True)
 class Wait:
     """Do nothing for the run before `until`. If that is None, do nothing until the run changes."""
@@ -82,6 +67,14 @@ class AskWorkers:
 @dataclass(frozen=True, slots=True)
 class NoteUnguarded:
     """Record that a worker without jobguard may have taken the message, so that no beat sends it again."""
+
+
+@dataclass(frozen=True, slots=True)
+class GiveWay:
+    """Let other runs of the job start, because the message of this retry or rerun is gone for now.
+
+    The run stays open. The broker may deliver the message again, as after a visibility timeout.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +98,7 @@ class End:
     reason: str
 
 
-Step = Wait | AskWorkers | NoteUnguarded | Publish | Rerun | End
+Step = Wait | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | End
 
 
 def decide(
@@ -120,12 +113,14 @@ def decide(
     pace: Pace = PACE,
     checkpoint: Checkpoint | None = None,
     fail_chosen: bool = False,
+    a_worker_stops: bool = False,
 ) -> Step:
     """Decide what the leading beat does next with one open run.
 
     `busy` says that the run must wait for another run of its job. `maybe_sent` says that a beat may have sent
     the open attempt's message. `received_at` is when a worker last said that it has the message.
     `fail_chosen` says that the user has set `on_lost` to "fail", which holds for a resumable run, too.
+    `a_worker_stops` says that a worker is shutting down, and will not start the messages that it holds.
 
     A run ends as *lost* if its attempt was lost and its `reruns` are used up, or if its rerun or retry has
     not started for a day, and no worker has had the message in that time.
@@ -152,7 +147,7 @@ def decide(
         return _before_its_turn(record, workers) if maybe_sent else Wait()
     if record.r == 0 and not maybe_sent and not record.unguarded:
         return Publish(first=True)
-    return _resend(record, workers, now, pace)
+    return _resend(state, record, workers, now, pace, hurry=a_worker_stops)
 
 
 def _before_its_turn(record: Open, workers: Workers) -> Step:
@@ -202,7 +197,7 @@ def _unstarted_for_long(record: Open, workers: Workers) -> Step:
 
 
 def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) -> Step:
-    if record.unguarded or workers is Workers.MIXED:
+    if record.unguarded or workers in (Workers.MIXED, Workers.VANISHED):
         verdict, reason = Verdict.UNCLAIMED, "no guarded worker claimed it; an unguarded one may have run it"
     elif workers is Workers.UNKNOWN:
         return AskWorkers()
@@ -211,7 +206,9 @@ def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) ->
     return End(verdict, with_send_error(reason, record))
 
 
-def _resend(record: Open, workers: Workers, now: datetime, pace: Pace) -> Step:
+def _resend(
+    state: RunState, record: Open, workers: Workers, now: datetime, pace: Pace, *, hurry: bool
+) -> Step:
     """Decide when to send a run's message again, after a beat has sent it or has died while sending it."""
     if record.unguarded:
         return Wait()
@@ -225,23 +222,26 @@ def _resend(record: Open, workers: Workers, now: datetime, pace: Pace) -> Step:
         due = sent
     else:
         due = sent + _pause(pace.again_s, record.published - 1)
+    if hurry and record.published <= 1:
+        due = min(due, sent + pace.ask_after)
     # Ask soon after the first sending, and not only just before the next. By then, the worker that took the
     # message might be gone, and could not answer.
     if workers is Workers.UNKNOWN and now >= min(due, sent + pace.ask_after):
         return AskWorkers()
     if now < due:
         return Wait(due)
-    expired = record.expires is not None and now >= record.expires
-    if record.own_call and not expired:
-        return Wait(now + _LOOK_AGAIN)
     if workers is Workers.UNASKED:
         return AskWorkers()
-    if workers is Workers.GUARDED or (workers is Workers.PERHAPS and now >= sent + pace.perhaps_held):
-        if expired:
-            # A worker would drop the next message too, and an open run may block its job for a day.
-            reason = "its message expired before a worker started it"
-            return End(Verdict.EXPIRED, with_send_error(reason, record))
+    lost = workers is Workers.GUARDED or (workers is Workers.PERHAPS and now >= sent + pace.perhaps_held)
+    if record.expires is not None and now >= record.expires and (lost or workers is Workers.QUEUED):
+        # A worker would drop this message and the next one, and an open run may block its job for a day.
+        return End(Verdict.EXPIRED, with_send_error("its message expired before a worker started it", record))
+    if lost and not record.own_call:
         return Publish(first=False)
+    if (lost or workers is Workers.VANISHED) and state.begun:
+        return GiveWay()
+    if workers is Workers.VANISHED and not record.claimed:
+        return NoteUnguarded()
     return Wait(now + _LOOK_AGAIN)
 
 

@@ -1,7 +1,7 @@
 """Read the state of a run from its keys, for the beat, the workers and the pages alike.
 
 open/       the run has no verdict yet; its record names the open attempt and retry
-running/    the last claim, from the first one until the verdict
+running/    the last claim, from the first one until the verdict, or until the run gives way
 active/     the claim of the worker that has the run now, on that worker's lease
 attempts/   one for each attempt or retry that was claimed, unless the claim was given back
 done/       the verdict
@@ -57,6 +57,11 @@ class RunState:
     def was_claimed(self) -> bool:
         """Whether the last claim was on the open attempt. It may have been lost or given back since."""
         return bool(self.open and self.running and _at(self.running) == _at(self.open))
+
+    @property
+    def gave_way(self) -> bool:
+        """Whether other runs of the job may start, because the message of its retry or rerun is gone."""
+        return bool(self.open and self.open.record.claimed and not self.begun)
 
     @property
     def phase(self) -> Phase:

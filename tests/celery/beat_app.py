@@ -20,6 +20,9 @@ app = Celery(os.environ.get("TEST_APP", "beats"), broker=os.environ["TEST_BROKER
 app.conf.broker_connection_retry_on_startup = True
 if os.environ["TEST_BROKER"].startswith("amqp"):
     app.conf.broker_transport_options = {"confirm_publish": True}
+if transport := os.environ.get("TEST_TRANSPORT"):
+    app.conf.broker_transport_options = json.loads(transport)
+app.conf.worker_enable_remote_control = not os.environ.get("TEST_NO_CONTROL")
 if limit := os.environ.get("TEST_QUEUE_LIMIT"):
     full = {"x-max-length": int(limit), "x-overflow": "reject-publish"}
     app.conf.task_queues = [Queue("celery", routing_key="celery", queue_arguments=full)]
@@ -57,4 +60,11 @@ def work(self: Any) -> None:
         journal.write(json.dumps(line) + "\n")
     gate = os.environ.get("TEST_GATE")
     while gate and header["n"] == 1 and not Path(gate).exists():
+        time.sleep(0.02)
+
+
+@app.task(name="beats.wait")
+def wait(gate: str) -> None:
+    """Ordinary work, which keeps a pool process busy until the gate opens."""
+    while not Path(gate).exists():
         time.sleep(0.02)

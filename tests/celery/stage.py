@@ -40,6 +40,7 @@ class Fleet:
         self.state = Workers.UNKNOWN
         self.unguarded: tuple[str, ...] = ("w9@old",)
         self.asked = 0
+        self.a_worker_stops = False
 
     def state_for(self, record: Open, job: Job | None) -> Workers:
         return self.state
@@ -97,7 +98,7 @@ class Stage:
 
     def _publish(self, record: Open, job: Job) -> Sent:
         self.tried.append(record.job)
-        if self.broker is not Sent.NO:
+        if self.broker not in (Sent.NO, Sent.REJECTED):
             self.sent.append((f"{record.nominal:%H:%M:%S}", record.n, record.r))
         return self.broker
 

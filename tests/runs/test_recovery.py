@@ -10,6 +10,7 @@ from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     AskWorkers,
     End,
+    GiveWay,
     NoteUnguarded,
     Pace,
     Publish,
@@ -40,6 +41,7 @@ def attempt(**facts: Any) -> Attempt:
 
 def needs(record: Open, now: float, **facts: Any) -> Step:
     found = {name: Seen(each, 1) for name in ("active", "attempt") if (each := facts.pop(name, None))}
+    found["begun"] = facts.pop("begun", False)
     known = {"workers": Workers.UNKNOWN, "from_backup": False, "busy": False}
     known |= {"maybe_sent": record.published > 0}
     return decide(RunState(Seen(record, 1), **found), now=after(now), **{**known, **facts})
@@ -121,6 +123,37 @@ def test_a_message_that_a_worker_has_received_is_not_sent_again() -> None:
     record = opened(published=1, published_at=DUE)
     assert all(isinstance(needs(record, s, workers=Workers.RECEIVED), Wait) for s in range(0, 3600, 100))
     assert needs(record, 3603, workers=Workers.RECEIVED) == needs(record, 3603, workers=Workers.GUARDED)
+
+
+def test_a_message_that_waits_in_its_queue_is_never_sent_again() -> None:
+    record = opened(published=1, published_at=DUE)
+    assert all(isinstance(needs(record, s, workers=Workers.QUEUED), Wait) for s in range(0, 3600, 100))
+    assert needs(record, 3603, workers=Workers.QUEUED) == needs(record, 3603, workers=Workers.GUARDED)
+    expiring = opened(published=1, published_at=DUE, expires=after(40))
+    assert needs(expiring, 40, workers=Workers.QUEUED) == needs(expiring, 40, workers=Workers.GUARDED)
+
+
+def test_a_message_that_a_stopping_worker_may_hold_is_replaced_within_seconds() -> None:
+    record = opened(published=1, published_at=DUE)
+    assert needs(record, 2, workers=Workers.GUARDED, a_worker_stops=True) == Publish(first=False)
+    assert isinstance(needs(record, 2, workers=Workers.QUEUED, a_worker_stops=True), Wait)
+    again = opened(published=2, published_at=DUE)
+    assert needs(again, 2, workers=Workers.GUARDED, a_worker_stops=True) == Wait(after(60))
+
+
+def test_a_message_that_an_unseen_worker_may_have_run_is_not_sent_again() -> None:
+    record = opened(published=1, published_at=DUE)
+    assert needs(record, 30, workers=Workers.VANISHED) == NoteUnguarded()
+    assert needs(record, 3603, workers=Workers.VANISHED) == needs(record, 3603, workers=Workers.MIXED)
+
+
+def test_a_retry_that_is_gone_and_cannot_be_sent_again_gives_way_and_stays_open() -> None:
+    for own_call, workers in ((False, Workers.VANISHED), (True, Workers.GUARDED)):
+        record = opened(r=1, published=1, published_at=DUE, retry_at=after(60), own_call=own_call)
+        assert needs(record, 89, workers=workers, begun=True) == Wait(after(90))
+        assert needs(record, 90, workers=workers, begun=True) == GiveWay()
+        assert isinstance(needs(record, 9000, workers=workers), Wait)
+        assert isinstance(needs(record, 90, workers=Workers.QUEUED, begun=True), Wait)
 
 
 def test_a_message_that_a_worker_may_have_is_sent_again_after_a_while() -> None:

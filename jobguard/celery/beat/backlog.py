@@ -29,7 +29,7 @@ def joins_backlog(job: Job, nominal: datetime, now: datetime, others: Collection
     """Return whether the run that is due at `nominal` waits for `others`, the open runs of its job."""
     period, behind = period_after(job.times, nominal), False
     for each in others:
-        if each.open is None:
+        if each.open is None or each.gave_way:
             continue
         record = each.open.record
         if record.unguarded:

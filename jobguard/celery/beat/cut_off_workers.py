@@ -16,7 +16,7 @@ from threading import Thread
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import PATIENCE_S, ask, can_be_asked
+from jobguard.celery.ask_workers import PATIENCE_S, ask
 from jobguard.celery.worker.spared_bodies import SPARED
 from jobguard.client import Client
 from jobguard.errors import JobguardError
@@ -73,9 +73,7 @@ class CutOffWorkers:
         nonces = [each.claim.nonce for each in questions]
         stop = [each.claim.nonce for each in questions if each.run is None]
         try:
-            answers = (
-                ask(self._app, SPARED, workers, nonces=nonces, stop=stop) if can_be_asked(self._app) else {}
-            )
+            answers = ask(self._app, SPARED, workers, nonces=nonces, stop=stop)
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
             logger.info("jobguard: cannot ask %s whether its tasks still run: %s", ", ".join(workers), error)
             answers, weight = {}, _IF_UNASKED

@@ -58,8 +58,9 @@ class Sent(Enum):
     """What became of a message that the leader tried to publish."""
 
     YES = auto()
-    NO = auto()  # not even tried, because there is no connection to the broker
+    NO = auto()  # there is no connection to the broker
     NOT_YET = auto()  # not tried, for a reason that concerns this job alone
+    REJECTED = auto()  # by Celery or by the broker, so it has not arrived
     MAYBE = auto()
     UNANSWERED = auto()  # perhaps sent, but the broker is silent or gone, so the next message has to wait
 
@@ -350,9 +351,9 @@ class Leader:
         return states_of(self.keys, opened, running, unreadable=lambda *_: None).values()
 
     def _has_waiting_run(self, name: str) -> bool:
-        states = self._open_runs(name)
+        unstarted = [each for each in self._open_runs(name) if not each.begun and not each.gave_way]
         # A worker without jobguard claims nothing, so a run that it may have taken does not count as waiting.
-        return any(not each.begun and not (each.open and each.open.record.unguarded) for each in states)
+        return any(not (each.open and each.open.record.unguarded) for each in unstarted)
 
     def _write(self, plans: Sequence[Plan]) -> list[Seen[Open]]:
         try:
@@ -436,6 +437,7 @@ class Leader:
         """Publish a run's message. If the broker took it, return the record to note as published."""
         record, message = planned.record, _message_key(planned.record)
         if self._is_held_back(record):
+            self._note_failure(planned, record.send_error)
             return None
         job = self.definitions.job_of(planned)
         assert job is not None, "callers publish only jobs that this beat knows"
@@ -444,12 +446,12 @@ class Leader:
             self._broker_away_until = self.clock() + _WITHOUT_BROKER  # each try may take seconds
         if sent is Sent.NOT_YET:
             self._paused[message] = self.clock() + _WITHOUT_BROKER
-        elif sent is not Sent.NO:
+        elif sent not in (Sent.NO, Sent.REJECTED):
             self._attempted.add(message)
-        if sent in (Sent.MAYBE, Sent.UNANSWERED):
+        if sent in (Sent.REJECTED, Sent.MAYBE, Sent.UNANSWERED):
             self._paused[message] = self.clock() + AFTER_FAILURE
-        if sent is Sent.MAYBE:
-            self._note_error(planned)
+        if sent in (Sent.NO, Sent.REJECTED, Sent.MAYBE):
+            self._note_failure(planned, self.errors.get(record.job, ""))
         if not isinstance(sent, OwnMessage):
             return planned if sent is Sent.YES else None
         if sent.refused:
@@ -460,11 +462,12 @@ class Leader:
             return None
         return replace(planned, record=msgspec.structs.replace(record, own_call=True, task_id=sent.task_id))
 
-    def _note_error(self, planned: Seen[Open]) -> None:
-        """Store why a run's message has failed, so that operators need not search the log."""
-        error = self.errors.get(planned.record.job, "")
-        if error != planned.record.send_error and not planned.record.published:
-            noted = msgspec.structs.replace(planned.record, send_error=error)
+    def _note_failure(self, planned: Seen[Open], error: str) -> None:
+        """Store why a message has failed. If it is certainly unsent, the next leader must know that."""
+        record = planned.record
+        planner = record.planner if self.maybe_sent(record) else ""
+        noted = msgspec.structs.replace(record, send_error=error, planner=planner)
+        if noted != record and not record.published:
             self.send(beat_transactions.note(self.keys, self.fence, planned, noted))
 
     def _end(self, planned: Seen[Open], verdict: Verdict, *, reason: str, error: str = "") -> None:

@@ -75,7 +75,8 @@ class Loop:
         self._owner = NamespaceOwner(app, settings, source.jobs)
         kept = "" if source.name == CODE else source.name
         self._campaign = Campaign(settings, self._owner.before_leading, self._owner.is_unsure, kept)
-        self._fleet = Fleet(app, self._client, self._keys)  # kept from term to term
+        # It is kept from term to term.
+        self._fleet = Fleet(app, self._client, self._keys, all_guarded=settings.all_workers_guarded)
         self._offline: OfflineSender | None = None
         self._sent_offline: dict[str, set[datetime]] = {}
         self._leftovers = unsent_entries.Leftovers(app, self._leader)

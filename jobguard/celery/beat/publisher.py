@@ -10,7 +10,7 @@ is the run. The others are ordinary calls, so they are left out when the run is 
 import copy
 import hmac
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -22,6 +22,7 @@ from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
 from jobguard.celery import compat
+from jobguard.celery.ask_workers import connection_error
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.broadcast import unguarded_if_broadcast
 from jobguard.celery.beat.entries import Job, stored_entry
@@ -69,6 +70,8 @@ class Publisher:
         self._sent_queues = SentQueues()
         self.queues = self._sent_queues.by_job
         self._dispatch: _Dispatch | None = None
+        self._broker_failed = False  # at the last message
+        self._sent_before = 0  # the count of `_sent_queues` before this message
         # Runs that had unguarded messages, with `_Dispatch.broadcast`. The store may not know of them.
         self._sent_unguarded: dict[Occurrence, str] = {}
 
@@ -79,11 +82,16 @@ class Publisher:
             record = msgspec.structs.replace(record, eta=job.timing.start(record.nominal))
         try:
             _ = self._scheduler.producer
+            # Ask first, because a message that gets no answer may have arrived.
+            if self._broker_failed and (lasting := connection_error(self._scheduler.app)):
+                raise lasting
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
+            self.errors[record.job] = error_text(error)[:_ERROR_MAX]
             logger.error(
                 "jobguard: no connection to the broker; %s is published later: %s", record.job, error
             )
             return Sent.NO
+        self._broker_failed, self._sent_before = False, self._sent_queues.count
         return send(self, record, job)
 
     def refusal(self, job: Job) -> str:
@@ -154,8 +162,15 @@ class Publisher:
         """Note why a job's message has failed, and return what that means for the message."""
         wrapped = error.__context__ if isinstance(error, celery.beat.SchedulingError) else None
         self.errors[job] = error_text(wrapped or error)[:_ERROR_MAX]
-        connection_errors = self._scheduler.connection.connection_errors
-        return Sent.UNANSWERED if _is_unanswered(error, connection_errors) else Sent.MAYBE
+        has_left = self._sent_queues.count > self._sent_before  # and then the task's own `apply_async` failed
+        if not _is_unanswered(error, self._scheduler.connection.connection_errors):
+            is_cut = any(isinstance(each, OSError) for each in _causes(error))
+            return Sent.MAYBE if has_left or is_cut else Sent.REJECTED
+        self._broker_failed = True
+        # A broker that is frozen or slow may still read the message. One that is gone has not got it.
+        timed_out = any(isinstance(each, TimeoutError) for each in _causes(error))
+        is_gone = not has_left and not timed_out and connection_error(self._scheduler.app)
+        return Sent.NO if is_gone else Sent.UNANSWERED
 
     def _options(self, record: Open, options: dict[str, Any], *, is_run: bool) -> dict[str, Any]:
         changed = timed_options(record, options)
@@ -203,16 +218,20 @@ def _copied(options: dict[str, Any]) -> dict[str, Any]:
     return {**options, "headers": {**headers}} if headers else {**options}
 
 
-def _is_unanswered(error: BaseException | None, connection_errors: tuple[type[Exception], ...]) -> bool:
+def _is_unanswered(error: BaseException, connection_errors: tuple[type[Exception], ...]) -> bool:
     """Return whether an error means that the broker is down or silent, not that it rejected one message."""
+    # Kombu wraps the broker's errors. A task's own `apply_async` may raise others, as from a database.
+    return any(
+        isinstance(each, TimeoutError)
+        or (isinstance(each, OperationalError) and isinstance(each.__cause__, connection_errors))
+        for each in _causes(error)
+    )
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
     while error is not None:
-        if isinstance(error, TimeoutError):
-            return True
-        # Kombu wraps the broker's errors. A task's own `apply_async` may raise others, as from a database.
-        if isinstance(error, OperationalError) and isinstance(error.__cause__, connection_errors):
-            return True
+        yield error
         error = error.__cause__ or error.__context__
-    return False
 
 
 def _now() -> datetime:

@@ -33,6 +33,7 @@ from jobguard.runs.recovery import (
     PACE,
     AskWorkers,
     End,
+    GiveWay,
     NoteUnguarded,
     Pace,
     Publish,
@@ -68,7 +69,9 @@ class OpenRuns:
 
     @cached_property
     def _earliest(self) -> dict[str, Occurrence]:
-        return {each.job: each for each in sorted(self.opened, reverse=True)}
+        return {
+            each.job: each for each in sorted(self.opened, reverse=True) if not self.states[each].gave_way
+        }
 
     @cached_property
     def _running_count(self) -> Counter[str]:
@@ -89,7 +92,7 @@ class OpenRuns:
             return True
         # A run that is to be rerun does not wait for an earlier one that has yet to start. That one waits for
         # the rerun. If both waited, neither would start.
-        return not begun and self._earliest[occurrence.job] < occurrence
+        return not begun and self._earliest.get(occurrence.job, occurrence) < occurrence
 
 
 @dataclass
@@ -174,6 +177,7 @@ class Upkeep:
             received_at=self._received_at.get(occurrence),
             pace=self.pace,
             checkpoint=checkpoint,
+            a_worker_stops=self.fleet.a_worker_stops,
             fail_chosen=job is not None and job.policy.on_lost == 0,
         )
         if step == Publish(first=True) and runs.is_behind_lapsed(opened.record):
@@ -210,6 +214,8 @@ class Upkeep:
                 self._unclear.append(opened.record)
             case NoteUnguarded():
                 self._note_unguarded(opened)
+            case GiveWay():
+                self._give_way(opened)
             case Publish(first=True):
                 self._publish_first(opened)
             case Publish():
@@ -223,8 +229,8 @@ class Upkeep:
         return self.leader.definitions.job_of(opened)
 
     def _unguarded_workers(self, opened: Seen[Open]) -> str:
-        record = opened.record
-        return record.unguarded or ", ".join(self.fleet.who_may_have_run(record, self._job(opened)))
+        names = ", ".join(self.fleet.who_may_have_run(opened.record, self._job(opened)))
+        return opened.record.unguarded or names or "a worker that the beat cannot see"
 
     def _note_unguarded(self, opened: Seen[Open]) -> None:
         record, job = opened.record, self._job(opened)
@@ -236,6 +242,15 @@ class Upkeep:
             deadline = min(record.deadline, job.latest_start(record.nominal, start))
             noted = msgspec.structs.replace(noted, deadline=deadline)
         self.leader.send(beat_transactions.note(self.leader.keys, self.leader.fence, opened, noted))
+
+    def _give_way(self, opened: Seen[Open]) -> None:
+        step = beat_transactions.give_way(self.leader.keys, self.leader.fence, opened)
+        if isinstance(self.leader.send(step), Written):
+            logger.warning(
+                "jobguard: %s, %s: its message is gone, and cannot be sent again. Later runs of the job "
+                "start without waiting for it",
+                *(occurrence_text(opened.record.occurrence), attempt_text(opened.record)),
+            )
 
     def _publish_first(self, opened: Seen[Open]) -> None:
         if self._knows_job(opened):

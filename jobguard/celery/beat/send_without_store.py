@@ -68,5 +68,5 @@ class OfflineSender:
         logger.warning(
             "jobguard: %s is sent without the store, unguarded", occurrence_text(record.occurrence)
         )
-        if self._publish(record, job) not in (Sent.NO, Sent.NOT_YET):
+        if self._publish(record, job) not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED):
             self._sent.setdefault(job.name, set()).add(record.nominal)

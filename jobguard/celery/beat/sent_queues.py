@@ -13,9 +13,11 @@ from jobguard.runs.records.header import HEADER
 class SentQueues:
     def __init__(self) -> None:
         self.by_job: dict[str, str] = {}  # empty for a message whose queue only the broker knows
+        self.count = 0  # of all messages of runs that the broker has taken
         after_task_publish.connect(self._note)  # a weak reference, which ends with this object
 
     def _note(self, headers: dict[str, Any], exchange: Any = None, routing_key: Any = None, **_: Any) -> None:
         if job := (headers.get(HEADER) or {}).get("job"):
+            self.count += 1
             # Only the default exchange delivers by the queue's name. Celery uses it for direct queues.
             self.by_job[job] = "" if exchange else str(routing_key or "")

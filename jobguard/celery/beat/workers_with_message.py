@@ -1,41 +1,47 @@
-"""Find out which workers may have run a message, and whether one of them still has it.
+"""Gather the facts about messages that no worker has claimed, from which `runs.lost_messages` decides.
 
-A beat may send a message again only if every worker that can have taken the first one guards its tasks. A
-worker without jobguard would run both. The beat should not send it again while a worker still has the first.
+The broker says how long a queue is. Remote control says which workers there are, whether they guard their
+tasks, and which messages they hold. A worker that cannot be asked writes the last into the store instead.
 
 Invariant: the scheduler never waits for the workers, which take a second to answer. A thread asks them, and
 the scheduler sees the last answer.
 """
 
+import logging
 import time
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from datetime import datetime
 from threading import Thread
 
 import msgspec
 from celery import Celery
 from celery.utils.log import get_logger
-from kombu.exceptions import ContentDisallowed
 
 from jobguard.celery.ask_workers import (
+    SAY_ALL_GUARDED,
+    UNSEEN_WORKERS,
     Route,
     WorkerNode,
     ask,
-    can_be_asked,
+    broker_kind,
     find_workers,
-    holds_messages,
+    queue_lengths,
     route_of,
+    urgency,
+    why_no_remote_control,
 )
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.worker.remote_control import RECEIVED
+from jobguard.celery.worker.worker_entry import HELD_S
 from jobguard.client import Client
+from jobguard.errors import JobguardError
 from jobguard.etcd.txn import put_op
 from jobguard.runs.keys import Keys, Occurrence, task_id
+from jobguard.runs.lost_messages import Look, Trail, Workers, follow, whereabouts
 from jobguard.runs.records.encoding import decode, decode_known, encode
 from jobguard.runs.records.run import Open
-from jobguard.runs.records.worker import UnguardedWorkers, Worker
-from jobguard.runs.recovery import Workers
+from jobguard.runs.records.worker import Deliveries, UnguardedWorkers, Worker, has_digest, task_digests
 from jobguard.runs.transaction_parts import Fence
 
 logger = get_logger("jobguard.beat")
@@ -45,10 +51,13 @@ _GAP_S = 2.0
 """The shortest time between two questions."""
 _GONE_S = 30.0
 """A worker that stopped answering within this time may have taken a message along."""
-BACKLOG = 50
-"""If more runs wait for a queue that is not empty, its workers are busy. Copies would slow them down."""
+_LASTING_S = 30.0
+"""If questions have failed for so long, runs no longer wait for an answer."""
+_TRAIL_S = 120.0  # for how long the beat remembers a message that it no longer looks for
+SQS_LAG_S = 60.0
+"""A new message may be missing from the length of an SQS queue for so long."""
 
-AttemptKey = tuple[Occurrence, int]  # a run, and the number of its attempt
+MessageKey = tuple[Occurrence, int, int, datetime | None]  # run, attempt, retry, and when a beat last sent it
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,20 +66,26 @@ class FleetAnswer:
 
     at: float = float("-inf")
     state: Workers = Workers.UNKNOWN  # or NONE, or UNASKED
+    blind: bool = False  # some workers cannot be asked
+    a_worker_stops: bool = False
     unguarded: tuple[WorkerNode, ...] = ()  # with those that stopped answering a moment ago
     unclear: tuple[WorkerNode, ...] = ()  # have yet to say whether they guard their tasks
+    failed: bool = False  # at the broker
 
 
 class Fleet:
     """Asks the workers on the broker which messages they have, and keeps their answers for ten seconds."""
 
-    def __init__(self, app: Celery, client: Client, keys: Keys) -> None:
+    def __init__(self, app: Celery, client: Client, keys: Keys, *, all_guarded: bool = False) -> None:
         self._app = app
+        self._all_guarded = all_guarded
         self._client = client
         self._keys = keys
         self._asking: Thread | None = None
         self._answer = FleetAnswer()
-        self._attempts: dict[AttemptKey, tuple[float, Workers]] = {}  # when we asked, and what is known
+        self._trails: dict[MessageKey, Trail] = {}
+        self._unanswered_since = float("inf")  # the first question since the last answer
+        self._refused_since: float | None = None
         self._routes: dict[str, tuple[Job, Route]] = {}
         self._listed: dict[str, Worker | None] = {}  # all workers that the store has listed so far
         self._nodes: dict[str, WorkerNode] = {}  # what each guarded worker answered last
@@ -78,22 +93,31 @@ class Fleet:
         self._unclear: dict[str, tuple[float, WorkerNode]] = {}  # when each unclear worker was first asked
         self._in_touch_since = float("inf")  # the first question since the broker last failed
         self._named: frozenset[str] = frozenset()
-        self._warned: set[str] = set()
+        self._said: set[str] = set()
         self._fence: Fence | None = None  # of the present term
         self._recorded: tuple[Fence | None, UnguardedWorkers] | None = None  # in which term, and what
 
     def begin_term(self, fence: Fence) -> None:
         """Forget the last answer, because another beat may have led since, and has met other workers."""
-        self._fence, self._answer = fence, FleetAnswer()
+        self._fence, self._answer, self._unanswered_since = fence, FleetAnswer(), float("inf")
+
+    @property
+    def a_worker_stops(self) -> bool:
+        return self._answer.a_worker_stops
 
     def state_for(self, record: Open, job: Job | None) -> Workers:
         """Return what is known of the workers that may have the message of the run's present attempt."""
         answer, now = self._answer, time.monotonic()
-        if now - answer.at >= _FRESH_S:
+        if now - self._unanswered_since >= _LASTING_S and (self._is_asking() or now - answer.at < _LASTING_S):
+            return Workers.MIXED if self.who_may_have_run(record, job) else Workers.NONE
+        if now - answer.at >= _FRESH_S or answer.state is Workers.UNKNOWN:
             return Workers.UNKNOWN
-        at, state = self._attempts.get((record.occurrence, record.n), (float("-inf"), Workers.UNASKED))
-        if answer.state is not Workers.UNASKED or now - at >= _FRESH_S:
-            state = answer.state
+        state: Workers = answer.state
+        if state is Workers.UNASKED:
+            trail = self._trails.get(_message_key(record))
+            found = whereabouts(trail) if trail and now - trail.last.at < _FRESH_S else None
+            # Without remote control, only the message's trail shows whether an unguarded worker may have it.
+            state = found or (Workers.UNKNOWN if answer.blind else Workers.UNASKED)
         if state is Workers.RECEIVED:
             return state
         if self.who_may_have_run(record, job):
@@ -114,14 +138,19 @@ class Fleet:
     def ask_about(self, jobs: Mapping[str, Job], due: Sequence[Open]) -> None:
         """Start a thread that asks the workers whether they have the messages of the runs in `due`."""
         answer, age = self._answer, time.monotonic() - self._answer.at
-        if age < (_GAP_S if due else _FRESH_S) or (self._asking is not None and self._asking.is_alive()):
+        if age < (_GAP_S if due else _FRESH_S) or self._is_asking():
             return
         # Without `due`, the thread asks only which workers there are. A worker without jobguard may have
         # taken a message that seems lost, so the beat must know when that worker has stopped.
         if due or answer.state is Workers.UNKNOWN or answer.unguarded or answer.unclear:
             asked = dict(jobs), list(due), self._fence
+            if not answer.failed or age >= _LASTING_S:
+                self._unanswered_since = time.monotonic()
             self._asking = Thread(target=self._ask, args=asked, name="jobguard-workers", daemon=True)
             self._asking.start()
+
+    def _is_asking(self) -> bool:
+        return self._asking is not None and self._asking.is_alive()
 
     def _route(self, task: str, job: Job | None) -> Route:
         if job is None:
@@ -134,44 +163,41 @@ class Fleet:
     # --- in the thread ---
 
     def _ask(self, jobs: Mapping[str, Job], due: Sequence[Open], fence: Fence | None) -> None:
-        answer = None
+        before = self._answer
         try:
             routes = {self._route(job.task, job) for job in jobs.values()}
-            attempts = {(each.occurrence, each.n): self._route(each.task, jobs.get(each.job)) for each in due}
-            answer = self._ask_everyone(routes | set(attempts.values()), attempts, fence)
-        except ContentDisallowed as error:
-            self._warn_once(
-                f"the workers cannot be asked, because one of them answers in a form that this app refuses: "
-                f"{error}. So no run is sent again or ends as late. If that worker is another project's, set "
-                "control_exchange to another name in one of the two projects"
-            )
+            messages = [(each, self._route(each.task, jobs.get(each.job))) for each in due]
+            answer = self._ask_everyone(routes | {route for _, route in messages}, messages, fence)
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
-            logger.warning("jobguard: the workers could not be asked: %s", error)
+            if not before.failed and self._refused_since is None:
+                logger.warning("jobguard: the workers could not be asked: %s", error)
             self._in_touch_since = float("inf")
+            answer = FleetAnswer(
+                time.monotonic(), unguarded=before.unguarded, failed=not isinstance(error, JobguardError)
+            )
         if fence == self._fence:  # or else another term has begun since
-            self._answer = answer or FleetAnswer(time.monotonic())
+            self._answer = answer
+            if not answer.failed:
+                self._unanswered_since = float("inf")
 
     def _ask_everyone(
-        self, routes: Collection[Route], attempts: Mapping[AttemptKey, Route], fence: Fence | None
+        self, routes: Collection[Route], messages: Sequence[tuple[Open, Route]], fence: Fence | None
     ) -> FleetAnswer:
-        if not can_be_asked(self._app):
-            self._warn_once(
-                "this broker cannot broadcast to workers. So a message that is lost is not sent "
-                "again, and its run ends as late: use Redis or RabbitMQ where that matters"
-            )
-            return FleetAnswer(time.monotonic(), Workers.NONE)
         listed, asked = self._list_guarded_workers(), time.monotonic()
         if self._recorded is None or self._recorded[0] != fence:
             self._recorded = fence, self._recall_unguarded()
-        nodes = find_workers(self._app, listed.keys(), routes)
+        nodes, can_ask = self._find_workers(listed.keys(), routes)
         guarded = {
             node.name: node
             for node in nodes
             if node.guards and (node.name in listed or any(node.may_run(route) for route in routes))
         }
         self._nodes |= guarded
-        if attempts and guarded:
-            self._find_messages(attempts, guarded.keys(), listed.keys() - guarded.keys())
+        blind = not can_ask or any(each and not each.answers and each.deliveries for each in listed.values())
+        # If no worker answers, one without jobguard may be too busy to.
+        state = Workers.UNASKED if guarded or blind or self._all_guarded else Workers.NONE
+        if messages and state is Workers.UNASKED:
+            self._look_for(messages, listed, guarded.keys(), can_ask=can_ask)
         self._note_unguarded(nodes, routes, asked)
         unguarded = tuple(node for _, node in self._unguarded.values())
         self._warn_of_unguarded(unguarded, routes)
@@ -181,8 +207,33 @@ class Fleet:
                 if node.throws_away(route):
                     self._warn_of_thrown_away(node, route)
         unclear = tuple(node for _, node in self._unclear.values())
-        state = Workers.UNASKED if guarded else Workers.NONE
-        return FleetAnswer(time.monotonic(), state, unguarded, unclear)
+        stops = any(each and each.shutting_down for each in listed.values())
+        return FleetAnswer(time.monotonic(), state, blind, stops, unguarded, unclear)
+
+    def _find_workers(
+        self, listed: Collection[str], routes: Collection[Route]
+    ) -> tuple[list[WorkerNode], bool]:
+        """Return the workers that answer, and whether there is remote control."""
+        if why := why_no_remote_control(self._app):
+            self._say_once(logging.INFO, self._without_remote_control(why))
+            return [], False
+        try:
+            nodes = find_workers(self._app, listed, routes)
+        except Exception as error:
+            if not (why := why_no_remote_control(self._app, error)):
+                raise
+            if self._refused_since is None:
+                self._refused_since = time.monotonic()
+                logger.warning("jobguard: %s", self._without_remote_control(why))
+            if time.monotonic() - self._refused_since < _LASTING_S:
+                raise
+            return [], False
+        self._refused_since = None
+        return nodes, True
+
+    def _without_remote_control(self, why: str) -> str:
+        text = f"there is no remote control, because {why}"
+        return text if self._all_guarded else f"{text}. {UNSEEN_WORKERS}: {SAY_ALL_GUARDED}"
 
     def _note_unguarded(self, nodes: Collection[WorkerNode], routes: Collection[Route], asked: float) -> None:
         """Note which workers take our messages and do not guard their tasks, or have yet to say so.
@@ -247,40 +298,80 @@ class Fleet:
         self._listed |= listed  # leases expire while the store is unreachable
         return listed
 
-    def _find_messages(
-        self, attempts: Mapping[AttemptKey, Route], guarded: Collection[str], silent: Collection[str]
+    def _look_for(
+        self,
+        messages: Sequence[tuple[Open, Route]],
+        listed: Mapping[str, Worker | None],
+        answering: Collection[str],
+        *,
+        can_ask: bool,
     ) -> None:
-        """Note for each attempt whether a worker has its message. A worker that is `silent` may have it."""
-        asked = [
-            node for node in guarded if (worker := self._listed.get(node)) and RECEIVED in worker.answers
-        ]
-        wanted = set(attempts.values())
-        ids = {attempt: task_id(self._keys.namespace, *attempt) for attempt in attempts}
-        tasks = sorted({route.task for route in wanted})
-        answers = ask(self._app, RECEIVED, asked, ids=list(ids.values()), tasks=tasks)
-        received = {each for answer in answers.values() for each in answer["received"]}
-        limited = {each for answer in answers.values() for each in answer["limited"]}
-        waiting = Counter(route.queue for route in attempts.values())
-        slow = {route for route in wanted if route.task in limited or waiting[route.queue] > BACKLOG}
-        filled = {
-            queue for queue in {each.queue for each in slow} if queue and holds_messages(self._app, queue)
+        """Add a look to the trail of each message. It asks the broker first, as messages go from there on."""
+        ids = [each.task_id or task_id(self._keys.namespace, each.occurrence, each.n) for each, _ in messages]
+        routes = {route for _, route in messages}
+        lengths = queue_lengths(self._app, {route.queue for route in routes})
+        staying = {name: each for name, each in listed.items() if not (each and each.shutting_down)}
+        unaskable = {
+            name: each for name, each in staying.items() if each and each.deliveries and not each.answers
         }
-        behind = {route for route in slow if route.queue in filled}
-        unheard = [self._nodes.get(name) for name in {*silent, *asked} - answers.keys()]
+        asked = [name for name in answering if (each := self._listed.get(name)) and RECEIVED in each.answers]
+        answers = self._ask_for_deliveries(asked, ids, routes)
+        told = {name: each.deliveries for name, each in staying.items() if each and each.deliveries} | answers
+        silent = (staying.keys() - answering - unaskable.keys()) | (asked - answers.keys())
+        # A worker needs a moment to note what it holds, or to requeue it when it shuts down.
+        is_prompt = can_ask and not unaskable and len(staying) == len(listed)
+        lag_s = SQS_LAG_S if broker_kind(self._app) == "sqs" else 0.0
         now = time.monotonic()
-        self._attempts = {key: known for key, known in self._attempts.items() if now - known[0] < _FRESH_S}
-        for attempt, route in attempts.items():
-            state = Workers.GUARDED
-            if ids[attempt] in received:
-                state = Workers.RECEIVED
-            elif route in behind or any(node is None or node.takes(route) for node in unheard):
-                state = Workers.PERHAPS
-            self._attempts[attempt] = now, state
+        looks = {
+            route: Look(
+                at=now,
+                length=lengths[route.queue],
+                taken=self._taken(route, told),
+                silent=any(self._may_hold(name, route) for name in silent),
+                sees_all=self._all_guarded
+                or (can_ask and not any(self._may_hold(name, route) for name in unaskable)),
+                length_lag_s=lag_s,
+                held_lag_s=0.0 if is_prompt else 2 * HELD_S,
+            )
+            for route in routes
+        }
+        held = b"".join(each.held for each in told.values())
+        trails = {key: trail for key, trail in self._trails.items() if now - trail.last.at < _TRAIL_S}
+        for (record, route), id in zip(messages, ids, strict=True):
+            key = _message_key(record)
+            trails[key] = follow(trails.get(key), replace(looks[route], held=has_digest(held, id)))
+        self._trails = trails
+
+    def _ask_for_deliveries(
+        self, nodes: list[str], ids: list[str], routes: Collection[Route]
+    ) -> dict[str, Deliveries]:
+        answers = ask(self._app, RECEIVED, nodes, ids=ids, tasks=sorted({route.task for route in routes}))
         for name, answer in answers.items():
-            lacking = set(answer["unknown"])
-            for route in wanted:
-                if route.task in lacking and route.queue in self._nodes[name].queues:
+            for route in routes:
+                if route.task in answer["unknown"] and route.queue in self._nodes[name].queues:
                     self._warn_of_thrown_away(self._nodes[name], route)
+        return {
+            name: Deliveries(held=task_digests(answer["received"]), taken=answer.get("taken", ()))
+            for name, answer in answers.items()
+        }
+
+    def _taken(self, route: Route, told: Mapping[str, Deliveries]) -> dict[str, int]:
+        if route.queue is None:
+            return {}
+        rank = urgency(self._app, route.queue)
+        ours = rank(route.priority)
+        return {
+            name: sum(
+                count for key, priority, count in each.taken if key == route.key and rank(priority) <= ours
+            )
+            for name, each in told.items()
+        }
+
+    def _may_hold(self, name: str, route: Route) -> bool:
+        if name in self._nodes:
+            return self._nodes[name].takes(route)
+        worker = self._listed.get(name)
+        return not (worker and worker.queues) or WorkerNode(name, frozenset(worker.queues)).takes(route)
 
     # --- warnings ---
 
@@ -306,13 +397,18 @@ class Fleet:
         self._named = named
 
     def _warn_of_thrown_away(self, node: WorkerNode, route: Route) -> None:
-        self._warn_once(
+        self._say_once(
+            logging.WARNING,
             f"worker {node.name} takes messages from queue {route.queue} and does not know task "
             f"{route.task}. It discards them, and they are sent again. Deploy the task there, or give "
-            "each project queues of its own"
+            "each project queues of its own",
         )
 
-    def _warn_once(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            logger.warning("jobguard: %s", text)
+    def _say_once(self, level: int, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            logger.log(level, "jobguard: %s", text)
+
+
+def _message_key(record: Open) -> MessageKey:
+    return record.occurrence, record.n, record.r, record.published_at

@@ -4,15 +4,22 @@ If the store or the broker does not answer, it is not asked again, but all other
 """
 
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 import celery
 from celery import Celery
 
-from jobguard.celery.ask_workers import ask as ask_nodes
-from jobguard.celery.ask_workers import task_names
+from jobguard.celery.ask_workers import (
+    SAY_ALL_GUARDED,
+    UNSEEN_WORKERS,
+    WorkerNode,
+    ask,
+    queue_names,
+    task_names,
+    why_no_remote_control,
+)
 from jobguard.celery.beat.check_namespace import NamespaceOwner
 from jobguard.celery.beat.entries import Job, configured_jobs
 from jobguard.celery.beat.ignored_settings import without_effect
@@ -22,7 +29,6 @@ from jobguard.celery.doctor.schedule import in_force, jobs_of_scheduler, of_sche
 from jobguard.celery.doctor.workers_of_other_projects import (
     strangers,
     unserved_queues,
-    without_remote_control,
 )
 from jobguard.celery.install import STEPS
 from jobguard.celery.old_schedules import SCHEDULERS, old_schedules
@@ -56,7 +62,6 @@ from jobguard.runs.records.worker import Worker
 from jobguard.settings import Settings, is_enabled
 from jobguard.variables import variable
 
-_INSPECT_S = 1.0
 _KILLS_BODIES = "prefork"
 
 
@@ -68,9 +73,29 @@ class WorkerReports:
     tasks: Mapping[str, Iterable[str]]
     guarding: Mapping[str, Worker]
     cut_off: frozenset[str] = frozenset()  # guard their tasks, but have no lease and so no entry
-    elsewhere: Mapping[str, str] = field(
-        default_factory=dict
-    )  # those with another namespace, and what is wrong
+    elsewhere: Mapping[str, str] = field(default_factory=dict)  # those with another namespace, and which
+    queues: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    unasked: str = ""  # why there is no remote control; then the workers' entries stand for their answers
+
+    @property
+    def nodes(self) -> list[WorkerNode]:
+        named = sorted(self.queues.keys() & self.tasks.keys())
+        return [WorkerNode(name, self.queues[name], task_names(self.tasks[name])) for name in named]
+
+    def with_entries(self, tasks: Collection[str]) -> "WorkerReports":
+        """Add the workers that cannot be asked. An entry says only which of `tasks` its worker knows."""
+        listed = {
+            node: worker
+            for node, worker in self.guarding.items()
+            if self.unasked or (worker.deliveries and not worker.answers)
+        }
+        known = {node: worker for node, worker in listed.items() if worker.queues is not None}
+        return replace(
+            self,
+            answered={**{node: {} for node in listed}, **self.answered},
+            tasks={**{node: list(filter(each.knows, tasks)) for node, each in known.items()}, **self.tasks},
+            queues={**{node: frozenset(each.queues or ()) for node, each in known.items()}, **self.queues},
+        )
 
     def without_strangers(self, app: Celery, planned: Iterable[Job]) -> "WorkerReports":
         """Leave out the answers of other projects' workers, because remote control reaches them, too."""
@@ -102,21 +127,23 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
     yield from_broker
     broker_answers = from_broker.status != "fail"
     workers = _ask_workers(app, client, store_answers, broker_answers)
-    workers = workers.without_strangers(app, planned.values())
+    tasks = {name: job.task for name, job in planned.items()}
+    tasks |= tasks_of_made(client) if store_answers else {}
+    workers = workers.with_entries({*tasks.values(), *app.tasks}).without_strangers(app, planned.values())
     yield from _install(app, workers)
     if broker_answers:
-        yield from without_remote_control(app)
+        yield from _remote_control(app, workers)
         yield from _workers(workers, store_answers)
+    yield from _worker_versions(workers)
     yield from _pools(workers)
+    yield from _shutdown(workers)
     yield from past_the_guard(workers.guarding)
     if store_answers:
         yield from turns(app, workers)
-    tasks = {name: job.task for name, job in planned.items()}
-    tasks |= tasks_of_made(client) if store_answers else {}
     yield from _tasks(tasks, workers)
     if broker_answers:
         made = jobs_of_scheduler(client, RUN_TIME) if store_answers else {}
-        yield from unserved_queues(app, workers.tasks, (planned | made).values())
+        yield from unserved_queues(app, workers.nodes, (planned | made).values())
     facts = Facts(
         workers=workers.answered,
         tasks=tasks,
@@ -312,25 +339,49 @@ def _clock_changes(app: Celery, planned: Mapping[str, Job]) -> Iterator[Finding]
 
 
 def _ask_workers(app: Celery, client: Client, store_answers: bool, broker_answers: bool) -> WorkerReports:
-    ask = app.control.inspect(timeout=_INSPECT_S)
-    answered = (ask.conf(with_defaults=True) or {}) if broker_answers else {}
     guarding = guarding_workers(client) if store_answers else {}
-    unlisted = sorted(answered.keys() - guarding.keys())
-    serves = ask_nodes(app, "registered", unlisted, taskinfoitems=[SERVES], builtins=True)
+    unasked = why_no_remote_control(app) if broker_answers else ""
+    if unasked or not broker_answers:
+        return WorkerReports({}, {}, guarding, unasked=unasked)
+    try:
+        answered = ask(app, "conf", with_defaults=True)
+        unlisted = sorted(answered.keys() - guarding.keys())
+        serves = ask(app, "registered", unlisted, taskinfoitems=[SERVES], builtins=True)
+        tasks, queues = (ask(app, command, sorted(answered)) for command in ("registered", "active_queues"))
+    except Exception as error:  # noqa: BLE001 - each transport has errors of its own
+        unasked = why_no_remote_control(app, error) or f"the broker has failed ({explained(error)})"
+        return WorkerReports({}, {}, guarding, unasked=unasked)
     return WorkerReports(
         answered=answered,
-        tasks=(ask.registered() or {}) if answered else {},
+        tasks=tasks,
         guarding=guarding,
-        cut_off=frozenset(node for node, tasks in serves.items() if has_no_lease(tasks)),
+        cut_off=frozenset(node for node, told in serves.items() if has_no_lease(told)),
         elsewhere={
             node: f"{node} uses the namespace {theirs.namespace!r}, and this app {client.namespace!r}"
-            for node, tasks in serves.items()
-            if (theirs := read_serves(tasks)) and theirs.namespace != client.namespace
+            for node, told in serves.items()
+            if (theirs := read_serves(told)) and theirs.namespace != client.namespace
         },
+        queues={node: queue_names(told) for node, told in queues.items()},
     )
 
 
+def _remote_control(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
+    if not workers.unasked:
+        return
+    text = f"there is no remote control, because {workers.unasked}"
+    if Settings.from_app(app).all_workers_guarded:
+        yield passed("remote-control", f"{text}; jobguard_all_workers_guarded lets beats resend without it")
+    else:
+        yield warned("remote-control", f"{text}. {UNSEEN_WORKERS}", SAY_ALL_GUARDED)
+
+
 def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
+    if workers.unasked:
+        if workers.guarding:
+            yield passed("workers", f"the store lists {named(workers.guarding)}; others cannot be seen")
+        elif store_answers:
+            yield warned("workers", "the store lists no worker", "start one, with JOBGUARD_ENABLED=1")
+        return
     if not workers.answered:
         yield warned(
             "workers",
@@ -363,6 +414,9 @@ def _workers(workers: WorkerReports, store_answers: bool) -> Iterator[Finding]:
     elif not workers.cut_off and not elsewhere:
         count = len(workers.answered)
         yield passed("workers", "1 answers, and guards" if count == 1 else f"{count} answer, and all guard")
+
+
+def _worker_versions(workers: WorkerReports) -> Iterator[Finding]:
     versions = {worker.version for worker in workers.guarding.values()}
     if len(versions) > 1:
         yield warned("worker-versions", f"the workers run jobguard {named(versions)}", "finish the upgrade")
@@ -385,6 +439,23 @@ def _pools(workers: WorkerReports) -> Iterator[Finding]:
     elif workers.guarding:
         yield passed(
             "pools", "all guarded workers use prefork, so a task is stopped before its lease expires"
+        )
+
+
+def _shutdown(workers: WorkerReports) -> Iterator[Finding]:
+    cold = [node for node, worker in workers.guarding.items() if worker.remaps_sigterm]
+    if cold:
+        yield warned(
+            "shutdown",
+            f"REMAP_SIGTERM=SIGQUIT is set on {named(cold)}, so a deploy cancels the tasks that outlast "
+            "worker_soft_shutdown_timeout. Their runs are lost, and start again only if on_lost allows it",
+            "unset it if your platform waits for your longest job; otherwise set on_lost, or use checkpoints",
+        )
+    elif workers.guarding:
+        yield passed(
+            "shutdown",
+            "on SIGTERM, a worker finishes its tasks and leaves its waiting runs to other workers. jobguard "
+            "does not need REMAP_SIGTERM, which would cancel running tasks",
         )
 
 

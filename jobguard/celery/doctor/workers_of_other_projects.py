@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from celery import Celery
 
-from jobguard.celery.ask_workers import WorkerNode, can_be_asked, queue_names, route_of, task_names
+from jobguard.celery.ask_workers import WorkerNode, route_of, task_names
 from jobguard.celery.beat.entries import Job
-from jobguard.doctor import Finding, failed, named, warned
+from jobguard.doctor import Finding, failed, named
 
 
 def strangers(app: Celery, tasks_by_worker: Mapping[str, Iterable[str]], planned: Iterable[Job]) -> set[str]:
@@ -20,7 +20,7 @@ def strangers(app: Celery, tasks_by_worker: Mapping[str, Iterable[str]], planned
 
 
 def unserved_queues(
-    app: Celery, tasks: Mapping[str, Iterable[str]], planned: Collection[Job]
+    app: Celery, nodes: Collection[WorkerNode], planned: Collection[Job]
 ) -> Iterator[Finding]:
     """Report queues that Celery refuses or no worker consumes, and workers that drop our messages."""
     routes = {job.name: route_of(app, job.task, job.options) for job in planned}
@@ -28,13 +28,8 @@ def unserved_queues(
         jobs = named(name for name, route in routes.items() if route.refused == why)
         fix = "add the queue to task_queues, or correct its name"
         yield failed("queues", f"no beat can send {jobs}: {why}", fix)
-    if not tasks or not planned:
+    if not nodes:
         return
-    queues = app.control.inspect(timeout=1.0, destination=sorted(tasks)).active_queues() or {}
-    nodes = [
-        WorkerNode(name, queue_names(taken), task_names(tasks[name]))
-        for name, taken in sorted(queues.items())
-    ]
     consumed = {queue for node in nodes for queue in node.queues}
     for queue in sorted({route.queue for route in routes.values() if route.queue} - consumed):
         jobs = named(name for name, route in routes.items() if route.queue == queue)
@@ -49,14 +44,3 @@ def unserved_queues(
                 f"{route.queue} and discards them",
                 "deploy the task there, or give each project queues of its own",
             )
-
-
-def without_remote_control(app: Celery) -> Iterator[Finding]:
-    """Warn if the broker does not carry Celery's remote control, so the workers cannot be asked."""
-    if not can_be_asked(app):
-        yield warned(
-            "remote-control",
-            "this broker cannot broadcast to workers, so a message that it loses is not sent "
-            "again, and its run ends as late",
-            "use Redis or RabbitMQ where that matters",
-        )

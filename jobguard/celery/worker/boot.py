@@ -5,13 +5,18 @@ Invariant: in a process that is no worker, this module starts no thread and open
 
 import os
 import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from celery import bootsteps, signals
 from celery.app.trace import build_tracer
+from celery.worker import state as worker_state
 
 from jobguard.celery import compat
+from jobguard.celery.protocols import Request
 from jobguard.celery.startup_errors import in_one_sentence
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.shared_files import WorkerDirectory
@@ -26,6 +31,7 @@ from jobguard.jobs.policy import policy_of
 from jobguard.settings import Settings
 
 _MAINTAIN_S = 0.5
+_BRPOP_S = 1.0
 _MAIN = "jobguard_main"
 
 
@@ -82,7 +88,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         _refuse_eventlet(pool)
         directory = WorkerDirectory.make()
         self._guard = Guard(app)
-        entry = advertisement(worker.hostname, pool, worker.concurrency or 0, remote_control.asked_at(app))
+        entry = advertisement(worker.hostname, pool, worker.concurrency or 0, app)
         main = MainProcess(Shared(settings, directory, worker.hostname, self._guard.reports), entry)
         try:
             wrap_tasks(app, self._guard, main)
@@ -120,6 +126,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def close(self, worker: Any) -> None:
         """Let resumable bodies end. Celery sends no `worker_shutting_down` for `control shutdown`."""
+        getattr(worker, _MAIN).entry.takes_no_more()
         getattr(worker, _MAIN).shared.directory.announce_shutdown()
 
     def stop(self, worker: Any) -> None:
@@ -137,11 +144,31 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
     label = "Guard's lease"
     requires = ("celery.worker.components:Hub", "celery.worker.components:Pool")
     _timer: Any = None
+    _held: Sequence[Request] = ()
 
     def start(self, worker: Any) -> None:
         hub, main = worker.hub, getattr(worker, _MAIN)
         main.start(hub.call_soon if hub is not None else None)
         start_self_check(worker.app, main.shared, main.keeper.stopping)
+
+    def close(self, worker: Any) -> None:
+        """Note which runs the worker holds, because Celery forgets them when it stops consuming."""
+        self._held = remote_control.held_requests()
+
+    def stop(self, worker: Any) -> None:
+        """Requeue the runs that will not start here. Celery would keep them until the last task has ended."""
+        unpooled = [each for each in self._held if compat.pool_result(each) is None]
+        unstarted = [each for each in unpooled if each.time_start is None and not each.acknowledged]
+        if not unstarted or not worker_state.active_requests:
+            return
+        transport = worker.consumer.connection and worker.consumer.connection.transport
+        if transport and transport.driver_type == "redis":
+            # The worker's last BRPOP still waits in Redis, and would take a message straight back.
+            time.sleep((transport.polling_interval or _BRPOP_S) + _BRPOP_S / 2)
+        for request in unstarted:
+            # Not `request.reject`, which leaves the work to an event loop that has ended.
+            with suppress(*worker.consumer.connection_errors):  # then the beat resends the run
+                request.message.requeue()
 
     def register_with_event_loop(self, worker: Any, hub: Any) -> None:
         """Let Celery soon notice a killed pool process."""

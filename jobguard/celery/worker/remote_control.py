@@ -8,9 +8,10 @@ store lists the command (`Worker.answers`).
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakValueDictionary
 
 import msgspec
 from celery import Celery
@@ -18,7 +19,7 @@ from celery.worker import state as worker_state
 from celery.worker.control import Panel, inspect_command
 
 from jobguard.celery import compat
-from jobguard.celery.ask_workers import GUARDED
+from jobguard.celery.ask_workers import GUARDED, priority_number
 from jobguard.celery.protocols import Request
 from jobguard.host.struct_types import build_decoders
 from jobguard.runs.records.schedule import Identity
@@ -28,27 +29,52 @@ RECEIVED = "jobguard_received"
 COMMANDS = (RECEIVED,)
 """The commands that this version answers."""
 
-requests_received: "WeakSet[Any]" = WeakSet()
+requests_received: "WeakValueDictionary[int, Any]" = WeakValueDictionary()
 """Deliveries of scheduled runs. Celery keeps a request while it waits for its ETA, for a rate limit or for a
 process of the pool. It drops the request when the task has ended, and when the connection to the broker is
-lost.
+lost. The key is the request's `id()`.
 """
+
+messages_taken: Counter[tuple[str, int]] = Counter()
+"""Messages of any kind, by routing key and priority. Beats learn from it how far a queue has advanced."""
+_KEYS_MAX = 100  # a queue of a topic exchange may get a routing key for each customer
+
+
+def count_message(request: Request) -> None:
+    how = request.request_dict.get("delivery_info") or {}
+    key = str(how.get("routing_key")), priority_number(how.get("priority"))
+    # A redelivered message goes ahead of those that wait.
+    if not how.get("redelivered") and (key in messages_taken or len(messages_taken) < _KEYS_MAX):
+        messages_taken[key] += 1
+
+
+def counts() -> tuple[tuple[str, int, int], ...]:
+    return tuple((*key, count) for key, count in dict(messages_taken).items())
+
+
+def held_requests() -> list[Any]:
+    """Return the deliveries of scheduled runs that have not ended. Any thread may call this."""
+    return [
+        request for ref in requests_received.valuerefs() if (request := ref()) and not _has_ended(request)
+    ]
 
 
 @inspect_command(name=RECEIVED, visible=False)  # type: ignore[untyped-decorator]
-def received(state: Any, ids: list[str], tasks: list[str], **_: object) -> dict[str, list[str]]:
+def received(state: Any, ids: list[str], tasks: list[str], **_: object) -> dict[str, Any]:
     """Return which of the messages `ids` this worker has received and not finished.
 
     Beats ask only about runs that are not claimed. So a message whose process hangs is left out, and the
     leading beat sends it again.
 
-    Also returns which of `tasks` have a rate limit here, and which are unknown, so Celery throws their
-    messages away.
+    Also returns `counts`, and which of `tasks` are unknown here, so Celery throws their messages away. Beats
+    of 0.2.0 need to know which have a rate limit.
     """
-    asked = [request for request in tuple(requests_received) if request.id in ids and not _has_ended(request)]
+    wanted = set(ids)
+    asked = [request for request in held_requests() if request.id in wanted]
     limits = {} if state.consumer.disable_rate_limits else state.consumer.task_buckets
     return {
         "received": sorted({request.id for request in asked if not request.hangs_before_claim()}),
+        "taken": counts(),
         "limited": [task for task in tasks if limits.get(task)],
         "unknown": [task for task in tasks if task not in state.app.tasks],
     }

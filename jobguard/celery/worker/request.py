@@ -66,9 +66,10 @@ class GuardedRequest(AsksBeforeRetry, Request):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        remote_control.count_message(self)
         if HEADER in self.request_dict:
             clear_if_inherited(self.id, self.request_dict)
-            remote_control.requests_received.add(self)
+            remote_control.requests_received[id(self)] = self
 
     def hangs_before_claim(self) -> bool:
         """Whether the process that has this message probably hangs. Ask only if the run is not claimed."""
@@ -201,7 +202,7 @@ class GuardedRequest(AsksBeforeRetry, Request):
             death = Death.OTHERWISE
         task_ready(self)
         # If its process died before it accepted the message, nothing else shows that this request has ended.
-        remote_control.requests_received.discard(self)
+        remote_control.requests_received.pop(id(self), None)
         requeues = self._goes_back or bool(task.acks_late and task.reject_on_worker_lost)
         fate = self._carry_out(death, delivery, requeues)
         if fate.callers is Callers.ERROR:

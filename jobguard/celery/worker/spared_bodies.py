@@ -19,7 +19,7 @@ from celery import Celery
 from celery.utils.log import get_logger
 from celery.worker.control import inspect_command
 
-from jobguard.celery.ask_workers import ask, can_be_asked
+from jobguard.celery.ask_workers import ask
 from jobguard.celery.worker.shared import Shared
 from jobguard.host.background import LOOK_S
 from jobguard.host.boot_clock import boottime
@@ -83,7 +83,7 @@ def start_self_check(app: Celery, shared: Shared, stopping: Event) -> None:
             sent_at, ttl = boottime(), shared.session.ttl if shared.session else 0.0
             try:
                 is_needed = shared.lease.spared_until - sent_at < ttl * _OVERDUE and _running(shared)
-                if is_needed and can_be_asked(app) and ask(app, SPARED, [shared.name], nonces=[], stop=[]):
+                if is_needed and ask(app, SPARED, [shared.name], nonces=[], stop=[]):
                     shared.reachable_until = sent_at + ttl
             except Exception as error:  # noqa: BLE001 - each transport has errors of its own
                 logger.warning("jobguard: this worker reaches neither the store nor the broker: %s", error)

@@ -1,13 +1,16 @@
 """List a worker in the store, so that beats and operators know that it guards its tasks, and for whom."""
 
 import os
+import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from importlib.metadata import version
 from typing import Any
 
 import msgspec
+from celery import Celery
 
+from jobguard.celery.ask_workers import can_be_asked
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
@@ -18,10 +21,13 @@ from jobguard.host.background import AGAIN_S, LOOK_S
 from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Identity
-from jobguard.runs.records.worker import Worker, task_digests
+from jobguard.runs.records.worker import Deliveries, Worker, task_digests
 from jobguard.runs.transaction_parts import see
 
 _LEAVE_S = 0.2
+HELD_S = 2.0
+"""How often a worker that cannot be asked notes which messages it holds, if they have changed."""
+_TAKEN_S = 10.0  # how often it notes its counts, which change with every message
 
 
 class WorkerEntry:
@@ -32,6 +38,8 @@ class WorkerEntry:
         self._written = 0, worker  # on which lease, and what
         self._celery: Any = None  # Celery's own object for this worker
         self._identity: Identity | None = None
+        self._deliveries = worker.deliveries
+        self._held_at = self._taken_at = time.monotonic()
 
     def report_routes_of(self, celery_worker: Any) -> None:
         """List the queues and tasks of Celery's worker in the entry from now on. Both may change."""
@@ -40,10 +48,16 @@ class WorkerEntry:
     def write(self, lease: int) -> None:
         """Write the entry on this lease, unless the store has it as it is."""
         entry = self._with_routes(self._written[1])
-        entry = msgspec.structs.replace(entry, escaping=self._unclaimed_runs.tasks)
+        entry = msgspec.structs.replace(
+            entry,
+            escaping=self._unclaimed_runs.tasks,
+            shutting_down=self._stops,
+            deliveries=self._latest_deliveries(),
+        )
         if self._written == (lease, entry):
             return
-        if (lease, entry) == (self._written[0], msgspec.structs.replace(self._written[1], queues=())):
+        stopped = msgspec.structs.replace(self._written[1], queues=(), shutting_down=entry.shutting_down)
+        if (lease, entry) == (self._written[0], stopped):
             self._note_no_queues(lease, entry)
             return
         if self._written[0] != lease:
@@ -63,6 +77,16 @@ class WorkerEntry:
         with suppress(JobguardError):
             self._shared.client.txn(success=(put,), timeout=_LEAVE_S)
             self._written = lease, entry
+
+    def _latest_deliveries(self) -> Deliveries | None:
+        now = time.monotonic()
+        if self._deliveries is not None and not self._stops and now - self._held_at >= HELD_S:
+            self._held_at, taken = now, self._deliveries.taken
+            if now - self._taken_at >= _TAKEN_S:
+                self._taken_at, taken = now, remote_control.counts()
+            held = (each.id for each in remote_control.held_requests() if not each.hangs_before_claim())
+            self._deliveries = Deliveries(held=task_digests(held), taken=taken)
+        return self._deliveries
 
     def _with_routes(self, entry: Worker) -> Worker:
         if self._celery is None:
@@ -115,8 +139,9 @@ class WorkerEntry:
         )
 
 
-def advertisement(hostname: str, pool: str, concurrency: int, broker: str = "") -> Worker:
+def advertisement(hostname: str, pool: str, concurrency: int, app: Celery | None = None) -> Worker:
     """Return this worker's entry in the store, from which others learn that it guards its tasks."""
+    answers = app is None or can_be_asked(app)
     return Worker(
         worker=hostname,
         host=HOST,
@@ -127,6 +152,8 @@ def advertisement(hostname: str, pool: str, concurrency: int, broker: str = "") 
         concurrency=concurrency,
         turns=True,
         stacks=True,
-        answers=remote_control.COMMANDS,
-        broker=broker,
+        remaps_sigterm=os.environ.get("REMAP_SIGTERM") == "SIGQUIT",
+        answers=remote_control.COMMANDS if answers else (),
+        broker=remote_control.asked_at(app) if app else "",
+        deliveries=None if answers and pool != "solo" else Deliveries(),  # solo answers only between tasks
     )

@@ -16,7 +16,8 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
 
     `since` is when it last connected to the store. `concurrency` is how many tasks it runs at a time, or 0 if
     that is not known. `escaping` names tasks that were seen to run past the guard there. `queues` is null
-    if the worker is too old to report which it consumes.
+    if the worker is too old to report which it consumes. A worker that is `shutting_down` takes no more
+    messages, and finishes its running tasks.
     """
 
     worker: str
@@ -29,6 +30,7 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     escaping: list[str] = []
     holds: list[Lock] = []
     queues: list[str] | None = None
+    shutting_down: bool = False
 
 
 def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
@@ -51,6 +53,7 @@ def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
             pool=each.pool,
             concurrency=each.concurrency,
             queues=None if each.queues is None else list(each.queues),
+            shutting_down=each.shutting_down,
             escaping=list(each.escaping),
             holds=held.get(each.worker, []),
         )

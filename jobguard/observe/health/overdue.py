@@ -164,7 +164,8 @@ class Lateness:
                 continue
             record = state.open.record
             # If its job is gone, no beat may be able to send it, and no other run of the job will show that.
-            is_queued = not record.planner and (record.job in sent or record.job in self.schedules.revisions)
+            is_untried = not (record.planner or record.send_error)
+            is_queued = is_untried and (record.job in sent or record.job in self.schedules.revisions)
             if record.overlap == "wait" and not state.begun and (record.job in busy or is_queued):
                 continue  # its turn has not come
             due = max(filter(None, (record.due, record.eta, record.requested_at)))

@@ -13,6 +13,13 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import Record
 
 
+class Deliveries(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Which messages of runs a worker holds, and how many messages of any kind it has taken."""
+
+    held: bytes = b""  # their task ids, see `task_digests`
+    taken: tuple[tuple[str, int, int], ...] = ()  # routing key, priority and count
+
+
 class Worker(Record, frozen=True, kw_only=True):
     """A worker that guards its tasks, stored under workers/<node name> on that worker's lease."""
 
@@ -30,13 +37,20 @@ class Worker(Record, frozen=True, kw_only=True):
     broker: str = ""  # as in Identity; empty if it answers no questions there
     queues: tuple[str, ...] | None = None  # which it consumes now; None if its version does not report that
     tasks: bytes = b""  # which it knows, see `task_digests`
+    shutting_down: bool = False
+    remaps_sigterm: bool = False  # so that it does not wait for its tasks when it is stopped
+    deliveries: Deliveries | None = None  # only if it cannot be asked for them by remote control
 
     def knows(self, task: str) -> bool:
-        digest = task_digests([task])
-        position = self.tasks.find(digest)
-        while position > 0 and position % len(digest):  # it is the end of one digest and the start of another
-            position = self.tasks.find(digest, position + 1)
-        return position >= 0
+        return has_digest(self.tasks, task)
+
+
+def has_digest(digests: bytes, name: str) -> bool:
+    digest = task_digests([name])
+    position = digests.find(digest)
+    while position > 0 and position % len(digest):  # it is the end of one digest and the start of another
+        position = digests.find(digest, position + 1)
+    return position >= 0
 
 
 def task_digests(tasks: Iterable[str]) -> bytes:

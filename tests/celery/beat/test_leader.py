@@ -457,6 +457,28 @@ def test_a_beat_never_sends_a_retry_with_a_call_of_its_own(stage: Stage) -> None
     assert why(stage) == "No worker started attempt 1 retry 1 within a day."
 
 
+@pytest.mark.parametrize("overlap", ["skip", "queue-one"])
+def test_a_stranded_retry_does_not_hold_up_its_job_and_runs_if_it_comes_back(
+    stage: Stage, overlap: str
+) -> None:
+    """Its worker was killed, and there is no remote control. The broker delivers it again much later."""
+    leader = stage.term(job(overlap=overlap))
+    stage.at(60)
+    leader.plan_due()
+    stage.upkeep(leader)
+    stage.retry(stage.claim(1), eta_s=70)
+    stage.fleet.state = Workers.VANISHED
+    stage.at(100)
+    stage.upkeep(leader)
+    stage.at(120)
+    leader.plan_due()
+    stage.upkeep(leader)
+    assert stage.sent == [("02:01:00", 1, 0), ("02:02:00", 1, 0)]
+    finish(stage, stage.claim(2))
+    finish(stage, stage.claim(1, r=1))
+    assert [each.verdict for each in stage.done()] == [Verdict.RAN] * 2
+
+
 def why(stage: Stage) -> str:
     """Return how the CLI and the web UI explain the latest run."""
     with operators(stage) as client:
@@ -837,10 +859,10 @@ def test_the_next_leader_sends_what_was_not_tried_while_the_broker_was_away(stag
 def test_the_next_leader_asks_the_workers_before_it_resends(stage: Stage) -> None:
     """The leader died before it noted the publication. An unguarded worker could run a second message."""
     dead = stage.term()
-    stage.broker = Sent.NO
+    stage.broker = Sent.UNANSWERED
     stage.at(60)
     dead.plan_due()
-    stage.broker = Sent.YES
+    stage.broker, stage.sent = Sent.YES, []
     stage.at(62)
     leader = stage.term()
     stage.upkeep(leader)

@@ -458,7 +458,20 @@ def once_connected(app: Celery, transport: str) -> Scheduler:
 @pytest.mark.parametrize("transport", ["redis", "pyamqp"])
 def test_without_a_broker_the_next_message_waits(app: Celery, transport: str) -> None:
     """Celery tries each message several times. A leader that did so for all messages would have to resign."""
-    assert publish(once_connected(app, transport), record()) is Sent.UNANSWERED
+    assert publish(once_connected(app, transport), record()) is Sent.NO
+
+
+def test_after_a_message_without_an_answer_the_next_one_is_not_tried_in_vain(
+    app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Then it is certain that the second one has not arrived."""
+
+    def send_task(*args: Any, **kwargs: Any) -> Any:
+        raise OperationalError("timed out") from TimeoutError()
+
+    scheduler = once_connected(app, "redis")
+    monkeypatch.setattr(app, "send_task", send_task)
+    assert [publish(scheduler, record()) for _ in range(2)] == [Sent.UNANSWERED, Sent.NO]
 
 
 @pytest.mark.parametrize(
@@ -474,7 +487,7 @@ def test_after_a_rejected_message_the_next_one_does_not_wait(
 
     scheduler = once_connected(app, transport)
     monkeypatch.setattr(scheduler.producer, "_publish", refuse)
-    assert publish(scheduler, record()) is Sent.MAYBE
+    assert publish(scheduler, record()) is Sent.REJECTED
 
 
 def test_without_a_connection_nothing_was_sent(app: Celery) -> None:

@@ -1,5 +1,6 @@
 """If the beat cannot build or publish a job's message, the run shows the error, and so does its verdict."""
 
+import pytest
 from celery import Celery
 from kombu import Queue
 
@@ -7,7 +8,7 @@ from jobguard import observe
 from jobguard.celery.beat.leader import Sent
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.runs.recovery import Workers
-from tests.celery.stage import Stage, operators
+from tests.celery.stage import Stage, job, operators
 from tests.harness.workers import until
 
 ERRORS = {
@@ -47,7 +48,7 @@ def test_the_error_is_shown_while_the_run_waits_and_in_its_verdict(stage: Stage)
             task_routes=[router],
             task_create_missing_queues=False,
             result_expires=None,
-            beat_schedule={job: {"task": "work", "schedule": 1, **each} for job, each in messages.items()},
+            beat_schedule={name: {"task": "work", "schedule": 1, **each} for name, each in messages.items()},
         )
         scheduler = Scheduler(app)
         try:
@@ -67,3 +68,16 @@ def test_the_error_is_forgotten_once_the_message_is_published(stage: Stage) -> N
     stage.at(95)
     stage.upkeep(leader)
     assert [(each.published, each.send_error) for each in stage.open()] == [(1, "")]
+
+
+@pytest.mark.parametrize("failure", [Sent.NO, Sent.REJECTED])
+def test_the_next_leader_sends_what_has_certainly_failed_although_no_worker_answers(
+    stage: Stage, failure: Sent
+) -> None:
+    jobs = job("first"), job("second")
+    leader, stage.broker, stage.fleet.state = stage.term(*jobs), failure, Workers.NONE
+    stage.at(60)
+    leader.plan_due()
+    stage.broker = Sent.YES
+    stage.upkeep(stage.term(*jobs))
+    assert stage.sent == [("02:01:00", 1, 0)] * 2

@@ -85,7 +85,7 @@ def test_if_the_first_message_fails_the_others_wait_for_it(app: Celery, sent: An
         return send_task(*args, **options)
 
     app.send_task = fail_once
-    assert publish(scheduler, record()) is Sent.MAYBE
+    assert publish(scheduler, record()) is Sent.REJECTED
     assert publish(scheduler, record()) is Sent.YES
     assert tenants(sent) == ALL
 

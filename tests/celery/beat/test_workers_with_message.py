@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import redis
 from celery import Celery
 from celery.worker import state as worker_state
 from kombu import Exchange, Queue
@@ -16,19 +17,21 @@ from kombu.exceptions import ContentDisallowed
 from msgspec import structs
 
 from jobguard.celery import ask_workers
-from jobguard.celery.ask_workers import Route, WorkerNode, ask, can_be_asked, route_of
+from jobguard.celery.ask_workers import Route, WorkerNode, ask, can_be_asked, queue_lengths, route_of, urgency
 from jobguard.celery.beat import workers_with_message
 from jobguard.celery.beat.entries import Job
-from jobguard.celery.beat.workers_with_message import BACKLOG, Fleet
+from jobguard.celery.beat.workers_with_message import Fleet
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import Open
+from jobguard.runs.records.worker import Deliveries
 from jobguard.runs.recovery import Workers
 from jobguard.runs.transaction_parts import Fence
 from tests.celery.stage import job
-from tests.harness.workers import Bench, until
+from tests.harness.ports import refusing_port
+from tests.harness.workers import WORLDS, Bench, until
 
 pytestmark = pytest.mark.covers("C11")
 
@@ -363,30 +366,101 @@ def test_a_message_that_a_guarded_worker_has_is_not_with_an_unguarded_one(bench:
     assert fleet.state_for(noted, planned()) is Workers.UNASKED, "so the beat asks before it ends the run"
 
 
-def test_behind_a_rate_limit_or_a_backlog_a_message_may_still_be_in_its_queue(
+@WORLDS
+def test_a_message_waits_until_its_queue_has_moved_past_it(bench: Bench, app: Celery) -> None:
+    """The queue is never empty. The first run's message is in it, and the second run's was lost."""
+    fleet = Fleet(app, bench.client, bench.keys)
+
+    def send(gate: str, count: int) -> None:
+        for _ in range(count):
+            app.send_task("beats.wait", [str(bench.gate(gate))])
+
+    send("first", 3)
+    bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
+    until(lambda: answered(fleet, minute=1) is Workers.QUEUED, "the worker answers")
+    assert answered(fleet, minute=1) is Workers.QUEUED
+    assert answered(fleet, planned(queue="mail"), minute=2) is not Workers.QUEUED
+    send("first", 6)
+    send("second", 4)
+    bench.send(Occurrence("work", DUE), WORK)
+    assert answered(fleet) is answered(fleet) is Workers.QUEUED
+    bench.gate("first").touch()
+    until(lambda: answered(fleet, minute=1) is Workers.GUARDED, "later messages have passed it")
+    assert answered(fleet) is Workers.QUEUED
+
+
+def test_messages_that_overtake_ours_do_not_count(bench: Bench, app: Celery) -> None:
+    """On Redis, 0 is the highest priority, and 3 to 5 share a list."""
+    fleet, route = Fleet(app, bench.client, bench.keys), route_of(app, WORK, {"priority": 5})
+    taken = ("celery", 0, 1000), ("celery", 3, 1), ("celery", 9, 10), ("mail", 5, 100)
+    assert fleet._taken(route, {"w1": Deliveries(taken=taken)}) == {"w1": 11}
+    with Celery("ranked", broker="amqp://", set_as_current=False) as rabbit:
+        rabbit.conf.task_queues = [Queue("plain"), Queue("ranked", max_priority=5)]
+        assert [urgency(rabbit, "plain")(each) for each in (0, 9)] == [0, 0]
+        assert [urgency(rabbit, "ranked")(each) for each in (0, 5, 9)] == [0, 5, 5]
+
+
+def test_a_queue_on_redis_is_measured_at_all_priorities_and_under_its_prefix(app: Celery) -> None:
+    app.conf.broker_transport_options = {"global_keyprefix": "shop:"}
+    for priority in (0, 5, 9):
+        app.send_task(WORK, priority=priority)
+    assert queue_lengths(app, ["celery", "mail", None]) == {"celery": 3, "mail": 0, None: None}
+
+
+@WORLDS
+def test_another_worker_gets_the_runs_that_a_stopping_worker_has_prefetched(
     bench: Bench, app: Celery
 ) -> None:
-    """The worker has taken as many messages as it may, and they wait for the rate limit."""
+    environment = {"app": "tests.celery.beat_app", "TEST_GUARD": "1"}
+    old = bench.worker("--prefetch-multiplier", "4", **environment)
+    app.send_task("beats.wait", [str(bench.gate("never"))])
+    run = bench.plan("work", WORK)
+    sent = bench.send(run, WORK)
+    until(lambda: f"[{sent}] received" in old.log, "it waits behind the long task")
+    bench.worker(**environment)
+    old.process.terminate()
+    assert bench.verdict(run).worker == "w2@test"
+    until(lambda: bench.advertised()["w1@test"].shutting_down, "it says that it is shutting down")
+    assert old.process.poll() is None
     fleet = Fleet(app, bench.client, bench.keys)
-    bench.worker(app="tests.celery.beat_app", TEST_GUARD="1", TEST_RATE="1/h")
-    for minute in range(5):
-        bench.send(Occurrence("work", DUE + timedelta(minutes=minute)), WORK)
-    until(lambda: answered(fleet, minute=1) is Workers.RECEIVED, "the second waits in the worker")
-    assert answered(fleet, minute=4) is Workers.PERHAPS
-    assert answered(fleet, planned(queue="mail"), minute=4) is Workers.GUARDED
-
-    # A task without a rate limit counts as held up only if many of its runs wait, as after a burst.
-    other = replace(planned(), name="other", task="celery.backend_cleanup")
-    for count, state in ((BACKLOG, Workers.GUARDED), (BACKLOG + 1, Workers.PERHAPS)):
-        runs = [structs.replace(run(minute, other.task), job="other") for minute in range(count)]
-        fleet.ask_about({"other": other}, runs)
-        fleet._asking.join()
-        assert {fleet.state_for(each, other) for each in runs} == {state}
+    until(lambda: answered(fleet, minute=1) is Workers.GUARDED, "its silence holds up no other run")
+    assert fleet.a_worker_stops
 
 
-def test_a_broker_without_remote_control_is_named(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
-    """SQS is such a broker. Here it is a database."""
-    with Celery("beats", broker="sqla+sqlite://", set_as_current=False) as app:
-        assert not can_be_asked(app)
-        assert answered(Fleet(app, bench.client, bench.keys)) is Workers.NONE
-    assert "this broker cannot broadcast to workers" in caplog.text
+# --- without remote control ---
+
+
+def test_without_remote_control_nothing_is_sent_to_the_workers(
+    bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Celery("beats", broker="sqla+sqlite://", set_as_current=False) as on_a_database:
+        assert not can_be_asked(on_a_database)
+    app.conf.worker_enable_remote_control = False
+    monkeypatch.setattr(app.control, "broadcast", pytest.fail)
+    monkeypatch.setattr(workers_with_message, "HELD_S", 0.0)
+    assert ask(app, "ping") == {}
+    assert answered(Fleet(app, bench.client, bench.keys)) is Workers.VANISHED
+    assert answered(Fleet(app, bench.client, bench.keys, all_guarded=True)) is Workers.GUARDED
+
+
+def test_a_lasting_refusal_means_that_there_is_no_remote_control(
+    bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with redis.Redis.from_url(bench.broker) as server:
+        server.execute_command("ACL SETUSER no-channels on >secret ~* +@all resetchannels")
+    app.conf.broker_url = bench.broker.replace("//", "//no-channels:secret@")
+    fleet = Fleet(app, bench.client, bench.keys)
+    assert answered(fleet) is answered(fleet) is Workers.UNKNOWN
+    monkeypatch.setattr(workers_with_message, "_LASTING_S", 0.0)
+    monkeypatch.setattr(workers_with_message, "HELD_S", 0.0)
+    assert answered(fleet) is Workers.VANISHED
+    assert [each.levelname for each in caplog.records if each.name == "jobguard.beat"] == ["WARNING"]
+
+
+def test_a_verdict_does_not_wait_for_a_broker_that_stays_down(bench: Bench) -> None:
+    with Celery("beats", broker=f"redis://127.0.0.1:{refusing_port()}", set_as_current=False) as app:
+        app.conf.broker_transport_options = {"max_retries": 0}
+        fleet = Fleet(app, bench.client, bench.keys)
+        assert answered(fleet) is Workers.UNKNOWN
+        fleet._unanswered_since -= 30
+        assert answered(fleet) is Workers.NONE

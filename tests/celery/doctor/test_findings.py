@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 import pytest
+import redis
 from celery import Celery
 from celery.schedules import crontab
 from click.testing import CliRunner, Result
@@ -21,7 +22,6 @@ import jobguard
 from jobguard import schedules
 from jobguard.celery.doctor.app import WorkerReports, check_app, turns
 from jobguard.celery.doctor.broker import redelivered_after
-from jobguard.celery.doctor.workers_of_other_projects import without_remote_control
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.cli import main
 from jobguard.client import Client
@@ -29,7 +29,7 @@ from jobguard.doctor import Finding, check_store, clock_change, diagnosis
 from jobguard.jobs.times import cron
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.records.worker import Worker
+from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.webhook_events import JobEvent
 from tests.harness.beats import beats
 from tests.harness.celery_version import needs_celery
@@ -56,7 +56,7 @@ def app(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celery]:
     )
     jobguard.install(app)
     task(app, "digest", acks_late=True)
-    monkeypatch.setattr("jobguard.celery.doctor.app._INSPECT_S", 0.1)  # most tests have no worker
+    monkeypatch.setattr("jobguard.celery.ask_workers.PATIENCE_S", 0.1)  # most tests have no worker
     yield app
     app.close()
 
@@ -121,12 +121,12 @@ def test_a_project_with_one_of_each_kind_of_worker(bench: Bench) -> None:
                 status: {name for name, each in found.items() if each["status"] == status}
                 for status in ("fail", "warn")
             }
-            if by_status != {"fail": {"workers"}, "warn": {"quorum", "versions", "pools"}}:
+            if by_status != {"fail": {"workers"}, "warn": {"quorum", "pools"}}:
                 return None
             assert asked.returncode == 1
             return found
 
-        found = until(ask, "one thing to mend and three to know")
+        found = until(ask, "one thing to fix and two to know")
     assert "w3@test answers and guards nothing" in found["workers"]["text"]
     assert "jobguard.install(app)" in found["workers"]["fix"]
     assert "w2@test (thread)" in found["pools"]["text"]
@@ -382,7 +382,7 @@ def test_a_stock_beat_and_a_redbeat_beside_ours(bench: Bench, app: Celery) -> No
 
 
 def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobguard.celery.doctor.app._INSPECT_S", 1.0)
+    monkeypatch.setattr("jobguard.celery.ask_workers.PATIENCE_S", 1.0)
     bench.worker()
     made = schedules.Definition(task="nightyl", every_seconds=60)
     actor = schedules.Actor(by="ann", via="test", reason="to see it found")
@@ -411,7 +411,7 @@ def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch
 def test_a_worker_of_another_project_needs_no_guard_but_queues_of_its_own(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.celery.doctor.app._INSPECT_S", 1.0)
+    monkeypatch.setattr("jobguard.celery.ask_workers.PATIENCE_S", 1.0)
     bench.worker(app="tests.celery.beat_app")
     found = until(lambda: found if "queues" in (found := find(app, bench)) else None, "the worker answers")
     assert said(found, "workers") == ("warn", "no worker answers")
@@ -421,10 +421,34 @@ def test_a_worker_of_another_project_needs_no_guard_but_queues_of_its_own(
     )
 
 
-def test_a_broker_without_remote_control() -> None:
-    for broker, count in (("memory://", 0), ("sqla+sqlite://", 1)):
-        with Celery("project", broker=broker, set_as_current=False) as app:
-            assert [each.check for each in without_remote_control(app)] == ["remote-control"] * count
+def test_without_remote_control_the_workers_are_read_from_the_store(app: Celery, bench: Bench) -> None:
+    app.conf.worker_enable_remote_control = False
+    entry = msgspec.structs.replace(
+        advertisement("w1@test", "prefork", 1, app), queues=("mail",), tasks=task_digests(["digest"])
+    )
+    bench.client.put(bench.keys.worker("w1@test"), encode(entry))
+    found = find(app, bench)
+    assert said(found, "workers") == ("pass", "the store lists w1@test; others cannot be seen")
+    assert said(found, "tasks")[0] == "pass"
+    assert "consumes queue celery" in said(found, "queues")[1]
+    assert said(found, "remote-control")[0] == "warn"
+    app.conf.jobguard_all_workers_guarded = True
+    assert said(find(app, bench), "remote-control")[0] == "pass"
+
+
+def test_a_broker_that_refuses_remote_control_is_a_finding(app: Celery, bench: Bench) -> None:
+    with redis.Redis.from_url(bench.broker) as server:
+        server.execute_command("ACL SETUSER no-channels on >secret ~* +@all resetchannels")
+    app.conf.broker_url = bench.broker.replace("//", "//no-channels:secret@")
+    assert "the broker refuses it" in said(find(app, bench), "remote-control")[1]
+
+
+def test_remap_sigterm_is_explained(app: Celery, bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    for signal, status in (("", "pass"), ("SIGQUIT", "warn")):
+        monkeypatch.setenv("REMAP_SIGTERM", signal)
+        bench.client.put(bench.keys.worker("w1@test"), encode(advertisement("w1@test", "prefork", 1)))
+        found = said(find(app, bench), "shutdown")
+        assert (found[0], "REMAP_SIGTERM" in found[1]) == (status, True)
 
 
 def test_workers_that_do_not_know_the_task_option_are_named(app: Celery) -> None:

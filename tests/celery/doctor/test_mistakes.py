@@ -240,5 +240,5 @@ def test_a_queue_that_celery_refuses_to_send_to(app: Celery) -> None:
         queue: ScheduleEntry(queue, "t", schedule=60.0, options={"queue": queue}, app=app)
         for queue in ("celery", "reports")
     }
-    (found,) = unserved_queues(app, {}, jobs(app, entries, Settings()).values())
+    (found,) = unserved_queues(app, [], jobs(app, entries, Settings()).values())
     assert found.text == "no beat can send reports: Queue 'reports' missing from task_queues"

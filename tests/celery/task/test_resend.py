@@ -506,10 +506,10 @@ def test_a_worker_no_longer_has_a_message_whose_process_died_before_it_took_it(
 ) -> None:
     """If the copy is lost too, the beat would wait until Python has collected this request."""
     told = died(task, PLANNED, WorkerLostError())
-    remote_control.requests_received.add(told.request)
+    remote_control.requests_received[id(told.request)] = told.request
     told.then(Death.BEFORE_BODY)
     assert len(sent) == 1
-    assert told.request not in remote_control.requests_received
+    assert id(told.request) not in remote_control.requests_received
 
 
 def test_what_kills_each_process_comes_at_a_pace_though_no_beat_can_send_it(

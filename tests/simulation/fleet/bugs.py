@@ -253,8 +253,8 @@ _BUGS = [
         "jobguard.celery.beat.recover_runs",
         "OpenRuns.must_wait",
         r"""
--        return not begun and self._earliest[occurrence.job] < occurrence
-+        return self._earliest[occurrence.job] < occurrence
+-        return not begun and self._earliest.get(occurrence.job, occurrence) < occurrence
++        return self._earliest.get(occurrence.job, occurrence) < occurrence
 """,
         Temper(
             faults=("backfill", "kill"),
@@ -299,8 +299,8 @@ _BUGS = [
         "jobguard.celery.beat.leader",
         "Leader._has_waiting_run",
         r"""
--        return any(not each.begun and not (each.open and each.open.record.unguarded) for each in states)
-+        return bool(states)
+-        return any(not (each.open and each.open.record.unguarded) for each in unstarted)
++        return bool(self._open_runs(name))
 """,
         Temper(
             faults=("kill",), pause_s=40, habits=("works long",), policy={"overlap": "queue-one"}, every_s=10
@@ -472,7 +472,7 @@ _BUGS = [
 -    return first_sent if waited and first_sent else record.nominal
 +    return record.published_at or record.nominal
 """,
-        _HANGING,
+        replace(_HANGING, faults=("lose_messages",), pause_s=2),
     ),
     Bug(
         "overlooks_a_hanging_run",

@@ -79,6 +79,7 @@ def install() -> None:
             for name in ("_data", "_heap")
         ),
         Slot(_Contents(worker_state.requests), "now", {}),
+        Slot(remote_control, "messages_taken", remote_control.messages_taken),
         *(Slot(worker_state, name, None) for name in ("should_stop", "should_terminate")),
         Slot(client, "_arrivals", {}),
         Slot(Panel, "data", Panel.data),  # the commands of remote control
