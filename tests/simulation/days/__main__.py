@@ -27,7 +27,7 @@ from typing import Any  # noqa: E402
 
 from tests.simulation.days import plays  # noqa: E402
 from tests.simulation.days.bugs import BUGS  # noqa: E402
-from tests.simulation.days.day import Day, draw  # noqa: E402
+from tests.simulation.days.day import Day, Kind, draw  # noqa: E402
 from tests.simulation.days.scenes import SCENES  # noqa: E402
 from tests.simulation.days.table import TABLE  # noqa: E402
 from tests.simulation.fleet import histories  # noqa: E402
@@ -37,10 +37,12 @@ from tests.simulation.fleet.partings import FAMILY  # noqa: E402
 Play = Callable[..., Iterator[Told]]
 
 
-def simulate(play: Play, first: int, seconds: float, count: int | None, flags: str) -> str:
+def simulate(play: Play, first: int, seconds: float, count: int | None, event: str, flags: str) -> str:
     """Play the days from a seed on, for so long or so many. Says which ones broke the law."""
     end = time.monotonic() + (math.inf if count else seconds)
-    seeds = itertools.islice(itertools.count(first), count)
+    seeds = itertools.islice(
+        (each for each in itertools.count(first) if event in ("", draw(each).event.kind)), count
+    )
     broken: list[int] = []
     events, named = Counter[str](), Counter(dict.fromkeys((row.name for row in TABLE), 0))
     for told in play(itertools.takewhile(lambda _: time.monotonic() < end, seeds), draw):
@@ -89,6 +91,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=60.0, help="how long")
     parser.add_argument("--count", type=int, help="so many days, however long that takes")
     parser.add_argument("--first", type=int, help="the seed to begin with; else any")
+    parser.add_argument("--event", default="", choices=list(Kind), metavar="NAME", help="only days with it")
     parser.add_argument("--cores", type=int, default=len(os.sched_getaffinity(0)), help="to use at once")
     parser.add_argument("--seed", type=int, help="replay this day, and show all of it")
     parser.add_argument(
@@ -116,7 +119,7 @@ def main() -> None:
     else:
         first = secrets.randbelow(1 << 28) * FAMILY if asked.first is None else asked.first
         flags = f"--days --bug {asked.bug}" if bug else "--days"
-        failure = simulate(play, first, asked.seconds, asked.count, flags)
+        failure = simulate(play, first, asked.seconds, asked.count, asked.event, flags)
     sys.exit(failure or None)
 
 

@@ -29,5 +29,35 @@ _REGRESSIONS = [
         "moved-crontab",
         Worse.NOT_DONE,
     ),
+    Regression(
+        Bug(
+            "stops_a_body_that_no_rerun_replaces",
+            "The store restarts. A healthy task is stopped, although nothing else would start in its place.",
+            "e0db18ca Stop a body only to make room for another start",
+            "jobguard.celery.task.claiming",
+            "_may_spare",
+            r"""
+-    return delivery.header.asks and not must_stop and getattr(delivery.task, OPTION, None) is None
++    return False
+""",
+        ),
+        "store-restart",
+        Worse.STOPPED,
+    ),
+    Regression(
+        Bug(
+            "sends_prerun_for_what_it_drops",
+            "A message that is dropped reaches task_prerun, so the application shows its task as started.",
+            "868d62f6 Drop messages cheaply and unseen, and refuse eventlet",
+            "jobguard.celery.task.before_body",
+            "_held_prerun",
+            r"""
+-    if _is_unclaimed(task.request):
++    if False:
+""",
+        ),
+        "database-restart",
+        Worse.PRERUN,
+    ),
 ]
 BUGS = {each.bug.name: each for each in _REGRESSIONS}

@@ -1,5 +1,6 @@
 """What each kind of event does to a project, in a `Place`: among simulated processes or real ones."""
 
+import math
 import time
 from collections.abc import Callable
 from typing import Protocol
@@ -81,8 +82,12 @@ def _deploy(day: Day, place: Place) -> None:
 
 
 def _store(day: Day, place: Place) -> None:
+    """Restart the store, while users go on calling ordinary tasks."""
     place.stop_store(silent=day.event.harsh)
-    time.sleep(day.event.lasts_s)
+    calls = math.ceil(day.event.lasts_s / 10)
+    for _ in range(calls):
+        time.sleep(day.event.lasts_s / calls)
+        place.send(0.3)
     place.start_store()
 
 

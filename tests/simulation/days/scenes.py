@@ -1,14 +1,28 @@
-"""Days that are written by hand. The test suite plays them all."""
+"""Days that are written by hand. The test suite plays them all, and each planted bug names one."""
+
+from dataclasses import replace
 
 from tests.simulation.days.day import ADDED, DAILY, Day, Event, Job, Kind, Project
 
 _POLL = Job("poll", 20, 2.3)
+_LONG = Job("poll", 30, 23.3)
 _NIGHTLY = Job("nightly", DAILY, 2.3, crontab=True, at=180)
 
 SCENES = {
-    "calm": Day(Project((_POLL,), pool="solo", broker="amqp", beats=2), Event(Kind.CALM)),
     "moved-crontab": Day(
         Project((_NIGHTLY,), pool="threads"),
-        Event(Kind.EDIT, at=70, jobs=(Job("nightly", DAILY, 2.3, crontab=True, at=60), ADDED)),
+        Event(Kind.EDIT, at=70, lasts_s=25, jobs=(replace(_NIGHTLY, at=60), ADDED)),
     ),
+    "store-restart": Day(Project((_LONG,)), Event(Kind.STORE, at=32, lasts_s=60)),
+    "store-restart-acks-late": Day(Project((replace(_LONG, acks_late=True),)), Event(Kind.STORE, 32, 20)),
+    "store-restart-expires": Day(Project((replace(_POLL, expires=600),), beats=2), Event(Kind.STORE, 30, 20)),
+    "database-restart": Day(
+        Project((replace(_POLL, retries=True),), pool="solo", broker="amqp"), Event(Kind.DATABASE, 35, 25)
+    ),
+    "no-workers": Day(Project((_POLL,)), Event(Kind.NO_WORKERS, at=30, lasts_s=90)),
+    # These two are short enough for real processes.
+    "real-store-restart": Day(
+        Project((Job("poll", 10, 7.3),), session_ttl=4), Event(Kind.STORE, at=11, lasts_s=6), settles_s=12
+    ),
+    "real-deploy": Day(Project((Job("poll", 5, 0.3),)), Event(Kind.DEPLOY, at=7, lasts_s=12), settles_s=8),
 }

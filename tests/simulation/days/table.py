@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.simulation.days.day import DAILY, Kind
 from tests.simulation.days.differences import PROMPT_S, Difference, Worse, differences, is_stranded
-from tests.simulation.days.seen import ORDINARY, How, Run, Seen
+from tests.simulation.days.seen import ORDINARY, How, Run, Seen, What
 
 _RECOVERS_S = 15.0  # after the store is back, until a beat leads and the workers have their leases
 _GIVES_UP_S = 20.0  # until a beat and then a worker have stopped waiting for the store
@@ -89,15 +89,27 @@ def _late(seen: Seen, difference: Difference) -> bool:
 
 
 def _aborted(seen: Seen, difference: Difference) -> bool:
-    day, run = seen.day, difference.run
-    if day.event.kind is not Kind.STORE or day.project.pool != "prefork" or run is None:
+    """Cover a body that was stopped in time for its lease, its ERROR lines, and what becomes of its run."""
+    project, event = seen.day.project, seen.day.event
+    if event.kind is not Kind.STORE or project.pool != "prefork":
         return False
-    earliest, latest = day.event.at + day.project.session_ttl / 3, day.event.at + day.project.session_ttl
-    if not day.job(run.job).acks_late or not any(
-        earliest < each.ended < latest for each in run.ended(How.STOPPED)
-    ):
+    stopped = [
+        (run, body)
+        for run in seen.runs.values()
+        if run.job != ORDINARY and (seen.day.job(run.job).acks_late or not project.remote_control)
+        for body in run.ended(How.STOPPED)
+        if project.session_ttl / 3 < body.ended - event.at < project.session_ttl
+    ]
+    if difference.note is not None:
+        text = difference.note.text
+        return "jobguard stopped it" in text and any(run.notes[0].task_id in text for run, _ in stopped)
+    if not any(run is difference.run and len(run.ended(How.STOPPED)) == 1 for run, _ in stopped):
         return False
-    return difference.worse in (Worse.STOPPED, Worse.RESULT) and len(run.bodies) > 1
+    assert difference.run is not None
+    reruns = seen.day.job(difference.run.job).acks_late
+    return difference.worse is Worse.STOPPED or difference.worse is (
+        Worse.RESULT if reruns else Worse.NOT_DONE
+    )
 
 
 def _store_down(seen: Seen, difference: Difference) -> bool:
@@ -115,10 +127,14 @@ def _store_down(seen: Seen, difference: Difference) -> bool:
 def _store_down_anyway(seen: Seen, difference: Difference) -> bool:
     if not _is_in_outage(seen, difference):
         return False
+    event = seen.day.event
     if (line := difference.note) is not None:
         return difference.worse is Worse.ERROR and line.text.startswith(_BEAT_WITHOUT_STORE)
     assert difference.run is not None
     assert difference.plain is not None
+    if difference.worse is Worse.MESSAGES:  # a worker that cannot claim a run sends it on
+        again = difference.run.all(What.PUBLISHED)[1:]
+        return all(0 <= each.at - event.at <= event.lasts_s + _RECOVERS_S for each in again)
     waited_s = seen.idle_s(difference.run, difference.plain.began, difference.run.began)
     return difference.worse is Worse.LATER and waited_s <= _GIVES_UP_S
 
@@ -154,10 +170,10 @@ def _intervals(seen: Seen, difference: Difference) -> bool:
 TABLE = (
     Row("overlap", "A run is skipped while the previous one", {"overlap": "allow"}, _overlap),
     Row("late", "A run is dropped as *late*", {"start_deadline": 604800}, _late),
-    Row("aborted", "A `prefork` worker aborts", {"on_suspect": "continue"}, _aborted),
+    Row("aborted", "After about ten seconds without the store", {"on_suspect": "continue"}, _aborted),
     Row(
         "store down",
-        "While a majority of the store's nodes",
+        "While the store is down",
         {"no_quorum": "run-unguarded"},
         _store_down,
         _store_down_anyway,

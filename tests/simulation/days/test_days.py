@@ -30,6 +30,10 @@ def test_nothing_is_worse_on_the_days_that_are_written_by_hand(played: dict[str,
     assert {name: told["failure"] for name, told in played.items()} == dict.fromkeys(SCENES, "")
 
 
+def test_each_exception_is_needed(played: dict[str, Any]) -> None:
+    assert {name for told in played.values() for name in told["named"]} == {row.name for row in TABLE}
+
+
 def test_the_exceptions_are_the_rows_of_the_readme_with_their_policies() -> None:
     section = (ROOT / "README.md").read_text().partition("## What changes for your existing jobs")[2]
     rows = re.findall(r"^\| (.+) \| (.+) \|$", section.partition("\n## ")[0], re.MULTILINE)[1:]
