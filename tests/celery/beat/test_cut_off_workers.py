@@ -35,7 +35,6 @@ class Lapsed:
         claims.claim(stage.keys, self.run, self.attempt, lease=0).send(stage.client)
         stage.lapse(1)
         monkeypatch.setattr(cut_off_workers, "time", SimpleNamespace(monotonic=itertools.count().__next__))
-        monkeypatch.setattr(cut_off_workers, "can_be_asked", lambda _: True)
         monkeypatch.setattr(cut_off_workers, "ask", lambda *_, **__: self.answer())
         self.asking = CutOffWorkers(None, stage.client, stage.keys, self.leader.fence)
         self.upkeep = Upkeep(self.leader, stage.fleet, cut_off=self.asking)  # type: ignore[arg-type]
