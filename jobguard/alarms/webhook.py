@@ -57,7 +57,7 @@ class Webhook:
             **msgspec.structs.asdict(event.about),
             "url": link(self._ui_url, event.job, event.run_id),
         }
-        del optional["alert_after"]
+        del optional["alert_after"], optional["alert_if_waiting"]
         body = to_json(
             {
                 "type": event.event,

@@ -15,6 +15,7 @@ ABOUT = (
     click.option(
         "--alert-after", type=int, metavar="N", help="Send an alarm after N bad runs in a row. [default: 1]"
     ),
+    click.option("--alert-if-waiting", metavar="TIME", help="Send an alarm if a run waits so long to start."),
 )
 
 

@@ -79,6 +79,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
         "owner": schedule.owner,
         "runbook": schedule.runbook,
         "alert after": f"{schedule.alert_after} bad runs" if schedule.alert_after > 1 else "",
+        "may wait": duration(schedule.alert_if_waiting),
         "task": schedule.task,
         "times": _times(schedule),
         "due next": _due_next(schedule),

@@ -153,7 +153,7 @@ def run(
     if lock and (cron or every or zone or tries or again or no_wait):
         raise click.UsageError("--cron, --every, --zone, --tries, --again and --no-wait require --once")
     if lock and about != NOTHING:
-        raise click.UsageError("--description, --owner, --runbook and --alert-after require --once")
+        raise click.UsageError("--description, --owner, --runbook and the --alert options require --once")
     if once and ((cron is None) == (every is None) or not (cron or every)):
         raise click.UsageError("a schedule is required: give either --cron or --every a value")
     if start_over and not again:

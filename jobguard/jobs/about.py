@@ -11,17 +11,20 @@ from urllib.parse import urlsplit
 import msgspec
 
 from jobguard.errors import ConfigurationError
+from jobguard.jobs.host_times import seconds_in
 
 _FAILURES_MAX, _DESCRIPTION_MAX = 1000, 500
+_WAIT_MIN_S, _WAIT_MAX_S = 30, 30 * 86400
 
 
 class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a job does, who owns it, a link to its runbook, and after how many bad runs in a row it alarms."""
+    """What a job does, who owns it, a link to its runbook, and when it raises an alarm."""
 
     description: str = ""
     owner: str = ""
     runbook: str = ""
     alert_after: int = 1
+    alert_if_waiting: float | None = None  # seconds
 
     @classmethod
     def of(cls, holder: object) -> "About":
@@ -70,11 +73,21 @@ def _failures(value: Any) -> int:
     return value
 
 
+def _wait(value: Any) -> float | None:
+    if value is None:
+        return None
+    seconds = (int(value) if value.isdecimal() else seconds_in(value)) if isinstance(value, str) else value
+    if not isinstance(seconds, int | float) or not _WAIT_MIN_S <= seconds <= _WAIT_MAX_S:
+        raise ValueError('a time from 30 seconds to 30 days is needed, such as 600 or "10m"')
+    return float(seconds)
+
+
 READERS: dict[str, Callable[[Any], Any]] = {
     "description": _line(_DESCRIPTION_MAX),
     "owner": _line(100),
     "runbook": _link,
     "alert_after": _failures,
+    "alert_if_waiting": _wait,
 }
 """For each field, a function that returns the value to store. It raises ValueError for a wrong one."""
 

@@ -141,11 +141,12 @@ class Policy:
     spread: float = _policy(0.0, _window)
     """The seconds within which each run is delayed. It is stored next to what `stored` returns."""
 
-    # For alarms. These four are stored as an `About`, and never by `stored`.
+    # For alarms. These are stored as an `About`, and never by `stored`.
     description: str = _policy("", READERS["description"])
     owner: str = _policy("", READERS["owner"])
     runbook: str = _policy("", READERS["runbook"])
     alert_after: int = _policy(1, READERS["alert_after"])
+    alert_if_waiting: float | None = _policy(None, READERS["alert_if_waiting"])
 
     def stored(self, reruns: int) -> dict[str, Any]:
         """Return the policies that the store keeps with a schedule, because any beat may have to obey them.

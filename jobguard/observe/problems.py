@@ -119,6 +119,10 @@ class Kind(StrEnum):
         *("not started", URGENT, "late", "{job} is late", "{jobs} are due, and no worker starts them"),
         fix="{route}; to abandon the run: jobguard runs stop {name}",
     )
+    WAITING = _job(
+        *("waiting", ADVICE, "", "{job} waits for a worker", "{jobs} wait for a worker"),
+        fix="nothing yet, because the run can still start. To start it sooner: {route}",
+    )
     NO_HOST = _job(
         *("no host", URGENT, "late", "{job} is late", "{jobs} are due, and no host starts them"),
         fix="check that cron or its scheduler runs on its hosts; if they no longer start it: "
@@ -148,6 +152,12 @@ class Kind(StrEnum):
     UNRECORDED = _job(
         *("unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim"),
         several="{jobs} finished after they had lost their claims",
+    )
+    CLEAN_UP_IDLE = _job(
+        *("clean-up idle", ADVICE, "", "No worker runs Celery's clean-up job", ""),
+        fix="if your task results are in a database or in files, let a worker consume its queue. Otherwise "
+        "it has nothing to do: jobguard pause {name} --reason unneeded",
+        state="idle",
     )
     SLOWER = _job(
         *("slower", ADVICE, "", "{job} has become slower", "{jobs} have become slower"),

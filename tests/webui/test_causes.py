@@ -173,7 +173,9 @@ def test_status_says_why_no_worker_starts_a_run(client: Client) -> None:
     worker(client, "old", None)
     assert "It is unknown whether" in trouble(client).text
     worker(client, "w2", ("reports",), "other", "t")
-    assert trouble(client).text.endswith("The queue 'reports' is consumed by w2, which may be busy.")
+    (busy,) = observe.status(client).attention
+    assert (busy.state, busy.needs_attention) == ("waiting", False)
+    assert busy.text.endswith("The queue 'reports' is consumed by w2, which may be busy.")
 
 
 @pytest.mark.usefixtures("led")

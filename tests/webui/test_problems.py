@@ -3,18 +3,20 @@
 import json
 import random
 import re
+import shlex
 import string
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
+from functools import partial
 from html import unescape
 from types import CodeType, FunctionType
 from typing import Any, get_args
 
 import msgspec
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 from flask import Flask
 from flask.testing import FlaskClient
 
@@ -24,6 +26,7 @@ from jobguard.alarms.job_events import news
 from jobguard.cli import main
 from jobguard.etcd import wire
 from jobguard.etcd.client import NodeStatus
+from jobguard.jobs.about import About
 from jobguard.jobs.times import Every
 from jobguard.observe.facts import routes
 from jobguard.observe.facts.cluster import State
@@ -34,7 +37,7 @@ from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.once import OnceJob, OnceRun
 from jobguard.runs.records.alarm import Emptied
 from jobguard.runs.records.run import BROADCAST, Active, Attempt, Ground, Open, Verdict
-from jobguard.runs.records.schedule import HOSTS, StoredSchedule, Unsent
+from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, StoredSchedule, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
 from jobguard_webui.shared_reading import expire_all
 from tests.harness import stores
@@ -61,6 +64,10 @@ class Scene:
 
     def put(self, key: bytes, record: Any) -> None:
         put(self.client, key, record)
+
+    def paste(self, line: str) -> Result:
+        environment = {"JOBGUARD_ENDPOINTS": self.client.urls[0], "JOBGUARD_NAMESPACE": self.client.namespace}
+        return CliRunner(env=environment).invoke(main, shlex.split(line)[1:], catch_exceptions=False)
 
     def beat(self, host: str, scheduler: str = "") -> int:
         value = json.dumps({"host": host, "value": scheduler})
@@ -147,6 +154,10 @@ CASES = {
     Kind.NOT_PUBLISHED: Case(lambda s: s.waits(send_error="refused"), "late"),
     Kind.UNCONFIRMED: Case(lambda s: s.waits(planner="gone"), "late"),
     Kind.NOT_STARTED: Case(lambda s: s.waits(published=1, queue="other"), "late"),
+    Kind.WAITING: advice(lambda s: s.waits(60, published=1)),
+    Kind.CLEAN_UP_IDLE: advice(
+        lambda s: (s.job(CLEAN_UP), s.waits(job=CLEAN_UP, published=1, queue="other"))
+    ),
     Kind.NO_HOST: Case(lambda s: s.host_job(HOURLY), "late"),
     Kind.ABANDONED: Case(lambda s: s.host_job(runs=(OnceRun(nominal=NOW, holder="x"),)), "lost"),
     Kind.FAILED: Case(lambda s: s.ends(Verdict.FAILED), "failed"),
@@ -213,10 +224,11 @@ def scene(client: Client, monkeypatch: pytest.MonkeyPatch) -> Scene:
 
 
 @pytest.fixture
-def judge(client: Client, app: Flask, pages: FlaskClient, api: FlaskClient) -> Callable[[], Judgement]:
+def judge(
+    client: Client, scene: Scene, app: Flask, pages: FlaskClient, api: FlaskClient
+) -> Callable[[], Judgement]:
     def command(name: str) -> tuple[int, Any]:
-        environment = {"JOBGUARD_ENDPOINTS": client.urls[0], "JOBGUARD_NAMESPACE": client.namespace}
-        result = CliRunner(env=environment).invoke(main, [name, "-o", "json"], catch_exceptions=False)
+        result = scene.paste(f"jobguard {name} -o json")
         return result.exit_code, json.loads(result.stdout)
 
     def judgement() -> Judgement:
@@ -282,6 +294,53 @@ def test_a_job_in_an_unknown_zone_hides_no_other_problem(
     scene.ends(Verdict.FAILED)
     found = judge()
     assert ([each[0] for each in found.status[1]], found.events) == (["failed", "unknown times"], ["failed"])
+
+
+def after(seconds: float) -> datetime:
+    return NOW + timedelta(seconds=seconds)
+
+
+@pytest.mark.covers("alert_if_waiting")
+@pytest.mark.parametrize(
+    ("job", "message", "limit_s"),
+    [
+        ({}, {"queue": "unread"}, 90),
+        ({}, {}, 3600),
+        ({"policy": {"start_deadline": 900}}, {"queue": "unread"}, 900),
+        ({}, {"queue": "unread", "expires": after(540), "deadline": after(540)}, 540),
+        ({}, {"queue": "unread", "expires": after(10**7), "deadline": after(86400)}, 90),
+        ({"about": About(alert_if_waiting=45), "policy": {"start_deadline": 900}}, {}, 45),
+    ],
+)
+def test_a_waiting_run_is_shown_and_raises_an_alarm_when_its_job_allows_no_more(
+    scene: Scene, job: dict[str, Any], message: dict[str, Any], limit_s: int
+) -> None:
+    scene.job(**job)
+    scene.waits(0, published=1, **message)
+    for seconds, kinds, events in (
+        (29, [], []),
+        (limit_s, ["waiting"], []),
+        (limit_s + 1, ["not started"], ["late"]),
+    ):
+        scene.patch.setattr(scene.client, "store_time", partial(after, seconds))
+        view = observe.overview(scene.client)
+        assert [each.kind for each in view.attention] == kinds
+        assert [each.event for each in news(view.health, {}, view.at)] == events
+
+
+def test_a_waiting_run_hides_no_failure(scene: Scene) -> None:
+    scene.ends(Verdict.FAILED)
+    scene.waits(40, published=1)
+    assert [each.kind for each in observe.status(scene.client).attention] == ["failed"]
+
+
+def test_an_unread_clean_up_job_is_only_advice_until_it_is_paused(scene: Scene) -> None:
+    scene.job(CLEAN_UP)
+    ended(scene.client, done(CLEAN_UP, 60, Verdict.LATE, recovery.NO_WORKER))
+    found = observe.status(scene.client)
+    assert (found.state, [each.kind for each in found.attention]) == ("well", ["clean-up idle"])
+    assert scene.paste(found.attention[0].fix.rpartition(": ")[2]).exit_code == 0
+    assert observe.status(scene.client).summary == "All is well."
 
 
 def test_the_reasons_that_beats_write_are_understood() -> None:

@@ -53,6 +53,7 @@ def fields_of(definition: Definition) -> MultiDict[str, str]:
         "start_deadline": period_text(policy["start_deadline"]) if "start_deadline" in policy else "",
         "spread": period_text(policy["spread"]) if policy.get("spread") else "",
         **{name: str(getattr(definition, name)) for name in READERS},
+        "alert_if_waiting": f"{definition.alert_if_waiting:.0f}" if definition.alert_if_waiting else "",
     }
     fields = MultiDict(_empty() | given | _when(definition))
     if definition.until:

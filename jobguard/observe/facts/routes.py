@@ -34,6 +34,11 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     problem: Problem = ""
     text: str = ""
 
+    @property
+    def is_served(self) -> bool:
+        """Whether a worker consumes the queue and knows the task."""
+        return not {*self.consumers}.isdisjoint(self.knowing)
+
 
 def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
     found = Route(

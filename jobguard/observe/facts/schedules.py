@@ -73,6 +73,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     owner: str = ""
     runbook: str = ""
     alert_after: int = 1
+    alert_if_waiting: float | None = None
     revision: int
     pause_revision: int = 0
 

@@ -38,7 +38,7 @@ def cause_of(job: JobHealth) -> str:
 def _cause(job: JobHealth) -> tuple[str, ...]:
     # A cause stays the same when a run that waited is dropped.
     if job.route:
-        return Kind.NOT_STARTED.value, *_in_the_way(job.route)
+        return (Kind.WAITING if job.kind is Kind.WAITING else Kind.NOT_STARTED).value, *_in_the_way(job.route)
     if job.kind in (Kind.NOT_PUBLISHED, Kind.UNCONFIRMED, Kind.NEVER_SENT):
         return Kind.NOT_PUBLISHED.value, essence(job.detail)
     if job.kind is Kind.HANGING or (job.error and not job.detail):
@@ -126,7 +126,7 @@ def _fix_route(route: Route, *, of_one_job: bool) -> str:
         is_one_queue = route.queue and (of_one_job or route.problem == "no consumer")
         option = f" with -Q {shlex.quote(route.queue)}" if is_one_queue else ""
         return f"start a worker{option}; if one is running, check that it can reach the store and the broker"
-    if {*route.consumers} & {*route.knowing}:
+    if route.is_served:
         return "jobguard workers shows what keeps them busy; add workers, or check that the broker delivers"
     return "celery -A proj jobguard doctor asks the workers for their queues and tasks"
 

@@ -1,6 +1,6 @@
 """Decide whether each job is healthy, for the pages, the REST API, `jobguard status` and the metrics."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any
@@ -22,7 +22,7 @@ from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.job_summary import JobSummary, Pace, usual
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
-from jobguard.runs.records.schedule import Control, StoredSchedule
+from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
 from jobguard.runs.records.worker import Worker
 
 KNOWN_MIN = 3
@@ -32,11 +32,15 @@ SHORTEST_HANG = timedelta(minutes=1)
 FAR_SLOWER = 2
 SLOWER_BY_S = 10.0
 """The durations of jobs that take only seconds vary by a factor, and so few seconds matter to nobody."""
+NO_WORKER_S, BUSY_S = 90.0, 3600.0
+"""How long a run may wait if its job does not say: with no worker for its queue, and with busy ones."""
 
 _PRINTED_MAX = 300
 _NEVER = datetime.max.replace(tzinfo=UTC)
 _NO_SUMMARY = JobSummary()
 _NO_CONTROL = Control()
+
+FindRoute = Callable[[str, str], Route]  # by task and queue
 
 
 class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
@@ -164,6 +168,8 @@ class HealthCheck:
         told = summaries.found(mark, ended)
         busy = going.keys() | behind.keys() | abandoned.keys() | lateness.controls.revisions.keys()
         before, self._idle = self._idle, {}
+        workers = cache(lambda: self._read_workers(stale))  # only if a run needs one
+        find = cache(lambda task, queue: route(task, queue, workers()))
         items = []
         for job in (*lateness.schedules.revisions, *lateness.once.revisions):
             summary, due = told.get(job, _NO_SUMMARY), lateness.due_next(job)
@@ -171,14 +177,14 @@ class HealthCheck:
             if known and known[2] is not definition:
                 known = None
             if job in busy or known is None or known[0] is not summary or known[1] is not due:
-                health = self._health(job, summary, going.get(job, []), behind.get(job, []), now)
+                health = self._health(job, summary, going.get(job, []), behind.get(job, []), find, now)
+                health = _idle_clean_up(health) if job == CLEAN_UP else health
                 if job in abandoned and not health.paused:
                     health = _abandoned(health, abandoned[job])
                 known = (summary, due, definition, health)
-            if job not in busy:
+            if job not in busy and not known[3].route:  # a route changes with the workers
                 self._idle[job] = known
             items.append(known[3])
-        items = self._with_routes(items, stale)
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
         return Page(items=items, revision=snapshot.revision, stale=stale)
 
@@ -189,31 +195,32 @@ class HealthCheck:
             jobs |= {self._keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
         return sorted(jobs)
 
-    def _with_routes(self, jobs: list[JobHealth], stale: bool) -> list[JobHealth]:
-        """Add what the workers report now to each job whose run no worker has started."""
-        if not any(each.route for each in jobs):
-            return jobs
+    def _read_workers(self, stale: bool) -> list[Worker]:
         read_again(self._client, [self._workers], [], stale=stale)
-        workers = [*self._workers.records.values()]
-        workers += [Worker(worker=name, host="", pid=0, since=_NEVER) for name in self._workers.unreadable]
-        find = cache(lambda task, queue: route(task, queue, workers))
-        return [
-            _routed(each, find(each.route.task, each.route.queue)) if each.route else each for each in jobs
-        ]
+        unknown = [Worker(worker=name, host="", pid=0, since=_NEVER) for name in self._workers.unreadable]
+        return [*self._workers.records.values(), *unknown]
 
     def _health(
-        self, job: str, summary: JobSummary, going: list[Run], behind: list[Late], now: datetime
+        self,
+        job: str,
+        summary: JobSummary,
+        going: list[Run],
+        behind: list[Late],
+        find: FindRoute,
+        now: datetime,
     ) -> JobHealth:
         first = min(going, key=lambda run: run.started_at or now, default=None)
         control, last = self._lateness.controls.records.get(job, _NO_CONTROL), summary.last
         paused = control.pauses(now)
         at_hosts, definition = self._lateness.once.records.get(job), self.definition(job)
+        about = definition.about if definition else NOTHING
+        overdue = [each for each in behind if _is_overdue(each, about, find)]
         facts = JobHealth(
             job=job,
             by_hosts=job not in self._lateness.schedules.revisions,
             started_by=at_hosts.started_by if at_hosts else "",
             state="paused" if paused else "well" if summary.last or summary.skipped else "new",
-            about=definition.about if definition else NOTHING,
+            about=about,
             paused=paused,
             paused_by=control.by if paused else "",
             paused_why=control.why if paused else "",
@@ -223,8 +230,8 @@ class HealthCheck:
             last_succeeded=last is not None and (last.verdict is Verdict.RAN or last.is_broadcast),
             running=len(going),
             running_since=first.started_at if first else None,
-            behind=len(behind),
-            late_seconds=behind[0].seconds if behind else 0,
+            behind=len(overdue),
+            late_seconds=overdue[0].seconds if overdue else 0,
             skipped=summary.skipped,
             failed_in_a_row=0 if last and last.is_fine else summary.bad,
             ended=summary.ended,
@@ -236,10 +243,12 @@ class HealthCheck:
         for run in sorted(going, key=lambda run: run.started_at or now):
             if run.started_at and now > _hangs_from(definition, summary, run, run.started_at):
                 return _hanging(facts, summary, run, now)
-        if behind:
-            return _late(facts, behind[0])
+        if overdue:
+            return _late(facts, overdue[0], overdue[0].kind, find)
         if last and not last.is_fine:
-            return _ended_badly(facts, last, summary.bad_since)
+            return _ended_badly(facts, last, summary.bad_since, find)
+        if behind:
+            return _late(facts, behind[0], Kind.WAITING, find)
         if summary.pace and is_slower(summary.pace) and not paused:
             return _slower(facts, summary.pace)
         return facts
@@ -290,37 +299,51 @@ def _abandoned(facts: JobHealth, run: Run) -> JobHealth:
     )
 
 
-def _routed(job: JobHealth, found: Route) -> JobHealth:
-    # What the workers do now says nothing about a run that has ended, unless they still could not start it.
-    explains = found.problem or job.kind is Kind.NOT_STARTED
-    return msgspec.structs.replace(job, route=found, why=f"{job.why} {found.text}" if explains else job.why)
+def _is_overdue(late: Late, about: About, find: FindRoute) -> bool:
+    """Whether a late run is worth an alarm. A run that was sent may wait for as long as its job allows."""
+    if late.kind is not Kind.NOT_STARTED:
+        return True
+    allowed = about.alert_if_waiting or late.allowed_seconds
+    if allowed is None:
+        allowed = BUSY_S if find(late.task, late.queue).is_served else NO_WORKER_S
+    return late.waited_seconds > allowed
 
 
-def _late(facts: JobHealth, late: Late) -> JobHealth:
+def _late(facts: JobHealth, late: Late, kind: Kind, find: FindRoute) -> JobHealth:
     why = f"{late.why[0].upper()}{late.why[1:]}."
-    if late.kind in (Kind.NOT_PLANNED, Kind.NO_HOST):  # there is no run yet
-        return facts.having(late.kind, why, since=late.nominal_time, nominal_time=late.nominal_time)
-    sent_to = Route(task=late.task, queue=late.queue) if late.kind is Kind.NOT_STARTED else None
+    if kind in (Kind.NOT_PLANNED, Kind.NO_HOST):  # there is no run yet
+        return facts.having(kind, why, since=late.nominal_time, nominal_time=late.nominal_time)
+    found = find(late.task, late.queue) if late.kind is Kind.NOT_STARTED else None
     cause = Occurrence(late.job, late.nominal_time)
-    return facts.having(late.kind, why, cause, route=sent_to, detail=late.error)
+    return facts.having(kind, f"{why} {found.text}" if found else why, cause, route=found, detail=late.error)
 
 
-def _ended_badly(facts: JobHealth, last: Done, since: datetime | None) -> JobHealth:
+def _idle_clean_up(job: JobHealth) -> JobHealth:
+    """Celery adds this job by itself, and often to a queue that no worker reads. Few backends need it."""
+    if job.kind not in (Kind.WAITING, Kind.NOT_STARTED, Kind.LATE, Kind.EXPIRED):
+        return job
+    idle = job.having(Kind.CLEAN_UP_IDLE, job.why, behind=0, late_seconds=0, route=None, error="", detail="")
+    return msgspec.structs.replace(idle, kind=None, state="paused", why="") if job.paused else idle
+
+
+def _ended_badly(facts: JobHealth, last: Done, since: datetime | None, find: FindRoute) -> JobHealth:
     ground, detail = last.read_reason()
     printed = last.output.strip().rpartition("\n")[2][:_PRINTED_MAX] if last.verdict is Verdict.FAILED else ""
     if ground is Ground.EXIT_CODE:
         # Unrelated commands end with the same exit code, so only their output can show a common cause.
         detail = printed and f"{detail}: {printed}"
+    found = find(last.task, last.queue) if ground is Ground.NO_WORKER else None
     return facts.having(
         Kind.NEVER_SENT if ground is Ground.NOT_PUBLISHED else KINDS[last.verdict],
-        ending(last),
+        # What the workers do now says nothing about this run, unless they still could not start it.
+        f"{ending(last)} {found.text}" if found and found.problem else ending(last),
         last.occurrence,
         since=since,
         host=last.host,
         error=last.error or last.reason,
         detail=detail,
         printed=printed,
-        route=Route(task=last.task, queue=last.queue) if ground is Ground.NO_WORKER else None,
+        route=found,
     )
 
 

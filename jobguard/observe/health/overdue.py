@@ -43,7 +43,8 @@ class Late(msgspec.Struct, frozen=True, kw_only=True):
     """A run that is late. Its `state` is one of LATE. `seconds` count from its planned time.
 
     `task` and `queue` are those of its message, if it was published and they are known. `error` says why it
-    could not be sent.
+    could not be sent. It has been waiting for `waited_seconds`, of which its job allows `allowed_seconds`, if
+    the job has a `start_deadline` or its message `expires`.
     """
 
     job: str
@@ -55,6 +56,8 @@ class Late(msgspec.Struct, frozen=True, kw_only=True):
     task: str = ""
     queue: str = ""
     error: str = ""
+    waited_seconds: float = 0.0
+    allowed_seconds: float | None = None
 
 
 class Lateness:
@@ -130,8 +133,12 @@ class Lateness:
             if known is None or known[:2] != (0, revision):
                 known = (0, revision, self._due_at_hosts(job))
             self._next[job] = known
-            if (due := self._unpaused(job, known[2])) and now - due > HOSTS_PATIENCE:
+            if (due := self._unpaused(job, known[2])) and now - due > self._hosts_patience(job):
                 yield _late(Occurrence(job, due), Kind.NO_HOST, "no host has started it", now - due)
+
+    def _hosts_patience(self, job: str) -> timedelta:
+        chosen = self.once.records[job].about.alert_if_waiting
+        return timedelta(seconds=chosen) if chosen else HOSTS_PATIENCE
 
     def _due_at_hosts(self, job: str) -> datetime | None:
         record = self.once.records.get(job)
@@ -169,15 +176,29 @@ class Lateness:
             if record.overlap == "wait" and not state.begun and (record.job in busy or is_queued):
                 continue  # its turn has not come
             due = max(filter(None, (record.due, record.eta, record.requested_at)))
-            if now - max(due, _could_start(record)) <= self._patience:
+            waited = now - max(due, _could_start(record))
+            if waited <= self._patience:
                 continue
             if not record.unguarded:
                 late = _late(record.occurrence, *self._why_unstarted(record), now - due)
                 yield msgspec.structs.replace(
-                    late, task=record.task, queue=record.queue, error=record.send_error
+                    late,
+                    task=record.task,
+                    queue=record.queue,
+                    error=record.send_error,
+                    waited_seconds=waited.total_seconds(),
+                    allowed_seconds=self._allowed_s(record, due),
                 )
             elif record.job in self.schedules.revisions:
                 self.unguarded.append(record)
+
+    def _allowed_s(self, record: Open, due: datetime) -> float | None:
+        schedule = self.schedules.records.get(record.job)
+        limits = [schedule.policy.get("start_deadline") if schedule else None]
+        # An `expires` long after the deadline is the job's end date, which says nothing about waiting.
+        if record.expires and record.expires <= (record.deadline or record.expires) + PATIENCE:
+            limits.append((record.expires - due).total_seconds())
+        return min((each for each in limits if each is not None), default=None)
 
     def _why_unstarted(self, record: Open) -> tuple[Kind, str]:
         if record.r or (record.claimed and record.published):

@@ -24,14 +24,14 @@ from jobguard.celery.doctor import app as doctor
 from jobguard.celery.doctor.broker import broker, redelivered_after
 from jobguard.celery.doctor.other_schedulers import Facts, PeriodicTaskRow, compare_rows, other_schedulers
 from jobguard.celery.doctor.schedule import compared, often_skipped
-from jobguard.celery.doctor.workers_of_other_projects import unserved_queues
+from jobguard.celery.doctor.workers_of_other_projects import unconsumed_queues, unserved_queues
 from jobguard.cli import main
 from jobguard.client import Client
 from jobguard.doctor import missing_urls
 from jobguard.etcd.wire import Member
 from jobguard.observe import Deploy
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.records.schedule import RUN_TIME, StoredSchedule
+from jobguard.runs.records.schedule import CLEAN_UP, RUN_TIME, StoredSchedule
 from jobguard.settings import Settings
 from tests.harness.ports import free_ports, refusing_port
 from tests.harness.workers import until
@@ -232,6 +232,23 @@ def _knows_a_master(connection: "redis.Redis") -> bool:
         return bool(connection.execute_command("SENTINEL", "get-master-addr-by-name", "main"))  # type: ignore[no-untyped-call]
     except redis.ConnectionError:
         return False
+
+
+@pytest.mark.parametrize(
+    ("backend", "jobs", "statuses"),
+    [
+        ("disabled", [], []),
+        ("cache+memory://", [], []),
+        ("db+sqlite://", [], ["warn"]),
+        ("disabled", ["digest"], ["fail"]),
+    ],
+)
+def test_an_unread_queue_with_only_the_clean_up_job(
+    backend: str, jobs: list[str], statuses: list[str]
+) -> None:
+    with Celery(backend=backend, set_as_current=False) as app:
+        found = unconsumed_queues(app, dict.fromkeys([CLEAN_UP, *jobs], "celery"), {"misc"})
+        assert [each.status for each in found] == statuses
 
 
 def test_a_queue_that_celery_refuses_to_send_to(app: Celery) -> None:

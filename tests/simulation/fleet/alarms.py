@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from jobguard.alarms.job_events import news
 from jobguard.etcd import wire
 from jobguard.etcd.txn import get_prefix_op
-from jobguard.observe import Cluster
+from jobguard.observe import Cluster, run_id
 from jobguard.observe.facts.locks import election_leaders
 from jobguard.observe.facts.runs import occurrence_of
 from jobguard.observe.health.attention import attention
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from tests.simulation.fleet.world import World
 
 LOOK_S = 5.0  # as the beat that sends the alarms
-OVERDUE_S = 31.0
+WAITING_S = 31.0
 HANGING_S = 61.0
 _HEALTHY_STORE = Cluster(health="well", summary="", leader="s1", term=1, members=[], revision=1)
 
@@ -56,7 +56,7 @@ class Observer:
         self.world = world
         self._reader: Any = _Reader(world)
         self._health = HealthCheck(self._reader)
-        self._next = OVERDUE_S  # nothing can be overdue before
+        self._next = WAITING_S  # nothing can be shown before
         self._cluster = world.store.cluster_id
         self._open: dict[str, JobEvent] = {}  # by job
         self._last: dict[str, tuple[object, ...]] = {}  # by job, the identity of that alarm
@@ -76,11 +76,16 @@ class Observer:
         reported = {job for each in concerns if each.urgent for job in each.jobs}
         planned = {each.job: each.state for each in jobs}
         problems = {run.job: (run, what) for run, what in self._problems() if run.job in planned}
+        overdue = {each.job for each in jobs if each.behind}
+        allowed = {run.id for run in self._health.runs if run.sent_at and run.job not in overdue}
         unended = {run.id for run in self._health.runs}
         for event in news(jobs, self._open, self._reader.store_time(), unended=unended):
             self._check_event(event, is_planned=event.job in planned)
         for job, (run, what) in problems.items():
-            if job not in reported or job not in self._open:
+            may_wait = (
+                what == "waiting" and run_id(run) in allowed and planned[job] not in ("well", "new", "paused")
+            )
+            if not may_wait and (job not in reported or job not in self._open):
                 raise Broken(f"all clear for {job}, and its run of {run.stamp} is {what}")
             if what == "hanging" != planned[job]:
                 raise Broken(f"{job} is shown as {planned[job]}, and its run of {run.stamp} is hanging")
@@ -90,8 +95,8 @@ class Observer:
         for occurrence, run in self.world.history.runs.items():
             if run.done or not run.open or run.open.unguarded or run.open.overlap == "wait":
                 continue
-            if not run.claims and not run.by_hand and now - run.due > OVERDUE_S:
-                yield occurrence, "overdue"
+            if not run.claims and not run.by_hand and now - run.due > WAITING_S:
+                yield occurrence, "waiting"
         for body in self.world.ledger.bodies:
             if body.alive and now - body.began > HANGING_S:
                 occurrence = Occurrence(body.run.job, body.run.nominal_time)

@@ -18,7 +18,7 @@ def index() -> ResponseReturnValue:
     stuck = [
         each
         for each in read(first_page).attention
-        if each.route and (each.route.problem or each.state == "not started")
+        if each.route and (each.route.problem or not each.kind.is_verdict)
     ]
     return render_template(
         "workers/index.html", page=read(observe.workers), waiting=waiting, stuck=stuck, beat=beat
