@@ -154,6 +154,7 @@ def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, t
     help="Only runs with this verdict. Can be repeated.",
 )
 @click.option("--error", default="", help="Only runs with this in their error.")
+@click.option("--problem", default="", metavar="ID", help="Only runs of this problem, as status prints it.")
 @click.option(
     "--since",
     callback=read_start,

@@ -18,6 +18,7 @@ from jobguard.runs.records.run import Verdict
 _VERDICTS = frozenset(Verdict)
 RENEW = "renew the certificate (jobguard cluster renew, if init made it), and replace its file"
 STORE_FIRST = "fix the store first: no beat can be elected until the store accepts writes"
+_ONLY_IF_NOT = "only if it did not: jobguard runs again JOB DUE"  # pasted as it is, this starts nothing
 _CHECK_THE_BROKER = (
     "the leading beat's log has the error, and celery -A proj jobguard doctor checks the broker and the "
     "queues"
@@ -145,13 +146,27 @@ class Kind(StrEnum):
         state="late",
     )
     MISSED = _job("missed", UNDONE, "missed", "{job} missed a run", "{jobs} were missed for one reason")
+    RESTORED = _job(
+        *("restored", URGENT, "missed", "The store was restored, and it is unknown whether {job} ran"),
+        several="The store was restored, and it is unknown whether {jobs} ran",
+        fix=f"look in your own logs or data whether the run took place; {_ONLY_IF_NOT}",
+        state="missed",
+    )
     EXPIRED = _job("expired", UNDONE, "missed", "{job} did not run", "{jobs} did not run")
     UNCLAIMED = _job(
-        "unclaimed", UNDONE, "missed", "It is unknown whether {job} ran", "It is unknown whether {jobs} ran"
+        *(
+            "unclaimed",
+            UNDONE,
+            "missed",
+            "It is unknown whether {job} ran",
+            "It is unknown whether {jobs} ran",
+        ),
+        fix=f"look in the logs of workers without jobguard whether the run took place; {_ONLY_IF_NOT}",
     )
     UNRECORDED = _job(
         *("unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim"),
         several="{jobs} finished after they had lost their claims",
+        fix="{show}; the work was done, so do not start it again",
     )
     CLEAN_UP_IDLE = _job(
         *("clean-up idle", ADVICE, "", "No worker runs Celery's clean-up job", ""),
@@ -239,7 +254,9 @@ class Kind(StrEnum):
     )
 
     # --- the store. Its facts say if a problem is more urgent than its row
-    DOWN = Row("down", STORE, URGENT, "The store accepts no writes, so no job starts", check="quorum")
+    DOWN = Row(
+        "down", STORE, URGENT, "All jobs have stopped, because the store accepts no writes", check="quorum"
+    )
     SPLIT = Row("split", STORE, URGENT, "The store's nodes belong to different clusters", check="quorum")
     NODE_LOST = _degraded("node lost", "The store has lost {nodes}")
     DISK_FULL = _degraded("disk full", "The disk of {nodes} is full")
@@ -267,6 +284,9 @@ class Kind(StrEnum):
         check="data",
     )
 
+
+WORST = (Kind.DOWN, Kind.EMPTIED, Kind.NO_LEADER, Kind.RESTORED)
+"""The problems that are listed before all others, in this order."""
 
 KINDS = {kind.row.name: kind for kind in Kind}
 """Each kind by its name. Every `state` that a released build has stored is such a name."""

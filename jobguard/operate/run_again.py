@@ -22,6 +22,7 @@ from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.consistent_reads import NotFound, read
 from jobguard.observe.facts.runs import WENT_WRONG, RunProgress, occurrence_of
 from jobguard.observe.facts.schedules import defined
+from jobguard.observe.health.job_concerns import cause_of
 from jobguard.observe.health.job_health import HealthCheck, JobHealth
 from jobguard.observe.views.repeats import latest_repeat
 from jobguard.operate.audited import Actor, commit, store_time
@@ -54,6 +55,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     containing: str = ""  # in the name of the job
     verdict: list[str] = []
     error: str = ""  # a part of it
+    problem: str = ""  # the `cause` of a problem, as the status has it
     since: Moment | None = None  # when the run was due
     until: Moment | None = None
 
@@ -64,6 +66,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
             and self.containing.casefold() in job.job.casefold()
             and job.state in (self.verdict or WENT_WRONG)
             and self.error.casefold() in job.error.casefold()
+            and (not self.problem or self.problem == cause_of(job))
             and (not self.since or (due is not None and due >= self.since))
             and (not self.until or (due is not None and due < self.until))
         )

@@ -52,7 +52,10 @@ def test_a_failed_job_is_named_with_the_reason_and_what_to_do(client: Client, ru
     assert head.startswith("the digest: failed since 20")
     assert why == "  Failed on worker-1 pid 4242 as attempt 1: no such host  [2J."
     shown = f"jobguard runs show 'the digest' {failed.occurrence.stamp}"
-    assert fix == f"  fix: {shown}; then jobguard runs again 'the digest' starts it again"
+    assert (
+        fix
+        == f"  fix: {shown}; then jobguard runs again 'the digest' {failed.occurrence.stamp} starts it again"
+    )
 
 
 def test_jobs_that_failed_for_one_reason_stand_together(client: Client, run: Run) -> None:
@@ -63,7 +66,8 @@ def test_jobs_that_failed_for_one_reason_stand_together(client: Client, run: Run
     assert told[0] == "12 jobs failed for one reason."
     assert told[4].startswith("  jobs: import 00, import 01, ")
     assert told[4].endswith(", import 09 and 2 more")
-    assert told[5] == "  fix: jobguard runs again --verdict failed shows them, and starts them again"
+    cause = observe.status(client).attention[0].cause
+    assert told[5] == f"  fix: jobguard runs again --problem {cause} shows them, and starts them again"
 
 
 def test_a_missed_run_is_not_urgent_but_no_success(client: Client, run: Run) -> None:

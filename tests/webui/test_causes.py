@@ -38,6 +38,8 @@ STORE = Cluster(health="well", summary="", leader="s1", term=1, members=[], revi
         ("ApiError: error_code=17", "ApiError: error_code=18"),
         ("ORA-00942", "ORA-01017"),
         ("cannot reach db1", "cannot reach db2"),
+        ("timeout for https://a.example/x", "timeout for https://b.example/x"),
+        ("no module named 'boto3'", "no module named 'psycopg2'"),
     ],
 )
 def test_codes_and_names_tell_errors_apart(one: str, other: str) -> None:
@@ -58,6 +60,33 @@ def test_codes_and_names_tell_errors_apart(one: str, other: str) -> None:
 )
 def test_rows_addresses_and_times_do_not(one: str, other: str) -> None:
     assert essence(one) == essence(other)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "HTTPError: 503 Server Error: Service Unavailable for url: https://host/tenants/{}/upload?try=1",
+        "HTTPSConnectionPool(host='{}.example.org', port=443): Max retries exceeded with url: /v1/{}x",
+        "no credentials for {}",
+        "Tenant {} is locked",
+        "APIError: Request req_{}7Xk2Pq9: overloaded (request id: {}zz)",
+    ],
+)
+def test_errors_that_differ_only_in_a_tenant_are_one_cause(error: str) -> None:
+    names = ("acme", "blue-sky", "Initech")
+    jobs = [
+        health(
+            f"upload-{name}",
+            "failed",
+            error=error.replace("{}", name.replace("-", "") if "req_" in error else name),
+        )
+        for name in names
+    ]
+    assert [len(each.jobs) for each in attention(STORE, [], jobs) if each.is_about_jobs] == [3]
+
+
+def test_a_word_of_a_jobs_name_does_not_split_a_cause() -> None:
+    assert essence("the database is down", "database-backup") == essence("the database is down", "digest")
 
 
 def test_a_customer_number_is_no_status_code() -> None:

@@ -39,6 +39,7 @@ from jobguard.runs.records.alarm import Emptied
 from jobguard.runs.records.run import BROADCAST, Active, Attempt, Ground, Open, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, StoredSchedule, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
+from jobguard.runs.restore import RESTORED
 from jobguard_webui.shared_reading import expire_all
 from tests.harness import stores
 from tests.harness.sample_records import NOW, done, ended, occurrence, put
@@ -165,6 +166,7 @@ CASES = {
     Kind.LATE: Case(lambda s: s.ends(Verdict.LATE, recovery.NO_WORKER), "late"),
     Kind.NEVER_SENT: Case(lambda s: s.ends(Verdict.LATE, recovery.NOT_PUBLISHED), "late"),
     Kind.MISSED: Case(lambda s: s.ends(Verdict.MISSED), "missed", urgent=False),
+    Kind.RESTORED: Case(lambda s: s.ends(Verdict.MISSED, RESTORED), "missed"),
     Kind.EXPIRED: Case(lambda s: s.ends(Verdict.EXPIRED), "missed", urgent=False),
     Kind.UNCLAIMED: Case(lambda s: s.ends(Verdict.UNCLAIMED), "missed", urgent=False),
     Kind.UNRECORDED: Case(lambda s: s.ends(Verdict.UNRECORDED), "lost", urgent=False),
@@ -341,6 +343,33 @@ def test_an_unread_clean_up_job_is_only_advice_until_it_is_paused(scene: Scene) 
     assert (found.state, [each.kind for each in found.attention]) == ("well", ["clean-up idle"])
     assert scene.paste(found.attention[0].fix.rpartition(": ")[2]).exit_code == 0
     assert observe.status(scene.client).summary == "All is well."
+
+
+def test_a_printed_fix_selects_exactly_the_runs_of_its_problem(scene: Scene) -> None:
+    for job, error in {"a": "refused", "b": "refused", "-it's $(odd)": "no price"}.items():
+        scene.job(job)
+        ended(scene.client, done(job, 60, Verdict.FAILED, error))
+    alone, together = sorted(observe.status(scene.client).attention, key=lambda each: len(each.jobs))
+    listed = scene.paste(together.fix.partition(" shows")[0] + " -o json")
+    assert [each["job"] for each in json.loads(listed.stdout)["runs"]] == ["a", "b"]
+    ended(scene.client, done(alone.job, 30, Verdict.MISSED, RESTORED))
+    show, again = alone.fix.removesuffix(" starts it again").split("; then ")
+    assert (scene.paste(show).exit_code, scene.paste(again).exit_code) == (0, 0)
+    (repeat,) = observe.runs(scene.client, verdict="waiting").items
+    assert repeat.nominal_time == occurrence(alone.job, 60).nominal + timedelta(microseconds=1)
+
+
+def test_a_restore_comes_first_and_its_fix_starts_nothing(scene: Scene) -> None:
+    scene.nodes({}, {}, None)
+    scene.ends(Verdict.FAILED)
+    for job, reason in {"bill": RESTORED, "mail": RESTORED, "tidy": "", "trim": ""}.items():
+        scene.job(job)
+        ended(scene.client, done(job, 900, Verdict.MISSED, reason))
+    found = observe.status(scene.client)
+    assert found.summary.startswith("The store was restored")
+    assert found.attention[0].fix.endswith("jobguard runs again JOB DUE")
+    listed = scene.paste(found.attention[-1].fix.partition(" shows")[0] + " -o json")
+    assert [each["job"] for each in json.loads(listed.stdout)["runs"]] == ["tidy", "trim"]
 
 
 def test_the_reasons_that_beats_write_are_understood() -> None:

@@ -3,6 +3,9 @@
 If the store or the broker does not answer, it is not asked again, but all other checks still run.
 """
 
+import json
+import os
+import shlex
 import sys
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -329,7 +332,7 @@ def _clock_changes(app: Celery, planned: Mapping[str, Job]) -> Iterator[Finding]
         yield warned(
             "dst",
             f"{name} ({planned[name].times.text}): {note}",
-            f'{CONFIRM_DST}: jobguard_jobs = {{"{name}": {{"dst": "once"}}}}',
+            f"{CONFIRM_DST}: {policy_line(app, name, dst='once')}",
         )
     if not ambiguous:
         yield passed("dst", "no schedule in the code is ambiguous when the clocks change")
@@ -510,3 +513,13 @@ def _tasks(task_by_job: Mapping[str, str], workers: WorkerReports) -> Iterator[F
         )
     if not unknown:
         yield passed("tasks", "every job's task is known to a worker")
+
+
+def policy_line(app: Celery, job: str, **policy: object) -> str:
+    """Show how to set a policy. As a variable, the line keeps the policies that the variable has now."""
+    uses_variables = os.environ.get("JOBGUARD_ENABLED") or os.environ.get("JOBGUARD_JOBS")
+    if app.conf.get("jobguard_jobs") or not uses_variables:
+        return f"jobguard_jobs = {json.dumps({job: policy}, ensure_ascii=False)}"
+    jobs = dict(Settings.from_environment().jobs)
+    jobs[job] = {**jobs.get(job, {}), **policy}
+    return f"JOBGUARD_JOBS={shlex.quote(json.dumps(jobs, ensure_ascii=False))}"

@@ -18,7 +18,7 @@ from jobguard.observe.health.job_concerns import began, job_concerns, shortened
 from jobguard.observe.health.job_health import JobHealth, need_beat
 from jobguard.observe.health.overdue import Late
 from jobguard.observe.health.store import store_concerns
-from jobguard.observe.problems import BEATS, STORE_FIRST, Kind
+from jobguard.observe.problems import BEATS, STORE_FIRST, WORST, Kind
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
@@ -37,7 +37,7 @@ def attention(
     unknown_times: Sequence[str] = (),
     has_workers: bool = True,
 ) -> list[Concern]:
-    """Return what is wrong: first with the store, then what is urgent, then what can wait.
+    """Return what is wrong: the worst first, then the store's problems, what is urgent, and what can wait.
 
     `others` has the beats without jobguard. `unreadable`, `unguarded`, `without_job` and `unknown_times` are
     as in HealthCheck.
@@ -57,7 +57,8 @@ def attention(
         *_schedule(jobs, unreadable, unknown_times),
         *job_concerns(each for each in jobs if each.state != blocked),
     ]
-    return [*store_concerns(cluster), *sorted(found, key=_order)]
+    found = [*store_concerns(cluster), *sorted(found, key=_order)]
+    return sorted(found, key=lambda each: (*WORST, each.kind).index(each.kind))
 
 
 def _order(concern: Concern) -> tuple[bool, bool, bool, bool, float]:

@@ -87,21 +87,25 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
         paused_by=first.paused_by if paused else "",
         paused_why=first.paused_why if paused else "",
         paused_until=first.paused_until if paused else None,
-        **first.kind.row.sentences(facts | _steps(first, alone=alone), several=not alone),
+        **first.kind.row.sentences(facts | _steps(first, cause, alone=alone), several=not alone),
     )
 
 
-def _steps(job: JobHealth, *, alone: bool) -> dict[str, str]:
-    """Return the steps from which the table of problems makes the fix for a job, or for several like it."""
-    name = shlex.quote(job.job) if alone else "JOB"
-    show = f"jobguard runs show {name} {stamp(job.nominal_time) if alone and job.nominal_time else 'DUE'}"
+def _steps(job: JobHealth, cause: str, *, alone: bool) -> dict[str, str]:
+    """Return the steps from which the table of problems makes the fix for a job, or for several like it.
+
+    Invariant: a command selects only the runs of this problem, also if it is pasted days later.
+    """
+    name = "-- " * job.job.startswith("-") + shlex.quote(job.job) if alone else "JOB"
+    run = f"{name} {stamp(job.nominal_time) if alone and job.nominal_time else 'DUE'}"
+    show = f"jobguard runs show {run}"
     if job.by_hosts:
         again = _AGAIN_ON_A_HOST.get(job.started_by, "start it again on a host, a command with --again")
         again = again if alone else f"for each job, {again}"
     elif alone:
-        again = f"jobguard runs again {name} starts it again"
+        again = f"jobguard runs again {run} starts it again"
     else:
-        again = f"jobguard runs again --verdict {job.state} shows them, and starts them again"
+        again = f"jobguard runs again --problem {cause} shows them, and starts them again"
     route = _fix_route(job.route, of_one_job=alone) if job.route else ""
     if job.route and job.route.problem:
         repeat = f"{route}; then {again}"
@@ -111,6 +115,7 @@ def _steps(job: JobHealth, *, alone: bool) -> dict[str, str]:
         repeat = f"jobguard runs list shows them; {again}" if job.by_hosts else again
     return {
         "name": name,
+        "show": show if alone else "jobguard runs list shows them",
         "again": again,
         "repeat": repeat,
         "route": route,

@@ -39,6 +39,7 @@ _PRINTED_MAX = 300
 _NEVER = datetime.max.replace(tzinfo=UTC)
 _NO_SUMMARY = JobSummary()
 _NO_CONTROL = Control()
+_BY_GROUND = {Ground.NOT_PUBLISHED: Kind.NEVER_SENT, Ground.RESTORED: Kind.RESTORED}
 
 FindRoute = Callable[[str, str], Route]  # by task and queue
 
@@ -334,7 +335,7 @@ def _ended_badly(facts: JobHealth, last: Done, since: datetime | None, find: Fin
         detail = printed and f"{detail}: {printed}"
     found = find(last.task, last.queue) if ground is Ground.NO_WORKER else None
     return facts.having(
-        Kind.NEVER_SENT if ground is Ground.NOT_PUBLISHED else KINDS[last.verdict],
+        _BY_GROUND.get(ground, KINDS[last.verdict]),
         # What the workers do now says nothing about this run, unless they still could not start it.
         f"{ending(last)} {found.text}" if found and found.problem else ending(last),
         last.occurrence,

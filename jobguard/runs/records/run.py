@@ -178,6 +178,7 @@ class Ground(Enum):
     BROADCAST = auto()  # unclaimed, because it went to all workers
     NO_WORKER = auto()  # late, because no worker started it
     NOT_PUBLISHED = auto()  # late, because no beat could send it
+    RESTORED = auto()  # missed, because the store was restored; it may have run
     EXIT_CODE = auto()  # failed, because a command did not exit with 0
     IN_THE_WAY = auto()  # skipped for another run of its job
 
@@ -229,6 +230,8 @@ class Done(Record, frozen=True, kw_only=True):
                 return Ground.NO_WORKER, ""
             case Verdict.LATE if self.reason.startswith("it could not be published"):
                 return Ground.NOT_PUBLISHED, self.reason.partition("; sending failed with ")[2]
+            case Verdict.MISSED if "the store was restored" in self.reason:
+                return Ground.RESTORED, self.reason
             case Verdict.FAILED if self.error.startswith("the command "):
                 return Ground.EXIT_CODE, self.error
             case Verdict.LOST if not self.error:
