@@ -58,6 +58,7 @@ services:
   worker:
     <<: *app
     command: celery -A proj worker --loglevel INFO
+    stop_grace_period: 10m    # as long as your tasks may need to end, and at least 30 s
     deploy: {replicas: 2}
   web:
     <<: *app

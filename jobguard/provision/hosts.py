@@ -38,7 +38,7 @@ class Host:
         """Where the node listens for clients, and for peers."""
         # A host's own name often stands for 127.0.1.1 there, and in a container for no address yet.
         is_name = isinstance(self.address, str) and self.address != "localhost"
-        where = "0.0.0.0" if is_name else self.address
+        where = IPv6Address("::") if is_name else self.address  # which includes IPv4
         return _url(where, self.port), _url(where, self.port + 1)
 
 

@@ -1,7 +1,9 @@
 """The files in examples/deploy are understood by the programs that read them, and name real options."""
 
 import re
+import tomllib
 from collections.abc import Iterator, Mapping
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +13,10 @@ import yaml
 from click.testing import CliRunner
 
 from jobguard.cli import main
+from jobguard.jobs.host_times import seconds_in
 from jobguard.settings import Settings
 from jobguard_store.__main__ import store
+from jobguard_store.config import QUOTA_BACKEND_BYTES
 from tests.harness import systemd
 
 DEPLOY = Path(__file__).resolve().parents[2] / "examples" / "deploy"
@@ -100,3 +104,37 @@ def test_the_beats_unit_reads_the_file_in_which_the_manual_puts_alarms() -> None
         "\nEnvironmentFile=-/etc/jobguard/beat.env\n"
         in (DEPLOY / "systemd/jobguard-beat.service").read_text()
     )
+
+
+def test_the_image_is_built_from_the_packages_files_and_no_config_folder() -> None:
+    lines = (DEPLOY.parents[1] / ".dockerignore").read_text().splitlines()
+    rules = [line for line in lines if not line.startswith("#")]
+
+    def is_copied(path: str) -> bool:
+        """The last rule that matches a path or one of its folders decides."""
+        parts = [path, *map(str, Path(path).parents[:-1])]
+        matching = [
+            rule
+            for rule in rules
+            if any(fnmatch(part, rule.lstrip("!").replace("**/", "*")) for part in parts)
+        ]
+        return matching[-1].startswith("!")
+
+    project = tomllib.loads((DEPLOY.parents[1] / "pyproject.toml").read_text())
+    wheel = project["tool"]["hatch"]["build"]["targets"]["wheel"]
+    needed = ["pyproject.toml", *wheel["packages"], *wheel["shared-data"], "store/jobguard_store/cluster"]
+    assert [path for path in needed if not is_copied(path)] == []
+    assert not any(
+        is_copied(f"{out}/app/web-token") for out in ("cluster", "prod", "examples/deploy/cluster")
+    )
+
+
+def test_a_full_store_fits_into_a_nodes_memory() -> None:
+    (nodes,) = (each for each in kubernetes() if each["kind"] == "StatefulSet")
+    limit = nodes["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
+    assert int(limit.removesuffix("Gi")) * 2**30 >= 2 * QUOTA_BACKEND_BYTES
+
+
+def test_compose_gives_workers_time_to_record_their_runs() -> None:
+    worker = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["worker"]
+    assert (seconds_in(worker["stop_grace_period"]) or 0) >= 2 * Settings().session_ttl

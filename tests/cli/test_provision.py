@@ -62,7 +62,7 @@ def shake_hands(server: Path, client: Path, host: str) -> None:
 def test_a_node_listens_at_its_address_or_for_a_name_everywhere(out: Path) -> None:
     configs = [config_of(out / name) for name in ("db1", "10.0.0.2", "s3")]
     assert [(*each.listen_client_urls, *each.listen_peer_urls) for each in configs] == [
-        ("https://0.0.0.0:2379", "https://0.0.0.0:2380"),
+        ("https://[::]:2379", "https://[::]:2380"),
         ("https://10.0.0.2:2379", "https://10.0.0.2:2380"),
         ("https://[fd00::3]:4000", "https://[fd00::3]:4001"),
     ]

@@ -30,6 +30,7 @@ from jobguard_store.node.journal import Journal
 from jobguard_store.node.node import GIVE_WAY_S, Node
 from jobguard_store.raft.core import Raft
 from jobguard_store.serving.history import History
+from jobguard_store.storage import file_errors
 from jobguard_store.storage.database import Database
 from jobguard_store.storage.file_errors import DiskFull
 from jobguard_store.storage.tables import driver
@@ -214,6 +215,19 @@ async def test_a_file_of_another_member_is_refused(tmp_path: Path) -> None:
     other = replace(three.configs[1], data_dir=three.configs[0].data_dir)
     with pytest.raises(StartupError, match="belongs to member 's1', but --name is 's2'"):
         await Node.start(other)
+
+
+@pytest.mark.parametrize(("outer", "inner"), [("ext4", "nfs4"), ("nfs4", "ext4")])
+async def test_a_node_warns_of_a_network_file_system(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, outer: str, inner: str
+) -> None:
+    folder, mounts = tmp_path / "my data", tmp_path / "mounts"
+    folder.mkdir()
+    place = str(folder.resolve()).replace(" ", r"\040")
+    mounts.write_text(f"a / {outer} rw 0 0\nb {place} autofs rw 0 0\nfiles:/ {place} {inner} rw 0 0\n")
+    monkeypatch.setattr(file_errors, "_MOUNTS", mounts)
+    async with members(folder, 1):
+        assert ("is on a network file system (nfs4)" in caplog.text) == (inner == "nfs4")
 
 
 async def test_two_nodes_cannot_share_a_file(tmp_path: Path) -> None:

@@ -231,3 +231,14 @@ def resumed(it: Served, session: ssl.SSLSession | None) -> tuple[ssl.SSLSession 
         secured.sendall(b"x")
         secured.recv(1)
         return secured.session, bool(secured.session_reused)
+
+
+@pytest.mark.parametrize("has_ipv6", [True, False])
+def test_all_addresses_include_those_of_ipv4(monkeypatch: pytest.MonkeyPatch, has_ipv6: bool) -> None:
+    if has_ipv6 and not socket.has_dualstack_ipv6():
+        pytest.skip("this host has no IPv6")
+    monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: has_ipv6)
+    with bound("::", 0) as port:
+        port.listen()
+        socket.create_connection(("127.0.0.1", port.getsockname()[1])).close()
+        assert port.family == (socket.AF_INET6 if has_ipv6 else socket.AF_INET)

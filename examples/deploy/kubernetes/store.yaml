@@ -65,7 +65,7 @@ spec:
             periodSeconds: 2
           resources:
             requests: {cpu: 100m, memory: 256Mi}
-            limits: {memory: 1Gi}
+            limits: {memory: 4Gi}    # a node keeps its data in memory, so leave room for twice its quota of 2 GiB
           volumeMounts:
             - {name: data, mountPath: /data}
             # The pods share a template, so each mounts all folders. With subPath, renewals would not arrive.

@@ -12,7 +12,7 @@ from jobguard_store.errors import StartupError
 from jobguard_store.node.writer import Writer
 from jobguard_store.storage import open_sqlite
 from jobguard_store.storage.database import Database, Identity, Loaded
-from jobguard_store.storage.file_errors import DiskFull, explained
+from jobguard_store.storage.file_errors import DiskFull, explained, network_file_system
 
 log = logging.getLogger("jobguard_store")
 
@@ -27,6 +27,9 @@ class Opened:
 
 async def open_file(config: NodeConfig) -> Opened:
     """Open this node's file, or make a new one. Raises StartupError, and then leaves nothing open."""
+    if kind := network_file_system(config.data_dir):
+        text = "%s is on a network file system (%s), which can damage it: use a local disk or a block volume"
+        log.warning(text, config.data_dir.absolute(), kind)
     # Everything runs on the writer's thread, which the connection belongs to.
     writer, database = Writer(), None
     try:

@@ -4,14 +4,31 @@ A damaged file is never repaired. The node may have lost votes or acknowledged e
 continue as if it still had them.
 """
 
+import re
 import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from sqlalchemy.exc import DBAPIError
 
 from jobguard_store.errors import DatabaseDamaged, DatabaseNewer, DatabaseUnusable
+
+_MOUNTS = Path("/proc/self/mounts")
+_ON_A_NETWORK = re.compile(
+    r"nfs4?|cifs|smb3|ceph|lustre|(fuse\.)?(glusterfs|sshfs|s3fs|gcsfuse|juicefs|rclone)"
+)
+
+
+def network_file_system(folder: Path) -> str:
+    """Return the type of a folder's file system if that is on a network. Only Linux tells."""
+    folder, kinds = folder.resolve(), {}
+    with suppress(OSError):
+        for line in _MOUNTS.read_text(errors="surrogateescape").split("\n")[:-1]:
+            _, place, kind, *_ = line.split(" ")
+            kinds[Path(re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), place))] = kind
+    kind = next((kinds[each] for each in (folder, *folder.parents) if each in kinds), "")
+    return kind if _ON_A_NETWORK.fullmatch(kind) else ""
 
 
 class Damage(Exception):

@@ -26,13 +26,20 @@ ACCEPT_AGAIN_S = 1.0
 
 
 def bound(host: str, port: int) -> socket.socket:
-    """Bind a socket to an address, without listening yet. Raises OSError."""
+    """Bind a socket to an address, without listening yet. Raises OSError.
+
+    `::` stands for all addresses, also those of IPv4, and also on a host that has no IPv6.
+    """
+    if host == "::" and not socket.has_dualstack_ipv6():
+        host = "0.0.0.0"
     family, kind, protocol, _, location = socket.getaddrinfo(
         host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )[0]
     listener = socket.socket(family, kind, protocol)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if host == "::":
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listener.bind(location)
     except OSError:
         listener.close()
