@@ -244,7 +244,7 @@ def test_the_repeat_of_an_old_run_is_not_late_at_once(client: Client) -> None:
 
 @pytest.mark.usefixtures("led")
 def test_a_rerun_that_no_worker_starts_is_late(client: Client) -> None:
-    record = waits(client, n=2, lost=1, not_before=NOW - timedelta(minutes=1))
+    record = waits(client, n=2, lost=1, not_before=NOW - timedelta(minutes=2))
     claim = Active(n=1, r=0, host="h", pid=1, nonce="x", since=record.nominal)
     put(client, Keys(client.namespace).running(record.occurrence), claim)
     assert trouble(client).text.startswith("No worker has started attempt 2.")
