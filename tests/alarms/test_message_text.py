@@ -37,6 +37,13 @@ def test_a_command_can_be_pasted_and_is_no_markup(name: str) -> None:
     assert subprocess.run(["bash", "-c", command], capture_output=True, check=True).stdout == name.encode()
 
 
+def test_the_command_in_an_alarm_names_a_job_with_an_at_sign(desk: Desk, service: Receiver) -> None:
+    desk.add("invoices@acme")
+    desk.fail("invoices@acme")
+    work(desk.sender(notify=(chat_url(service),)))
+    assert r"jobguard runs again $'invoices\x40acme' " in chat_texts(service)[0]
+
+
 def test_an_ordinary_command_stays_as_it_is() -> None:
     fix = """jobguard runs again send_invoices 'daily report'; set JOBGUARD_JOBS='{"a": {"on_lost": 1}}'"""
     assert pasteable(fix) == fix

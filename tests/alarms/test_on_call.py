@@ -50,8 +50,8 @@ def test_twelve_failures_are_one_incident_and_a_second_cause_gets_its_own(
 ) -> None:
     desk.add(*TWELVE, "digest", **DESCRIBED)
     first, second = (desk.sender(notify=ON_CALL, ui_url=UI_URL) for _ in range(2))
-    for job in TWELVE:
-        url = "https://api.example.org/tenants/upload"
+    for job, tenant in zip(TWELVE, TENANTS, strict=True):
+        url = f"https://api.example.org/tenants/{tenant}/upload"
         desk.fail(job, error=f"HTTPError: 503 Server Error: Service Unavailable for url: {url}")
     work(first)
     assert states(outside) == ["open"]
