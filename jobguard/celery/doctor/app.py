@@ -441,7 +441,7 @@ def _pools(workers: WorkerReports) -> Iterator[Finding]:
         )
     elif workers.guarding:
         yield passed(
-            "pools", "all guarded workers use prefork, so a task is stopped before its lease expires"
+            "pools", "all guarded workers use prefork, so a task is stopped before it restarts elsewhere"
         )
 
 

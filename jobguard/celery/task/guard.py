@@ -406,7 +406,7 @@ class ClaimedRun:
 
     def _send(self, step: Transaction[T]) -> T | None:
         process = self.process
-        if not self._counts_late:
+        if not self._counts_late or process.directory.is_shutting_down():  # the main process ends soon
             return process.send_or_leave(self.unsent_name, step, self.claim.lease)
         # Callers and the next task need not wait for the store.
         patience_s = process.settings.timeout if process.lease().id else _ASK_S

@@ -32,13 +32,14 @@ from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.reaper import Found
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.recovery import DEADLINE_GRACE
 
 logger = get_logger(__name__)
 
 _HANGS_S = 60.0
 """After so long, a process that has a message and has not claimed its run probably hangs."""
-_LATE_S = DEADLINE_GRACE.total_seconds() + 1.0  # the clocks may differ by a second
+_LATE_S = 0.5
+"""How exactly the store's time is known. It is less than DEADLINE_GRACE, because an overloaded worker hands
+its pool only messages that are just this late, and those must still be in time for their claims."""
 _LATE_IN_A_ROW, _late_messages = 50, itertools.count(1)
 """After each message that is dropped so, Celery takes the next one by recursion. So some go to the pool."""
 _UNSTARTED = (Death.BEFORE_BODY, Death.NOT_NEEDED)
@@ -89,7 +90,7 @@ class GuardedRequest(AsksBeforeRetry, Request):
         return True
 
     def drop_if_late(self) -> None:
-        """Raise TaskRevokedError if this is the first message of a run whose deadline is long past.
+        """Raise TaskRevokedError if this is the first message of a run whose deadline has passed.
 
         To find that out in the store may cost as much as to run the task. A worker that has fallen behind
         would then do nothing else. The leading beat gives the run its verdict, and notifies its callers.

@@ -11,7 +11,6 @@ import pytest
 
 from jobguard import Client, schedules
 from jobguard.operate.audited import Actor
-from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
 from tests.celery.worker.test_deaths import LONG_GRACE, renewed_a_while_ago, silent
 from tests.harness.beats import beats
@@ -67,24 +66,19 @@ def test_twenty_bodies_while_the_store_is_away(bench: Bench, store: Node) -> Non
                 (Verdict.UNRECORDED, "ran, but too late"),
                 (Verdict.RAN, ""),
             )
-        for job in TASKS.keys() - {**FINISHED, **REPEATED}:
+        for job in TASKS.keys() - {**FENCED, **FINISHED, **REPEATED}:
             done = bench.verdict(runs[job])
             assert done.verdict is Verdict.LOST, done
             assert re.search(rf"pid {pid[job]} was lost: .*(lease|renewed)", done.reason)
-        _tell_the_fenced(bench, [runs[job] for job in FENCED])
+        bench.gate("open").touch()
+        for job in FENCED:  # no rerun can follow, so they have their claims again, and check() passes
+            assert bench.verdict(runs[job]).verdict is Verdict.RAN
         (again,) = (bench.verdict(runs[job]) for job in REPEATED)
         assert (again.verdict, again.n, again.lost) == (Verdict.RAN, 2, 1)
         for job, run in runs.items():
             assert bench.events(run).count("started") == (2 if job in REPEATED else 1), job
-            assert ("finished" in bench.events(run)) == (job in {**FINISHED, **REPEATED}), job
+            assert ("finished" in bench.events(run)) == (job in {**FENCED, **FINISHED, **REPEATED}), job
         assert beat.log.count("attempt 2 follows") == len(REPEATED)
-
-
-def _tell_the_fenced(bench: Bench, fenced: list[Occurrence]) -> None:
-    """Let the bodies that went on call check()."""
-    bench.gate("open").touch()
-    for run in fenced:
-        until(lambda run=run: "refused" in bench.events(run), "check() refuses")  # type: ignore[misc]
 
 
 def _runs(bench: Bench, pid: int) -> bool:

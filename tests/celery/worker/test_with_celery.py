@@ -232,7 +232,7 @@ def test_dropped_messages_leave_nothing_to_the_garbage_collector(worker: Worker)
 
 
 @pytest.mark.parametrize(
-    ("late_s", "more", "is_dropped"), [(60, {}, True), (-60, {}, False), (60, {"retries": 1}, False)]
+    ("late_s", "more", "is_dropped"), [(1, {}, True), (-60, {}, False), (60, {"retries": 1}, False)]
 )
 def test_a_worker_that_has_fallen_behind_drops_late_runs_without_its_pool_and_the_store(
     worker: Worker, heard: list[tuple[str, str]], late_s: float, more: dict[str, int], is_dropped: bool
