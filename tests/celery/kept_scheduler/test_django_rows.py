@@ -8,10 +8,12 @@ import msgspec
 import pytest
 
 from jobguard import observe, schedules
+from jobguard.celery.beat.original_jobs import OTHER_CALL
 from jobguard.errors import ConfigurationError
 from jobguard.operate.audited import Actor
+from jobguard.runs import claims
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.run import Attempt, Verdict
 from tests.celery.kept_scheduler.conftest import Project
 from tests.harness.workers import until
 
@@ -126,6 +128,27 @@ def test_a_one_off_runs_once_is_disabled_and_runs_again_when_it_is_enabled(proje
     shop.leading_beat()
     until(lambda: shop.ran("once") and shop.stored()["once"].finished, "it has run again")
     assert len(shop.bodies("once")) == 2
+
+
+def test_a_subclass_repeats_a_lost_attempt_only_with_the_same_arguments(project: Make) -> None:
+    """The store has no copy of a message that the scheduler builds itself."""
+    shop, names = project("with_django", JOBGUARD_JOBS={"*": {"on_lost": "rerun"}}), ("disabled", "edited")
+    shop.variables["CELERY_BEAT_SCHEDULER"] = f"{shop.app}:NotingScheduler"
+    for name in names:
+        shop.django(f"add('{name}', every=86400, start_time=after(0))")
+    shop.leading_beat()
+    runs, keys = [each.occurrence for each in shop.beats.wait_for_messages(2)], shop.bench.keys
+    attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="x", since=datetime.now(UTC))
+    for run in runs:
+        claims.claim(keys, run, attempt, lease=0).send(shop.client)
+    before = shop.stored()["edited"]
+    shop.django("row('disabled').update(enabled=False), row('edited').update(args='[2]')")
+    until(lambda: [each != before for each in shop.stored().values()] == [True], "both edits are stored")
+    for run in runs:
+        shop.client.delete(keys.active(run))
+    assert [each.error for each in until(lambda: shop.verdicts("edited"), "its verdict")] == [OTHER_CALL]
+    again = shop.beats.wait_for_messages(3)[2:]
+    assert [(each.header.job, each.header.n) for each in again] == [("disabled", 2)]
 
 
 def test_a_subclass_sends_its_own_messages_after_an_outage_and_for_a_finished_one_off(project: Make) -> None:

@@ -305,7 +305,9 @@ def check_ending(world: "World") -> Counter[str]:
         others = [each for each in runs.values() if each.job.name == run.job.name and each is not run]
         broken += [f"{text}: {run}" for text in broken_promises(run, others, slack, CALM)]
         if not world.ledger.was_sent_without_store(occurrence):  # by a beat that may have missed a change
-            mixed = (each for each in run.bodies if each.edition not in (None, run.job.edition))
+            # An earlier body belongs to a record of the run that a restore has taken away.
+            since = (each for each in run.bodies if each.began >= run.recorded)
+            mixed = (each for each in since if each.edition not in (None, run.job.edition))
             broken += [f"{each} has other arguments than its run began with: {run}" for each in mixed]
         if run.done is None and world.kernel.now > _latest_end(world, run, others):
             broken.append(f"it is still open: {run}")
