@@ -18,7 +18,13 @@ import pytest
 from tests.harness.forked import ROOT
 from tests.simulation.fleet.bugs import BUGS
 
-FOUND_EARLY = ("loses_its_header_in_a_retry", "starts_a_backup_again", "is_punctual_after_a_resend")
+FOUND_EARLY = (
+    "loses_its_header_in_a_retry",
+    "starts_a_backup_again",
+    "is_punctual_after_a_resend",
+    "strands_the_run_of_a_removed_job",
+    "resumes_with_new_arguments",
+)
 
 
 def test_no_rule_is_broken_and_the_same_seed_is_the_same_history() -> None:
