@@ -124,6 +124,12 @@ class Kind(StrEnum):
         *("waiting", ADVICE, "", "{job} waits for a worker", "{jobs} wait for a worker"),
         fix="nothing yet, because the run can still start. To start it sooner: {route}",
     )
+    STRANDED = _job(
+        *("stranded", URGENT, "late", "{job} is late", "{jobs} have lost the message of a retry"),
+        fix="wait for the broker to deliver it again, or abandon the run: jobguard runs stop {name}; "
+        "celery -A proj jobguard doctor says whether beats can resend messages",
+        state="not started",
+    )
     NO_HOST = _job(
         *("no host", URGENT, "late", "{job} is late", "{jobs} are due, and no host starts them"),
         fix="check that cron or its scheduler runs on its hosts; if they no longer start it: "
@@ -212,7 +218,8 @@ class Kind(StrEnum):
         *("unguarded", WORKERS, URGENT, "It is unknown whether {runs} took place"),
         text="No worker with jobguard has claimed the run of {job}, and {worker} may have taken it. Such "
         "runs are not sent again.",
-        fix="look the runs up in that worker's log, and switch jobguard on for all workers",
+        fix="look the runs up in that worker's log, and switch jobguard on for all workers; without remote "
+        "control, then set JOBGUARD_ALL_WORKERS_GUARDED=1",
     )
 
     # --- the schedule

@@ -115,9 +115,9 @@ def mark_published(
 
 def give_way(keys: Keys, fence: Fence, seen: Seen[Open]) -> Transaction[Led]:
     """Let other runs of the job start, although this one waits for a retry or a rerun."""
-    run = seen.record.occurrence
+    run, record = seen.record.occurrence, msgspec.structs.replace(seen.record, gave_way=True)
     goes = [delete_op(keys.running(run))]
-    return put_as_leader(fence, keys.open(run), seen.record, _unclaimed_as_seen(keys, seen), goes)
+    return put_as_leader(fence, keys.open(run), record, _unclaimed_as_seen(keys, seen), goes)
 
 
 def reopen(

@@ -61,7 +61,7 @@ class RunState:
     @property
     def gave_way(self) -> bool:
         """Whether other runs of the job may start, because the message of its retry or rerun is gone."""
-        return bool(self.open and self.open.record.claimed and not self.begun)
+        return bool(self.open and self.open.record.gave_way and not self.begun)
 
     @property
     def phase(self) -> Phase:

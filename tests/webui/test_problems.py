@@ -159,6 +159,7 @@ CASES = {
     Kind.CLEAN_UP_IDLE: advice(
         lambda s: (s.job(CLEAN_UP), s.waits(job=CLEAN_UP, published=1, queue="other"))
     ),
+    Kind.STRANDED: Case(lambda s: s.waits(published=1, r=1, gave_way=True), "late"),
     Kind.NO_HOST: Case(lambda s: s.host_job(HOURLY), "late"),
     Kind.ABANDONED: Case(lambda s: s.host_job(runs=(OnceRun(nominal=NOW, holder="x"),)), "lost"),
     Kind.FAILED: Case(lambda s: s.ends(Verdict.FAILED), "failed"),

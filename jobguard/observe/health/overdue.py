@@ -180,7 +180,7 @@ class Lateness:
             if waited <= self._patience:
                 continue
             if not record.unguarded:
-                late = _late(record.occurrence, *self._why_unstarted(record), now - due)
+                late = _late(record.occurrence, *self._why_unstarted(record, state.gave_way), now - due)
                 yield msgspec.structs.replace(
                     late,
                     task=record.task,
@@ -200,7 +200,10 @@ class Lateness:
             limits.append((record.expires - due).total_seconds())
         return min((each for each in limits if each is not None), default=None)
 
-    def _why_unstarted(self, record: Open) -> tuple[Kind, str]:
+    def _why_unstarted(self, record: Open, gave_way: bool) -> tuple[Kind, str]:
+        if gave_way:
+            gone = f"the message of {attempt_text(record)} is in neither its queue nor a worker with jobguard"
+            return Kind.STRANDED, f"{gone}, and the beat cannot send it again. Later runs do not wait for it"
         if record.r or (record.claimed and record.published):
             return Kind.NOT_STARTED, f"no worker has started {attempt_text(record)}"
         if record.published:

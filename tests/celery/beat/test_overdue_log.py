@@ -57,7 +57,7 @@ def test_a_run_that_is_not_planned_published_or_started_is_behind(stage: Stage, 
     leader.plan_due()
     assert {each.state: each.why for each in lateness.look().items} == {
         "not planned": late.why,  # the next one, by now
-        "not published": "no beat has confirmed that it was sent",
+        "not published": "the leading beat has not sent it",
     }
     stage.broker = Sent.YES
     stage.now += timedelta(seconds=10)
