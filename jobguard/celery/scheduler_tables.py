@@ -32,7 +32,7 @@ def django_rows(model: Any = None) -> Any:
 
 
 def enabled_django_rows(model: Any = None) -> list[PeriodicTaskRow]:
-    columns = django_rows(model).filter(enabled=True).values_list(*PeriodicTaskRow._fields)
+    columns = django_rows(model).filter(enabled=True).values_list("name", "task", "last_run_at")
     return [PeriodicTaskRow(*row) for row in columns]
 
 

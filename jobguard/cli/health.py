@@ -15,9 +15,16 @@ from jobguard.host.boot_clock import boottime
 
 STORE_TIMEOUT_S = 2.0
 
-BeatState = Literal["leader", "follower", "stands back", "no quorum", "stalled", "no beat"]
+BeatState = Literal["leader", "follower", "stands back", "no quorum", "no broker", "stalled", "no beat"]
 
-_WORST_FIRST: tuple[BeatState, ...] = ("stalled", "no quorum", "stands back", "follower", "leader")
+_WORST_FIRST: tuple[BeatState, ...] = (
+    "stalled",
+    "no quorum",
+    "stands back",
+    "no broker",
+    "follower",
+    "leader",
+)
 
 
 class BeatHealth(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,16 +43,16 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def exit_code(self) -> int:
-        return {"leader": 0, "follower": 0, "no quorum": 6}.get(self.state, 1)
+        return {"leader": 0, "follower": 0, "no quorum": 6, "no broker": 6}.get(self.state, 1)
 
 
 @command(reads=False, epilog="Example, as a liveness probe: jobguard health || [ $? = 6 ]")
 def health(call: Invocation) -> None:
     """Show whether this host's beat leads or follows, and how long ago its last tick was.
 
-    The exit code is 0 if the beat is healthy, and 6 if the store has no quorum. It is 1 if the beat hangs,
-    does not run, or refuses to lead because another project has its namespace. A restart does not help while
-    the store has no quorum.
+    The exit code is 0 if the beat is healthy. It is 6 if the store has no quorum or the beat cannot reach the
+    broker, which a restart does not fix. It is 1 if the beat hangs, does not run, or refuses to lead because
+    another project has its namespace.
     """
     found = _health_of_local_beats(call.client)
     call.answer(found, lambda: click.echo(found.summary))
@@ -71,12 +78,13 @@ def _health_of_local_beats(client: Client) -> Health:
 
 def _beat_health(beat: beat_pulse.Beat, store_error: str) -> BeatHealth:
     age = max(boottime() - beat.at, 0.0)
-    state: BeatState = "stands back" if beat.stands_back else beat.role
+    state: BeatState = "stands back" if beat.stands_back else "no broker" if beat.no_broker else beat.role
     if store_error:
         state = "no quorum"
     if age > beat_pulse.STALLED_S:
         state = "stalled"
-    return BeatHealth(pid=beat.pid, state=state, last_tick_seconds=round(age, 3), trouble=beat.trouble)
+    trouble = beat.trouble or beat.no_broker
+    return BeatHealth(pid=beat.pid, state=state, last_tick_seconds=round(age, 3), trouble=trouble)
 
 
 def _why_no_quorum(client: Client) -> str:

@@ -28,7 +28,7 @@ STALLED_S = 30.0
 Role = Literal["leader", "follower"]
 
 _PREFIX = "jobguard-beat-"
-_SIZE = 4096  # enough for the two texts of a Beat
+_SIZE = 4096  # enough for the texts of a Beat
 _TEXT_MAX = 300
 
 
@@ -41,6 +41,7 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True):
     at: float
     trouble: str = ""
     stands_back: bool = False  # the namespace is another project's, or another store's
+    no_broker: str = ""  # why it cannot reach the broker
 
 
 class Pulse:
@@ -52,7 +53,7 @@ class Pulse:
         self._record: MappedRecord | None = None
         self._failed = False
 
-    def tick(self, role: Role, trouble: str, *, stands_back: bool = False) -> None:
+    def tick(self, role: Role, trouble: str, *, stands_back: bool = False, no_broker: str = "") -> None:
         """Record that the beat's loop has run once more.
 
         `trouble` says why the beat cannot work now, or is empty. `stands_back` is True if the beat does not
@@ -73,6 +74,7 @@ class Pulse:
             at=boottime(),
             trouble=trouble[:_TEXT_MAX],
             stands_back=stands_back,
+            no_broker=no_broker[:_TEXT_MAX],
         )
         self._record.pack(msgspec.json.encode(beat))
 

@@ -198,6 +198,13 @@ class Kind(StrEnum):
         fix="start a second beat on another host",
         check="beats",
     )
+    NO_BROKER = Row(
+        *("no broker", BEATS, URGENT, "The leading beat cannot reach the broker"),
+        text="No run is sent: {error}",
+        fix="check that the broker is up, and that the beat's host can reach it; a standby that reaches it "
+        "takes over by itself",
+        check="beats",
+    )
     SENT_TWICE = Row(
         *("sent twice", BEATS, URGENT, "A beat without jobguard on {host} sends jobs twice"),
         fix="stop that process; this problem ends with the next run that it does not send",

@@ -106,6 +106,9 @@ class Keys:
     def unsent(self) -> bytes:
         return self.key("unsent")
 
+    def no_broker(self) -> bytes:
+        return self.key("no-broker")
+
     def identity(self) -> bytes:
         return self.key("identity")
 

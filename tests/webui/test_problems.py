@@ -37,7 +37,7 @@ from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.once import OnceJob, OnceRun
 from jobguard.runs.records.alarm import Emptied
 from jobguard.runs.records.run import BROADCAST, Active, Attempt, Ground, Open, Verdict
-from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, StoredSchedule, Unsent
+from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, NoBroker, StoredSchedule, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
 from jobguard.runs.restore import RESTORED
 from jobguard_webui.shared_reading import expire_all
@@ -175,6 +175,7 @@ CASES = {
     Kind.NO_LEADER: Case(lambda s: s.without_beats("a", "b")),
     Kind.ALONE: advice(lambda s: s.without_beats("b")),
     Kind.SENT_TWICE: Case(lambda s: s.put(s.keys.other_beats("w1"), TWICE)),
+    Kind.NO_BROKER: Case(lambda s: s.put(s.keys.no_broker(), NoBroker(leader=s.leader, error="refused"))),
     Kind.DIFFERENT_SCHEDULERS: Case(lambda s: s.beat("b", "redbeat")),
     Kind.NO_WORKER: advice(lambda s: s.client.delete(s.keys.worker("w1"))),
     Kind.UNGUARDED: Case(lambda s: s.waits(published=1, unguarded="old@h")),

@@ -68,7 +68,7 @@ class Campaign:
         self.trouble = ""  # why this beat does not stand for election
         self.met_another_cluster = False  # some endpoints lead to it, others still to the first one
         self.stands_back = False
-        self._tick_finished_at = 0.0
+        self._tick_finished_at = self._tick_returned_at = 0.0
         self._told_offset = 0.0
         self.campaigning_since = 0.0
 
@@ -114,6 +114,10 @@ class Campaign:
         """Note that the scheduler has finished a tick. A leader resigns if its ticks hang or keep failing."""
         self._tick_finished_at = time.monotonic()
 
+    def tick_returned(self) -> None:
+        """Note that a tick has ended, even by an error. While one hangs, this beat is no candidate."""
+        self._tick_returned_at = time.monotonic()
+
     def resign(self, fence: Fence | None = None) -> None:
         """Give up leadership, but stay a candidate until `close`.
 
@@ -143,7 +147,12 @@ class Campaign:
     def _run(self) -> None:
         while not self._closed.is_set():
             try:
-                if self._clock_agrees() and self._may_lead() and not self._closed.is_set():
+                if (
+                    not self._hangs()
+                    and self._clock_agrees()
+                    and self._may_lead()
+                    and not self._closed.is_set()
+                ):
                     self.met_another_cluster = False
                     self._emptied.check()
                     self._report("")
@@ -209,6 +218,9 @@ class Campaign:
             return bool(self._objection(self._client))
         except JobguardError:
             return False  # the lease limits how long we lead without the store
+
+    def _hangs(self) -> bool:
+        return bool(self._tick_returned_at) and time.monotonic() - self._tick_returned_at >= IDLE_LIMIT_S
 
     def _is_idle(self) -> bool:
         if time.monotonic() - self._tick_finished_at < IDLE_LIMIT_S:

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
 from typing import TypeVar
 
@@ -429,6 +429,10 @@ class Leader:
             for each, outcome in zip(unsigned, outcomes, strict=True)
             if isinstance(outcome, Written)
         ]
+
+    def waits_for_broker(self) -> bool:
+        """Return whether the broker has just failed to answer. Any thread may call this."""
+        return self._broker_away_until > datetime.now(UTC)
 
     def _is_held_back(self, record: Open) -> bool:
         return max(self._paused.get(_message_key(record), LONG_AGO), self._broker_away_until) > self.clock()

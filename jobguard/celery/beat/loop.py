@@ -17,7 +17,7 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.alarms.sender import BEAT, senders
-from jobguard.celery.beat import answer_callers, heartbeat, overdue_log, unsent_entries
+from jobguard.celery.beat import answer_callers, give_way, heartbeat, overdue_log, unsent_entries
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.beat.check_namespace import NamespaceOwner
 from jobguard.celery.beat.cut_off_workers import CutOffWorkers
@@ -80,6 +80,7 @@ class Loop:
         self._offline: OfflineSender | None = None
         self._sent_offline: dict[str, set[datetime]] = {}
         self._leftovers = unsent_entries.Leftovers(app, self._leader)
+        self._give_way = give_way.GiveWay(app, self._client, self._campaign, self._leader)
         self._pulse = Pulse(settings.namespace)
         self._registered: dict[float, datetime] = {}  # by the source's `loaded_at`
         self._ticks_led = 0
@@ -96,6 +97,7 @@ class Loop:
             self._campaign,
             store.every(1.0, budget.round).every(1.0, self._trim),
             BackgroundWork("callers").every(answer_callers.ROUND_S, callers.round),
+            BackgroundWork("broker").every(give_way.LOOK_S, self._give_way.look),
             *senders(settings, BEAT, may_send=lambda: not self._campaign.stands_back),
         ]
         if self.source.name == CODE and self._leftovers.are_possible():
@@ -135,10 +137,16 @@ class Loop:
             for service in self._services:
                 service.start()
         pause, campaign = self._survive_errors(), self._campaign
+        campaign.tick_returned()
         # With two stores behind the endpoints there is no pulse, so health checks fail.
         if not campaign.met_another_cluster:
             role: Role = "leader" if self.term else "follower"
-            self._pulse.tick(role, self._error or campaign.trouble, stands_back=campaign.stands_back)
+            self._pulse.tick(
+                role,
+                self._error or campaign.trouble,
+                stands_back=campaign.stands_back,
+                no_broker=self._give_way.error,
+            )
         return pause
 
     def _survive_errors(self) -> float:

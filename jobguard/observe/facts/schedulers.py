@@ -1,14 +1,13 @@
-"""Read from which scheduler the beats have their jobs, and which of its entries they do not send."""
+"""Read from which scheduler the beats have their jobs, and what the leader cannot send."""
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 
 from jobguard.client import Client
-from jobguard.etcd.wire import KeyValue, RangeRequest
+from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.consistent_reads import read, readable, under
 from jobguard.observe.facts.locks import contender
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.schedule import CODE, Unsent
+from jobguard.runs.records.schedule import CODE, NoBroker, Unsent
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +17,7 @@ class Schedulers:
     leading: str = ""
     others: tuple[str, ...] = ()  # only those that differ
     unsent: Unsent = Unsent()  # noqa: RUF009 - it is frozen
+    broker_error: str = ""  # why the leading beat cannot reach the broker
 
     @property
     def is_kept(self) -> bool:
@@ -38,15 +38,17 @@ class Schedulers:
 
 def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
     keys = Keys(client.namespace)
-    asked = [under(keys.prefix("elections", "beat")), RangeRequest(key=keys.unsent())]
-    return schedulers_of(*read(client, asked, stale=stale).ranges)
-
-
-def schedulers_of(candidates: Iterable[KeyValue], reports: Iterable[KeyValue]) -> Schedulers:
+    reports = (RangeRequest(key=key) for key in (keys.unsent(), keys.no_broker()))
+    asked = [under(keys.prefix("elections", "beat")), *reports]
+    candidates, unsent, no_broker = read(client, asked, stale=stale).ranges
     queue = sorted(candidates, key=lambda kv: kv.create_revision)
     if not queue:
         return Schedulers()
     leading, *others = (contender(kv).value or CODE for kv in queue)
-    found = readable(reports, Unsent)
-    unsent = next((each for each in found if each.leader == queue[0].create_revision), Unsent())
-    return Schedulers(leading, tuple(sorted(set(others) - {leading})), unsent)
+    term = queue[0].create_revision
+    return Schedulers(
+        leading,
+        tuple(sorted(set(others) - {leading})),
+        next((each for each in readable(unsent, Unsent) if each.leader == term), Unsent()),
+        next((each.error for each in readable(no_broker, NoBroker) if each.leader == term), ""),
+    )

@@ -44,8 +44,9 @@ def attention(
     """
     sources = schedulers or Schedulers()
     beat = next((each for each in leaders if each.election == "beat"), None)
-    # If no beat leads, or it cannot read its scheduler's database, all jobs are late for that one reason.
-    blocked = Kind.NOT_PLANNED if not beat else Kind.NOT_PUBLISHED if sources.unsent.unreadable else None
+    # If no beat leads, or it cannot reach the broker or its database, all jobs are late for that one reason.
+    cannot_send = sources.unsent.unreadable or sources.broker_error
+    blocked = Kind.NOT_PLANNED if not beat else Kind.NOT_PUBLISHED if cannot_send else None
     held_up = [each for each in jobs if each.state == blocked]
     found = [
         *(_beats(beat, held_up, store_is_down=cluster.health == "down") if beat or need_beat(jobs) else ()),
@@ -144,6 +145,9 @@ def _schedulers(
     unsent = found.unsent
     if found.others:
         yield system_concern(Kind.DIFFERENT_SCHEDULERS, text=_sentence(found.difference))
+    if found.broker_error:
+        names = [each.job for each in held_up]
+        yield system_concern(Kind.NO_BROKER, since=began(held_up), jobs=names, error=found.broker_error)
     if unsent.unreadable:
         names, error = [each.job for each in held_up], unsent.unreadable
         yield system_concern(

@@ -172,6 +172,14 @@ class Unsent(Record, frozen=True, kw_only=True):
         return cls(count=len(reasons), reasons=cut)
 
 
+class NoBroker(Record, frozen=True, kw_only=True):
+    """Why the leading beat cannot reach the broker, stored under the key no-broker."""
+
+    leader: int  # as in `Unsent`
+    error: str
+    reached_by: str = ""  # a standby that has reached the broker since
+
+
 class Deploy(Record, frozen=True, kw_only=True):
     """The version of the project's code whose schedule is active, stored under the key deploy."""
 

@@ -222,6 +222,21 @@ def test_a_leader_that_finishes_no_turn_resigns_for_the_next_beat(
         assert wait_for_lead(stuck).create_revision > fence.create_revision
 
 
+def test_a_beat_is_no_candidate_while_its_tick_hangs(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It was listed as the standby, and would have led again without planning anything."""
+    monkeypatch.setattr("jobguard.celery.beat.campaign.time", clock := Standing())
+    with candidate(bench) as stuck:
+        wait_for_lead(stuck)
+        clock.move(1)
+        stuck.tick_returned()
+        clock.move(IDLE_LIMIT_S)
+        until(lambda: stuck.fence() is None, "it resigns")
+        clock.wait_for_looks(3)
+        assert not bench.client.prefix(bench.keys.prefix("elections")).kvs
+        stuck.tick_returned()
+        wait_for_lead(stuck)
+
+
 class Standing:
     """The module `time` with a monotonic clock that moves only when the test says so."""
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _OF_A_RUN = ("running", "active")  # these go with its verdict
 _OF_A_LEASE = ("active", "children", "consumers", "workers", "refusals", "other-beats", "locks", "completed")
 _STAGING = Keys(STAGING).prefix()
-THREADS_MAX = 10  # of a leading beat, while it asks the workers which store they use
+THREADS_MAX = 11  # of a leading beat, while it asks the workers which store they use
 FILES_MAX = 4
 MESSAGES_MAX = 12
 _FILES = ("lease", "child", "guards")  # a live worker has these; all others last for moments
