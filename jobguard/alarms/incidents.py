@@ -10,7 +10,7 @@ follow this state machine:
 A job also looks healthy while its late run has only just started, after an operator has stopped its hanging
 run, while its late run waits for another one, and while it is paused. None of that is a recovery.
 
-Invariant: recovered means that a run has succeeded.
+Invariant: an incident about jobs ends only when each has succeeded, or has been disabled or removed.
 """
 
 from collections.abc import Container, Iterator, Mapping
@@ -99,7 +99,9 @@ def is_alarming(job: JobHealth) -> bool:
 
 
 def has_recovered(job: JobHealth, seen: Sighting, unended: Container[str]) -> bool:
-    """Whether the job has no problem now, the alarm's run has ended, and a run has succeeded since."""
+    """Whether the job has no problem now, and is disabled, or has succeeded since the alarm's run ended."""
+    if job.disabled:
+        return not event_of(job)
     if event_of(job) or not job.last_succeeded:
         return False
     if seen.run_id in unended:

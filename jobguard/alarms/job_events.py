@@ -54,7 +54,8 @@ def news(
         if job is None:
             yield _event(RECOVERED, JobHealth(job=name, state="removed"), last, now, "The job was removed.")
         elif change is Change.RECOVERED:
-            yield _event(RECOVERED, job, last, now, "A run has succeeded.")
+            why = "The job was disabled. It has not recovered." if job.disabled else "A run has succeeded."
+            yield _event(RECOVERED, job, last, now, why)
         elif change is not Change.CONTINUED:
             yield _event(event_of(job), job, last, now, job.why)
 

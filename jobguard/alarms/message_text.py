@@ -101,7 +101,8 @@ class Writer:
 
     def message(self, report: Problem | Recovery, jobs: Mapping[str, JobHealth], now: datetime) -> Message:
         if isinstance(report, Recovery):
-            title = f"Recovered: {report.alarm.headline}"
+            ending = "Recovered" if _has_succeeded(report.alarm, jobs) else "Disabled or removed"
+            title = f"{ending}: {report.alarm.headline}"
             return self._message(report.alarm.cause, "success", title, self._recovery(report, jobs, now), now)
         concern = report.concern
         title = f"Still: {concern.headline}" if report.again else concern.headline
@@ -182,8 +183,14 @@ class Writer:
 
     def _recovery(self, report: Recovery, jobs: Mapping[str, JobHealth], now: datetime) -> Iterator[str]:
         alarm = report.alarm
-        yield f"The problem is over, {duration((now - alarm.began).total_seconds())} after the first alarm."
-        if succeeded := [name for name in alarm.jobs if name in jobs]:
+        took = duration((now - alarm.began).total_seconds())
+        if _has_succeeded(alarm, jobs):
+            yield f"The problem is over, {took} after the first alarm."
+        else:
+            yield f"This is no recovery: no run has succeeded. The alarm ends {took} after it began."
+        if disabled := [name for name in alarm.jobs if name in jobs and jobs[name].disabled]:
+            yield f"Disabled: {_some(disabled, _JOBS_NAMED)}"
+        if succeeded := [name for name in alarm.jobs if name in jobs and not jobs[name].disabled]:
             label = "Succeeded" if len(alarm.jobs) < JOBS_KEPT else "Succeeded, among others"
             yield f"{label}: {_some(succeeded, _JOBS_NAMED)}"
         if removed := [name for name in alarm.jobs if name not in jobs]:
@@ -193,6 +200,11 @@ class Writer:
     def _link(self, label: str, job: str = "", run_id: str = "") -> Iterator[str]:
         if self.ui_url:
             yield f"{label}: {link(self.ui_url, job, run_id)}"
+
+
+def _has_succeeded(alarm: Alarm, jobs: Mapping[str, JobHealth]) -> bool:
+    """Whether an alarm ends by a success, and not only because its jobs were disabled or removed."""
+    return not alarm.jobs or any(name in jobs and not jobs[name].disabled for name in alarm.jobs)
 
 
 def _distinct(texts: Iterable[str]) -> list[str]:

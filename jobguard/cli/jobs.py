@@ -133,7 +133,7 @@ def _times(schedule: observe.Schedule) -> str:
 
 
 def _due_next(schedule: observe.Schedule) -> str:
-    return "ended" if schedule.ended else utc(schedule.due_next)
+    return "ended" if schedule.ended and not schedule.disabled else utc(schedule.due_next)
 
 
 def _origin(schedule: observe.Schedule) -> str:

@@ -1,7 +1,7 @@
 """Decide when a job is due that comes from a project's own scheduler, such as a row of django-celery-beat.
 
 Such schedulers count from a row's last run, and that moves with every run. Planned times must not move. So
-the last run matters only when a row is new or was changed. After that, the stored times stay.
+the last run matters only when a row is new or was edited. After that, the stored times stay.
 """
 
 from dataclasses import dataclass, replace
@@ -21,6 +21,7 @@ class Row:
     id: str = ""  # its primary key, which stays if it is renamed
     last_run: datetime | None = None
     changed: datetime | None = None  # a job that has never run counts from here
+    rewritten: datetime | None = None  # when a beat found that the application had changed `last_run`
     start: datetime | None = None
     until: datetime | None = None
     once: bool = False  # it runs one more time, and then its scheduler disables it
@@ -40,29 +41,46 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, *, is_new
     `stored` has the times by which the row has been planned so far, if there are any. `is_new` says that
     no jobguard beat has planned the row before, under any name.
     """
-    start = row.start and _rounded_up(row.start)
-    after = min(row.last_run or row.changed or now, now)
+    start, seen = row.start and _rounded_up(row.start), row.rewritten or now
+    if row.rewritten and not row.once:
+        stored, is_new = None, True
+    after = row.last_run or min(row.changed or now, now)
     if start and (row.last_run is None or row.last_run < start):
-        after = max(start, _rounded_up(after)) - _INSTANT
+        after = max(start, _rounded_up(min(after, now))) - _INSTANT
         phase = after + _INSTANT  # the first run of an interval is at its start
     else:
         phase = after.replace(microsecond=0)
-    times = within(said, start, row.until)
-    if isinstance(times, Every):
-        times = _in_rhythm(times, phase, stored)
+    times = within(said, start if row.once else _postponed(start, row, stored, seen), row.until)
+    if isinstance(times, Every) and isinstance(stored, Every) and _same_rhythm(times, stored):
+        times = replace(times, offset=stored.offset)
+    elif isinstance(times, Every):
+        times = _in_phase(times, phase)
+        if is_new and not row.once and next(times.after(after), seen) < seen - _EDIT_DELAY:
+            # It is overdue. As with Celery's own beat, it runs at once, and counts from then.
+            times, after = _in_phase(times, _rounded_up(seen)), seen - _INSTANT
     if row.once:
-        return _one_run(times, after, stored, now)
+        return _one_run(times, min(after, now), stored, now)
     if not is_new:  # it was edited or enabled again, and that must not start an extra run
         after = max(after, now - _EDIT_DELAY)
     return Settled(times, _before_owed_run(times, after, now))
 
 
-def _in_rhythm(times: Every, phase: datetime, stored: Times | None) -> Every:
-    if isinstance(stored, Every) and (stored.period, stored.window.start) == (
-        times.period,
-        times.window.start,
-    ):
-        return replace(times, offset=stored.offset)
+def _postponed(start: datetime | None, row: Row, stored: Times | None, seen: datetime) -> datetime | None:
+    """Return from when a row is due. Applications put its last run into the future to hold it back."""
+    held = stored.window.start if stored else None
+    if row.last_run and row.last_run > seen:
+        held = row.last_run.replace(microsecond=0) + _SECOND
+    elif held and held > seen + _SECOND:
+        return start
+    # A start that has passed stays, because other times would not catch up what these have missed.
+    return max(filter(None, (start, held)), default=None)
+
+
+def _same_rhythm(times: Every, stored: Every) -> bool:
+    return (stored.period, stored.window.start) == (times.period, times.window.start)
+
+
+def _in_phase(times: Every, phase: datetime) -> Every:
     return replace(times, offset=(phase - _ANCHOR) % times.period)
 
 

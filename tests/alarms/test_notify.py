@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from celery import Celery
+from msgspec.structs import replace
 
 from jobguard import Client, install, schedules
 from jobguard.alarms import causes, outbox, sender
@@ -19,8 +20,10 @@ from jobguard.alarms.sender import WEB
 from jobguard.doctor import check_store
 from jobguard.errors import ConfigurationError, Unavailable
 from jobguard.observe.facts.alarms import alarms
+from jobguard.observe.facts.schedules import defined
 from jobguard.operate.acknowledge import acknowledge
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
 from jobguard.settings import Settings
 from tests.alarms.desk import ANN, TOKEN, Desk, chat_texts, chat_url, titles, work
 from tests.harness.mailbox import Mailbox
@@ -58,6 +61,19 @@ def test_twelve_failures_are_one_message_and_their_recovery_is_another(
         ("mmost", True),
         ("mailto", True),
     ]
+
+
+def test_disabling_a_failing_job_is_no_recovery(desk: Desk, service: Receiver) -> None:
+    desk.add("digest")
+    beat = desk.sender(notify=(chat_url(service),))
+    desk.fail("digest")
+    work(beat, beat)
+    key = Keys(desk.client.namespace).schedule("digest")
+    desk.client.put(key, encode(replace(defined(desk.client, "digest").record, disabled=True)))
+    work(beat, beat)
+    assert titles(service) == ["digest failed", "Disabled or removed: digest failed"]
+    assert "no run has succeeded" in chat_texts(service)[1]
+    assert "Disabled: digest" in chat_texts(service)[1]
 
 
 def test_a_broken_service_gets_its_messages_later_and_its_url_stays_secret(

@@ -66,8 +66,24 @@ def test_a_known_row_starts_no_extra_run(stored: Times | None) -> None:
     assert runs(settled)[0] == at("03:00", day=2)
 
 
-def test_a_last_run_in_the_future_does_not_hold_the_job_back() -> None:
-    assert runs(new(HOURLY, last_run=at("20:00")))[0] == at("13:00")
+def test_a_last_run_in_the_future_holds_the_job_back() -> None:
+    held = new(HOURLY, last_run=at("20:00"))
+    assert runs(held)[0] == at("21:00")
+    assert (
+        settle(HOURLY, Row(last_run=at("21:00")), held.times, at("21:30"), is_new=False).times == held.times
+    )
+
+
+def test_an_overdue_interval_runs_at_once_and_counts_from_then() -> None:
+    assert runs(new(HOURLY, last_run=at("10:30"))) == [at("12:00:01"), at("13:00:01")]
+
+
+def test_a_last_run_that_is_set_back_forces_one_run_however_often_the_row_is_settled() -> None:
+    row, stored = Row(last_run=at("10:17"), rewritten=NOW), new(HOURLY, last_run=at("11:17")).times
+    forced = settle(HOURLY, row, stored, NOW, is_new=False)
+    assert runs(forced) == [at("12:00:01"), at("13:00:01")]
+    for read in (row, Row(last_run=at("10:17"))):  # the second is how the next leader finds it
+        assert settle(HOURLY, read, forced.times, at("12:05"), is_new=False).times == forced.times
 
 
 def test_no_run_is_due_at_or_after_the_end() -> None:

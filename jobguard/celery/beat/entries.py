@@ -98,7 +98,7 @@ class Job:
     def settled(self, stored: StoredSchedule | None, now: datetime, *, is_new: bool) -> "Job":
         """Return the job of a row with its planned times, which may depend on its `stored` definition."""
         assert self.row is not None
-        before = planned_times(stored) if stored and not stored.finished else None
+        before = planned_times(stored) if stored and not (stored.finished or stored.disabled) else None
         found = settle(self.times, self.row, before, now, is_new=is_new)
         return replace(self, times=found.times, since=found.since, former_fingerprint="")
 

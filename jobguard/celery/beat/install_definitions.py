@@ -26,7 +26,8 @@ from jobguard.errors import ServerError
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.moved_times import RUNS_COMPARED, owed_run
-from jobguard.jobs.times import DAY, Cron, next_look
+from jobguard.jobs.rows import Row
+from jobguard.jobs.times import DAY, Cron, next_look, within
 from jobguard.observe.consistent_reads import read, under
 from jobguard.operate.audited import store_time
 from jobguard.runs import deploy_transactions
@@ -75,6 +76,7 @@ class Definitions:
     source: str = CODE
     is_code_current: bool = True
     left_out: dict[str, str] = field(default_factory=dict)  # why a job in `code` is not installed, by name
+    disabled: frozenset[str] = frozenset()  # the names of such entries in `source`
     jobs: dict[str, Job] = field(default_factory=dict)
     cursors: dict[str, Seen[Cursor]] = field(default_factory=dict)
     controls: dict[str, Seen[Control] | None] = field(default_factory=dict)
@@ -240,7 +242,7 @@ class Definitions:
         self.controls[name] = see(control_kv, Control)
         own = self.code.get(name)
         if own and own.row:
-            is_new = cursor is None and not (self._has_planned_rows and own.row.last_run)
+            is_new = self._is_new(own.row, old, cursor)
             own = self._renamed(own, now) or own.settled(old.record if old else None, now, is_new=is_new)
         if old and old.record.made_at_run_time:
             if own:
@@ -257,11 +259,19 @@ class Definitions:
             self._is_ours_in_force and old and cursor and self._has_just_ended(old.record, cursor.record, now)
         ):
             self._finish(old, cursor)
+        elif self._is_ours_in_force and old and cursor and self._is_disabled(old.record):
+            return self._disabling(old, cursor, now)
         elif self._is_ours_in_force and old:
             self._withdraw(name, old, now)
         elif old:
             self._adopt(self._job_of_other_code(own, old.record), old, cursor)
         return None
+
+    def _is_new(self, row: Row, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None) -> bool:
+        """Return whether a row may owe a run from before it was planned here."""
+        if cursor is None:  # without an id, a row that has run may be a renamed one
+            return bool(row.id) or not (self._has_planned_rows and row.last_run)
+        return row.last_run is None and (old is None or old.record.disabled)
 
     def _renamed(self, own: Job, now: datetime) -> Job | None:
         """If a row is still stored under another name, return its job, to be planned from where that ends.
@@ -282,7 +292,7 @@ class Definitions:
 
     def _has_just_ended(self, record: StoredSchedule, cursor: Cursor, now: datetime) -> bool:
         """Return whether a row has had its last run within a day, such as a one-off that is disabled now."""
-        times = planned_times(record) if record.source == self.source != CODE else None
+        times = record.times if record.source == self.source != CODE and not record.disabled else None
         return times is not None and next_look(times, cursor.nominal) is None and now < cursor.nominal + DAY
 
     def _finish(self, old: Seen[StoredSchedule], cursor: Seen[Cursor]) -> None:
@@ -295,6 +305,26 @@ class Definitions:
             old = Seen(record, outcome.revision)
         self._finished[old.record.job] = cursor.record.nominal + DAY
         self._adopt(stored_job(old.record), old, cursor)
+
+    def _is_disabled(self, record: StoredSchedule) -> bool:
+        is_row = record.source == self.source and not record.finished and record.times is not None
+        return is_row and record.job in self.disabled
+
+    def _disabling(
+        self, old: Seen[StoredSchedule], cursor: Seen[Cursor], now: datetime
+    ) -> Installation | None:
+        """Prepare to end the times of a disabled row, whose job stays in sight; None if they have ended."""
+        if old.record.disabled or old.record.times is None:
+            self._adopt(stored_job(old.record), old, cursor)
+            return None
+        ended = within(old.record.times, None, cursor.record.nominal)
+        new = msgspec.structs.replace(old.record, fingerprint=ended.fingerprint, disabled=True, by=self.host)
+        following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
+        audited = self._audited(new.job, now, old.record, new)
+        step = deploy_transactions.install(
+            self.keys, self.fence, new, old, following, cursor.mod_revision, **audited
+        )
+        return Installation(stored_job(new), following, step, "because it was disabled")
 
     def finished_long_ago(self, now: datetime) -> list[str]:
         """Return the finished jobs that `reload` would now withdraw."""
@@ -365,7 +395,7 @@ class Definitions:
     def _owed_run(self, job: Job, old: StoredSchedule, cursor: Cursor, now: datetime) -> datetime | None:
         """Return the time of a run that the job would lose because its crontab was moved."""
         before = planned_times(old)
-        if not isinstance(before, Cron) or not isinstance(job.times, Cron):
+        if old.disabled or not isinstance(before, Cron) or not isinstance(job.times, Cron):
             return None
         asked = [under(self.keys.prefix(part, job.name)) for part in ("open", "done")]
         newest = {"limit": RUNS_COMPARED, "sort_order": "DESCEND", "keys_only": True}

@@ -6,7 +6,7 @@ Invariant: a reading has all entries, or raises. So an outage never looks like a
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from inspect import getattr_static
 from typing import Any
 
@@ -21,10 +21,13 @@ from jobguard.errors import ConfigurationError
 from jobguard.jobs.about import shortened
 from jobguard.jobs.policy import Policy, policy_of
 from jobguard.jobs.rows import Row
+from jobguard.jobs.times import GRACE
 from jobguard.runs.masking import masked
 from jobguard.settings import Settings
 
 _SENDING = ("apply_entry", "apply_async", "send_task")
+_MADE_UP = timedelta(days=20 * 365)
+"""A row that has a start and has never run gets a last run 30 years ago, so that it is due at its start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +39,7 @@ class Reading:
 
     jobs: dict[str, Job] = field(default_factory=dict)
     unsent: dict[str, str] = field(default_factory=dict)
+    disabled: frozenset[str] = frozenset()  # as far as the scheduler shows them
 
 
 def name_of(kind: Any) -> str:
@@ -92,16 +96,16 @@ class Source:
 
     def read(self) -> Reading:
         self._entries = {str(key): entry for key, entry in self.scheduler.schedule.items()}
-        found = Reading()
+        found, disabled = Reading(), set()
         for name, entry in self._entries.items():
             with self._one_entry(name, found):
                 if _is_enabled(self.scheduler, entry):
-                    last_run = entry.last_run_at and maybe_make_aware(entry.last_run_at)
-                    row = Row(last_run=last_run, once=type(entry.schedule).__name__ == "clocked")
-                    job, before = self._job(name, entry, row), self._last.jobs.get(name)
+                    job, before = self._job(name, entry, _row_of(entry)), self._last.jobs.get(name)
                     found.jobs[name] = before if before and _is_same(before, job) else job
-        self._last = found
-        return found
+                else:
+                    disabled.add(name)
+        self._last = replace(found, disabled=frozenset(disabled))
+        return self._last
 
     def entry_to_send(self, job: Job) -> Any:
         """Return the scheduler's own entry for a job, as up to date as possible. None if it is gone."""
@@ -140,6 +144,15 @@ class Source:
         return replace(
             job, source=self.name, row=row, entry=plain, plain=None if self.sends_itself else job.plain
         )
+
+
+def _row_of(entry: Any) -> Row:
+    last_run, now = entry.last_run_at and maybe_make_aware(entry.last_run_at), datetime.now(UTC)
+    once = type(entry.schedule).__name__ == "clocked"
+    if last_run is None or now - last_run < _MADE_UP:
+        return Row(last_run=last_run, once=once)
+    # Its start has only just come. An interval is due at once, and a crontab at its first time from then on.
+    return Row(changed=now - GRACE if isinstance(entry.schedule, schedules.crontab) else last_run, once=once)
 
 
 def _plain_schedule(schedule: Any, policy: Policy) -> tuple[Any, Policy]:

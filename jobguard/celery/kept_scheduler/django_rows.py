@@ -7,6 +7,7 @@ columns of all enabled rows, and builds entries only for the rows that differ fr
 
 import sys
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, tzinfo
 from importlib import import_module
 from typing import Any
@@ -20,6 +21,8 @@ _LIBRARY = "django_celery_beat.schedulers"
 _SCHEDULE_TABLES = ("interval", "crontab", "solar", "clocked")
 _CHANGED_BY_RUNS = ("last_run_at", "total_run_count", "date_changed")
 _BY_NAME_MAX = 500  # SQLite may allow no more than 999 parameters
+
+_Columns = tuple[tuple[Any, ...], tuple[Any, ...]]  # those that define a job; its last run and count of runs
 
 
 def with_all_rows(kind: Any) -> Any:
@@ -38,16 +41,16 @@ def with_all_rows(kind: Any) -> Any:
                 raise
             raise ValueError(error) from error  # the scheduler skips a row only for this error
 
-    members: dict[str, Any] = {"Entry": _subclass(kind.Entry, __init__=entry)}
-    if not overrides(kind, sys.modules[_LIBRARY].DatabaseScheduler, "enabled_models_qs"):
-        members["enabled_models_qs"] = lambda self: self.Model.objects.enabled()
-    return _subclass(kind, **members)
+    # This class goes beneath the project's own, whose query may narrow `super().enabled_models_qs()`.
+    stock = sys.modules[_LIBRARY].DatabaseScheduler
+    all_rows = _subclass(stock, enabled_models_qs=lambda self: self.Model.objects.enabled())
+    bases = (all_rows,) if kind is stock else (kind, all_rows)
+    return _subclass(*bases, Entry=_subclass(kind.Entry, __init__=entry))
 
 
-def _subclass(base: type, **members: Any) -> type:
-    return type(
-        base.__name__, (base,), {"__module__": base.__module__, "__qualname__": base.__qualname__, **members}
-    )
+def _subclass(base: type, *more: type, **members: Any) -> type:
+    names = {"__module__": base.__module__, "__qualname__": base.__qualname__}
+    return type(base.__name__, (base, *more), names | members)
 
 
 def _is_built_on_it(kind: type) -> bool:
@@ -73,7 +76,7 @@ class DjangoRows(Source):
         self._db, self._settings = import_module("django.db"), import_module("django.conf").settings
         if issubclass(scheduler.Model, sys.modules[_LIBRARY].DatabaseScheduler.Model):
             self.name = DJANGO_CELERY_BEAT
-        self._columns: dict[str, tuple[Any, ...]] = {}
+        self._columns: dict[str, _Columns] = {}
         self._ids: dict[str, str] = {}  # of the planned rows, by their present and former names
         self._stamp: Any = None
 
@@ -97,11 +100,15 @@ class DjangoRows(Source):
 
     def read(self) -> Reading:
         stamp, columns, now = self.scheduler.Changes.last_change(), self._read_columns(), datetime.now(UTC)
-        last, found = self._last, Reading()
-        stale = set()
-        for name, values in columns.items():
+        last, found = self._last, Reading(disabled=self._disabled_names())
+        stale, rewritten = set(), set()
+        for name, (values, runs) in columns.items():
             job = last.jobs.get(name)
-            if values != self._columns.get(name) or (job and job.row and _has_expired(job.row, now)):
+            old_values, old_runs = self._columns.get(name, ((), runs))
+            # Counting a run changes both columns, and so does saving a row that was loaded before that.
+            if runs[0] != old_runs[0] and runs[1] == old_runs[1]:
+                rewritten.add(name)
+            if values != old_values or name in rewritten or (job and job.row and _has_expired(job.row, now)):
                 stale.add(name)
             elif job:
                 found.jobs[name] = job
@@ -109,7 +116,7 @@ class DjangoRows(Source):
                 found.unsent[name] = last.unsent[name]
         for model in self._models(stale):
             with self._one_entry(model.name, found):
-                if job := self._job_of_row(model, now):
+                if job := self._job_of_row(model, now, is_rewritten=model.name in rewritten):
                     found.jobs[model.name] = job
         # A row that gave neither a job nor a reason was disabled just now. It may be enabled again unchanged.
         self._columns = {name: columns[name] for name in (*found.jobs, *found.unsent)}
@@ -119,16 +126,21 @@ class DjangoRows(Source):
         self._stamp, self._last = stamp, found
         return found
 
-    def _read_columns(self) -> dict[str, tuple[Any, ...]]:
-        """Return all that defines each enabled row, by name, as the database driver gives it."""
+    def _read_columns(self, **only: str) -> dict[str, _Columns]:
+        """Return the columns of each enabled row, by name, as the database driver gives it."""
         query = (
             self.scheduler.enabled_models_qs()
+            .filter(**only)
             .order_by()
-            .values_list("name", *_column_names(self.scheduler.Model))
+            .values_list("name", "last_run_at", "total_run_count", *_column_names(self.scheduler.Model))
         )
         compiler = query.query.get_compiler(query.db)
         # Django's conversion of each value would take most of the time.
-        return {row[0]: tuple(row) for part in compiler.execute_sql() for row in part}
+        return {row[0]: (tuple(row[3:]), tuple(row[1:3])) for part in compiler.execute_sql() for row in part}
+
+    def _disabled_names(self) -> frozenset[str]:
+        rows = self.scheduler.Model.objects.filter(enabled=False, one_off=False)  # one-offs pile up
+        return frozenset(rows.order_by().values_list("name", flat=True))
 
     def _models(self, names: Collection[str]) -> list[Any]:
         if not names:
@@ -138,8 +150,9 @@ class DjangoRows(Source):
             rows = rows.filter(name__in=names)
         return [model for model in rows if model.name in names]
 
-    def _job_of_row(self, model: Any, now: datetime) -> Job | None:
-        row = self._row(model)  # first, because an entry invents a last run for a row that has none
+    def _job_of_row(self, model: Any, now: datetime, *, is_rewritten: bool = False) -> Job | None:
+        # First, because an entry invents a last run for a row that has none.
+        row = replace(self._row(model), rewritten=now if is_rewritten else None)
         entry = self.scheduler.Entry(model, app=self.app)
         if not model.enabled:  # the entry has found a fault in the row, and has logged it
             return None
@@ -189,7 +202,12 @@ class DjangoRows(Source):
             if not self._settings.USE_TZ:
                 moment = moment.astimezone(self._zone_of_last_runs()).replace(tzinfo=None)
             uncounted = models.Q(last_run_at=None) | models.Q(last_run_at__lt=moment)
-            rows.filter(uncounted).update(last_run_at=moment, total_run_count=models.F("total_run_count") + 1)
+            counts = {"last_run_at": moment, "total_run_count": models.F("total_run_count") + 1}
+            if rows.filter(uncounted).update(**counts) and name in self._columns:
+                for _, runs in self._read_columns(
+                    name=name
+                ).values():  # so that an edit can be told from this
+                    self._columns[name] = self._columns[name][0], runs
         if once:
             for model in self._models([name]):
                 self._job_of_row(model, datetime.now(UTC))  # disables it

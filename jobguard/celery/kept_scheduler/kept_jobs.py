@@ -81,6 +81,8 @@ class KeptJobs(JobSource):
         if snapshot is not self._snapshot:
             old, new, is_current = definitions.code, snapshot.reading.jobs, snapshot.term == self._term_number
             changed = [name for name in old.keys() | new.keys() if old.get(name) is not new.get(name)]
+            changed += definitions.disabled ^ snapshot.reading.disabled
+            definitions.disabled = snapshot.reading.disabled
             if is_current != definitions.is_code_current or len(changed) > _RELOADED_MAX:
                 term.begun = False
             self._snapshot, definitions.code, definitions.is_code_current = snapshot, new, is_current

@@ -209,6 +209,6 @@ class MainThread:
 
 
 def _differs(new: Reading, old: Reading) -> bool:
-    if new.unsent != old.unsent or len(new.jobs) != len(old.jobs):
+    if (new.unsent, new.disabled, len(new.jobs)) != (old.unsent, old.disabled, len(old.jobs)):
         return True
     return any(job is not old.jobs.get(name) for name, job in new.jobs.items())

@@ -1,6 +1,7 @@
 """Show the active schedules, their pauses, and when their jobs are due next."""
 
 from collections.abc import Collection
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from functools import partial
@@ -13,7 +14,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import Every, times_of
-from jobguard.jobs.window import split_window
+from jobguard.jobs.window import ALWAYS, split_window
 from jobguard.observe.consistent_reads import (
     NotFound,
     Page,
@@ -43,6 +44,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     schedule last. Secrets in `args`, `kwargs` and `options` are masked. `pause_revision` is that of the
     latest pause or its end, and 0 if there was none. `until` is the job's end date. The job has `ended` if no
     more runs are due before it. While `spread` holds a run back, `due_next` is that run's planned time.
+    A job that is `disabled` in the project's own scheduler has also `ended`, but has no end date.
     """
 
     id: str
@@ -62,6 +64,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     due_next: datetime | None
     until: datetime | None = None
     ended: bool = False
+    disabled: bool = False
     paused: bool
     paused_by: str = ""
     paused_why: str = ""
@@ -223,7 +226,8 @@ def _schedule(
         spread=definition.spread,
         delay_seconds=definition.delay.total_seconds() if words else 0.0,
         due_next=due_after(control.until and control.until - _JUST_BEFORE if paused else now),
-        until=until,
+        until=None if definition.disabled else until,
+        disabled=definition.disabled,
         # Without words, only the beat knows whether another run comes before the end date.
         ended=until is not None and (due_after(now) is None if words else until <= now),
         paused=paused,
@@ -247,6 +251,8 @@ def _words(definition: StoredSchedule) -> str:
     times = definition.times
     if definition.is_from_scheduler and isinstance(times, Every):
         times = Every(times.period)  # no user has chosen its offset, which follows from the row's last run
+    if times and definition.disabled:
+        times = replace(times, window=ALWAYS)
     return in_words(times, definition.text) if times else ""
 
 

@@ -47,12 +47,12 @@ FindRoute = Callable[[str, str], Route]  # by task and queue
 class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     """How a job stands.
 
-    `state` is "well", "new" if no run has ended yet, or "paused". Otherwise it says what is wrong: "hanging"
-    if a run takes far longer than usual, the state of a late run, the latest verdict, or "slower" if runs
-    take far longer than last month. `why` explains it in a sentence, and `since` is when it began. `run_id`
-    names the run that is the cause, which was due at `nominal_time`. `lock_id` releases it if it is running.
-    `host` has it, or had it. `error` is what its task or its verdict says. If `by_hosts`, hosts start the job
-    themselves, so no beat can start or repeat it. `started_by` is then "command", "function" or
+    `state` is "well", "new" if no run has ended yet, "paused" or "disabled". Otherwise it says what is wrong:
+    "hanging" if a run takes far longer than usual, the state of a late run, the latest verdict, or "slower"
+    if runs take far longer than last month. `why` explains it in a sentence, and `since` is when it began.
+    `run_id` names the run that is the cause, which was due at `nominal_time`. `lock_id` releases it if it is
+    running. `host` has it, or had it. `error` is what its task or its verdict says. If `by_hosts`, hosts
+    start the job themselves, so no beat can start or repeat it. `started_by` is then "command", "function" or
     "apscheduler", if it is known. `route` explains why no worker starts a run, or has started it. `kind`
     names the problem more exactly than `state`. `detail` is the part of the error that other jobs can share.
     """
@@ -73,6 +73,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     started_by: str = ""
     printed: str = ""  # the last line of a command that has failed
     route: Route | None = None
+    disabled: bool = False  # in the project's own scheduler
     paused: bool = False
     paused_by: str = ""
     paused_why: str = ""
@@ -216,11 +217,14 @@ class HealthCheck:
         at_hosts, definition = self._lateness.once.records.get(job), self.definition(job)
         about = definition.about if definition else NOTHING
         overdue = [each for each in behind if _is_overdue(each, about, find)]
+        disabled = definition is not None and definition.disabled
+        healthy = "well" if summary.last or summary.skipped else "new"
         facts = JobHealth(
             job=job,
             by_hosts=job not in self._lateness.schedules.revisions,
             started_by=at_hosts.started_by if at_hosts else "",
-            state="paused" if paused else "well" if summary.last or summary.skipped else "new",
+            state="disabled" if disabled else "paused" if paused else healthy,
+            disabled=disabled,
             about=about,
             paused=paused,
             paused_by=control.by if paused else "",
@@ -246,6 +250,8 @@ class HealthCheck:
                 return _hanging(facts, summary, run, now)
         if overdue:
             return _late(facts, overdue[0], overdue[0].kind, find)
+        if disabled:  # no run will come that could end a problem
+            return facts
         if last and not last.is_fine:
             return _ended_badly(facts, last, summary.bad_since, find)
         if behind:

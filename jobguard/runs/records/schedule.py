@@ -77,6 +77,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     digest: str = ""  # of its arguments, if it is not portable; empty before 0.3.0
     row: str = ""  # as `id` in jobs.rows.Row
     finished: bool = False  # its scheduler has dropped it after its last run, and it stays for a while
+    disabled: bool = False  # in its scheduler; its times have an end, so older builds expect no run either
     about: About = NOTHING
 
     @property
@@ -133,6 +134,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         """Describe what has changed since `before`. Arguments may be secret, so their values are left out."""
         old, new = (
             {"times": each.text, "task": each.task, "version": each.version, "spread": each.spread}
+            | {"disabled": each.disabled}
             | each.policy
             for each in (before, self)
         )

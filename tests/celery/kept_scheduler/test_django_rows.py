@@ -1,6 +1,7 @@
 """The rows of django-celery-beat are the schedule, while the application changes them."""
 
 import json
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
@@ -38,12 +39,30 @@ def test_rows_that_are_added_edited_disabled_and_deleted_take_effect(project: Ma
     until(lambda: shop.stored()["work"].about.description == "Does the work.", "the job has the description")
 
     shop.django("row('work').update(enabled=False)")
-    until(lambda: set(shop.stored()) == {"stays"}, "the job is withdrawn")
+    until(lambda: observe.schedule(shop.client, "work").disabled, "the job is shown as disabled")
+    assert observe.schedule(shop.client, "work").due_next is None
     shop.django("row('work').update(enabled=True)")
     shop.wait_for_runs("work")
     shop.django("row('work').delete()")
     until(lambda: set(shop.stored()) == {"stays"}, "the job is withdrawn")
     assert Verdict.MISSED not in {each.verdict for each in shop.verdicts("work")}
+
+
+def test_a_failing_row_that_is_disabled_stays_in_sight_under_the_next_leader(project: Make) -> None:
+    shop = project("with_django")
+    shop.django("""add('work', every=1, kwargs='{"fail": true}'), add('stays', every=3600)""")
+    shop.worker()
+    first = shop.leading_beat()
+    until(lambda: shop.concern("failed"), "it fails")
+    shop.django("row('work').update(enabled=False)")
+    until(lambda: shop.stored()["work"].disabled and not shop.beats.opened(), "it is disabled")
+    first.stop()
+    runs = len(shop.verdicts("work"))
+    shop.leading_beat()
+    assert re.search(r"work +disabled +\S+ failed", shop.command("jobs")[1])
+    assert (shop.concern("failed"), len(shop.verdicts("work"))) == (None, runs)
+    shop.django("row('work').delete()")
+    until(lambda: set(shop.stored()) == {"stays"}, "the job is withdrawn")
 
 
 def test_only_the_first_leader_catches_up_what_a_row_has_missed(project: Make) -> None:

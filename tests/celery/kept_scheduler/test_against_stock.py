@@ -1,0 +1,38 @@
+"""A row is sent at the same minutes as under its scheduler's own beat."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.harness.stores import Node
+
+
+@pytest.mark.parametrize(
+    ("scheduler", "seed"), [("django", 1), ("narrowing", 2), ("listing", 3), ("sqlalchemy", 4)]
+)
+def test_seeded_rows_are_sent_when_the_stock_beat_sends_them(
+    store: Node, tmp_path: Path, scheduler: str, seed: int
+) -> None:
+    variables = {
+        "JOBGUARD_ENDPOINTS": store.url,
+        "JOBGUARD_NAMESPACE": f"against-{scheduler}",
+        "JOBGUARD_TIMEOUT": "60",
+        "TEST_DATABASE": str(tmp_path / "db.sqlite3"),
+    }
+    command = [
+        sys.executable,
+        "-m",
+        "tests.celery.kept_scheduler.projects.against_stock",
+        scheduler,
+        str(seed),
+    ]
+    played = subprocess.run(
+        command, env=os.environ | variables, stdout=subprocess.PIPE, timeout=280, check=True
+    )
+    stock, ours = json.loads(played.stdout)
+    assert len(stock) > 12
+    assert ours == stock
