@@ -206,7 +206,7 @@ class Situation:
             return ""
         task = masked_command(task)  # older code masks less
         other = f"another one on {'this host' if host == me.holder.host else host}, {task!r}"
-        if task and me.job.task and task != me.job.task:
+        if task and me.job.task and task != masked_command(me.job.task):
             return other
         if work and me.work and work != me.work:
             return f"{other} with other arguments or in another script"

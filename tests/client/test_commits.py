@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from jobguard.errors import ConfigurationError
@@ -69,6 +70,14 @@ def test_a_scoped_session(run: FakeRun) -> None:
         run.checkpoint(1, session=scoped)
         assert run.checkpoints == []
     assert run.checkpoints == [1]
+
+
+async def test_an_async_session() -> None:
+    with fake_run() as run:
+        async with AsyncSession() as session, session.begin():
+            run.checkpoint(1, session=session)
+            assert run.checkpoints == []
+        assert run.checkpoints == [1]
 
 
 def test_a_connection_is_refused(run: FakeRun, session: Session) -> None:
