@@ -63,19 +63,19 @@ def finish(
     traceback: str = "",
     has_checkpoint: bool = False,
     with_output: Attempt | None = None,
-    spared: bool = False,
+    counts_late: bool = False,
 ) -> Transaction[Written | Gone]:
     """Write the verdict of a run whose task has ended, if its worker still has the claim with this `token`.
 
     If the claim is gone, the result is Gone, and `done` is not written. The run might then start again,
     although its task has finished. To prevent that, pass `attempt`, the record that the claim wrote. The run
     then ends as *unrecorded*, unless the attempt was already recorded as lost or released. It ends as `done`
-    says if no body ran, or if the body was `spared`, and so has noticed nothing.
+    says if no body ran, or if the outcome `counts_late`, because the body has noticed nothing.
 
     The attempt's record also keeps the `traceback` of the task's error. `with_output` is that record with the
     body's result or log lines, and replaces it.
     """
-    late = done if spared else _without_claim(done)
+    late = done if counts_late else _without_claim(done)
     kept = with_output
     if attempt and traceback:
         kept = msgspec.structs.replace(kept or attempt, traceback=traceback)
@@ -83,7 +83,7 @@ def finish(
     if has_checkpoint and done.verdict is Verdict.RAN:
         ended += (delete_op(keys.checkpoint(occurrence)),)
     ended += put_attempt(keys, occurrence, kept)
-    ended_late = ended if spared else put_verdict(keys, occurrence, late)
+    ended_late = ended if counts_late else put_verdict(keys, occurrence, late)
     without_lease = (_without_lease(keys, occurrence, attempt, ended_late),) if attempt else ()
 
     def read(answer: TxnResponse) -> Written | Gone:

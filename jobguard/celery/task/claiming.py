@@ -38,6 +38,7 @@ _PASSING = (RejectionReason.PREDECESSOR, RejectionReason.CHILD)
 _PAUSE_FIRST_S = 0.005
 _PAUSE_MAX_S = 0.25
 _ASK_MAX_S = 1.0
+_NEW_LEASE_S = 3.0  # after an outage, the main process has a new lease within this time
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +162,10 @@ def _patience(process: PoolProcess, delivery: Delivery, lease: WorkerLease, give
     if _may_run_unguarded(process, delivery):  # the last resort, so the store gets its whole time
         return give_up_at
     left_s = lease.answer_due_at + process.settings.claim_timeout - boottime()
+    # A beat has just sent this message, so the store may be back, and the lease a moment away. But perhaps
+    # only this worker is cut off, so it seldom waits.
+    if left_s <= 0 and not lease.id and not delivery.message.handed_on and boottime() >= process.may_wait_at:
+        left_s, process.may_wait_at = _NEW_LEASE_S, boottime() + 10 * _NEW_LEASE_S
     # While the lease lives, a claim is worth a try. Perhaps only the main process hangs.
     return min(give_up_at, time.monotonic() + max(left_s, _ASK_MAX_S if lease.may_start() else 0.0))
 

@@ -336,7 +336,7 @@ class ClaimedRun:
             traceback=traceback,
             has_checkpoint=bool(self.progress and self.progress.revision),
             with_output=kept,
-            spared=self._counts_late,
+            counts_late=self._counts_late,
         )
         answer = self._send(step)
         if isinstance(answer, Written) or (answer is None and self._counts_late):
@@ -401,8 +401,13 @@ class ClaimedRun:
 
     @property
     def _counts_late(self) -> bool:
-        """Whether the body's outcome counts even if the store gets it only after the lease has expired."""
-        return self.claim.stoppable.spared and not self.claim.stoppable.warned
+        """Whether the body's outcome counts even if the store gets it only after the lease has expired.
+
+        It does if the body has noticed nothing, so that its work is done. The store still rejects the outcome
+        if the attempt was given up meanwhile.
+        """
+        has_noticed = self.claim.stoppable.warned or (self.progress and self.progress.was_refused)
+        return self.claim.attempt.spared_s > 0 and not has_noticed
 
     def _send(self, step: Transaction[T]) -> T | None:
         process = self.process

@@ -89,6 +89,7 @@ class PoolProcess:
         self.completion_leases = CompletionLeases(self.client)
         self.directory = directory
         self._lease_file = directory.lease_file()
+        self.may_wait_at = 0.0  # for a lease that is long overdue, by `boottime`
         self._registered = 0  # the lease that has our incarnation
         self._reports: dict[str, ActivityReport] = {}  # of bodies in threads and greenlets, by nonce
         self._guarded: set[str] = set()  # tasks that this process is marked to guard

@@ -85,7 +85,7 @@ def test_the_outcome_counts_although_the_beat_holds_the_claim(lapsed: Lapsed) ->
     assert stage.client.get(stage.keys.active(lapsed.run))
     done = lapsed.record.ended(Verdict.RAN, nonce="a", finished=stage.now)
     step = claim_endings.finish(
-        stage.keys, lapsed.run, token=1, done=done, attempt=lapsed.attempt, spared=True
+        stage.keys, lapsed.run, token=1, done=done, attempt=lapsed.attempt, counts_late=True
     )
     step.send(stage.client)
     assert (stage.done(), stage.client.get(stage.keys.active(lapsed.run))) == ([done], None)

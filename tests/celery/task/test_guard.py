@@ -382,7 +382,7 @@ def test_a_run_behind_one_that_may_be_dead_goes_back_to_the_beat(
 @pytest.mark.parametrize(
     "case", ["default", "continue", "stop", "stop for all", "rerun", "older beat", "resumable", "warned"]
 )
-def test_only_a_body_that_nothing_can_replace_outlives_its_lease(
+def test_an_outcome_counts_after_the_lease_if_the_body_has_noticed_nothing(
     bench: Bench, app: Celery, task: Any, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
     if case.startswith(("continue", "stop")):
@@ -393,16 +393,31 @@ def test_only_a_body_that_nothing_can_replace_outlives_its_lease(
     def body() -> str:
         if case == "resumable":
             assert current().last_checkpoint is None
+        (report,) = guard.reports()
+        assert report.spared == (case in ("default", "continue", "warned"))
         bench.client.delete(bench.keys.active(run))  # its lease has expired
         if case in ("default", "continue"):
             current().checkpoint(1, done=1)
+        if case == "resumable":
+            with pytest.raises(LockLost):
+                current().checkpoint(1)
         if case == "warned":
             monkeypatch.setattr(PoolProcess, "lease", lambda _: WorkerLease())
             with pytest.raises(LockLost):
                 current().check()
         return "result"
 
-    is_spared = case in ("default", "continue")
-    with nullcontext() if is_spared else pytest.raises(LockLost):
-        Guard(app).run(task, task.request, sent, body)
-    assert bench.verdict(run).verdict is (Verdict.RAN if is_spared else Verdict.UNRECORDED)
+    counts, guard = case in ("default", "continue", "rerun"), Guard(app)
+    with nullcontext() if counts else pytest.raises(LockLost):
+        guard.run(task, task.request, sent, body)
+    assert bench.verdict(run).verdict is (Verdict.RAN if counts else Verdict.UNRECORDED)
+
+
+def test_after_an_outage_the_first_message_waits_for_the_new_lease(
+    bench: Bench, app: Celery, task: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The beat is back a moment before the worker, which sent the catch-up run on three times."""
+    lease, overdue = PoolProcess.lease, [WorkerLease(answer_due_at=boottime() - 60)] * 5
+    monkeypatch.setattr(PoolProcess, "lease", lambda self: overdue.pop() if overdue else lease(self))
+    run = bench.plan("catches up", "t")
+    assert Guard(app).run(task, task.request, header(bench.namespace, run, 1), lambda: "ran") == "ran"

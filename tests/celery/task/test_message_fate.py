@@ -198,7 +198,7 @@ class Worker:
 
         def nothing(*_: object) -> None: ...
 
-        settings = {"namespace": "default", "claim_timeout": 0, "timeout": 0, "endpoints": ()}
+        settings = {"namespace": "default", "claim_timeout": 0, "timeout": 0, "endpoints": (), "jobs": {}}
         return SimpleNamespace(
             settings=SimpleNamespace(**settings | changes),
             keys=Keys("default"),
@@ -280,7 +280,8 @@ class Worker:
         reaper = SimpleNamespace(
             process_ended=process_ended, give_up=lambda *_: self.did.append(Action.GIVE_UP)
         )
-        main: Any = SimpleNamespace(reaper=reaper)
+        shared = SimpleNamespace(directory=SimpleNamespace(why_killed=lambda _: ""))
+        main: Any = SimpleNamespace(reaper=reaper, shared=shared)
         guarded_request(Request, main)().on_failure(SimpleNamespace(exception=how()))
 
 
