@@ -40,6 +40,7 @@ class Fleet:
         self.state = Workers.UNKNOWN
         self.unguarded: tuple[str, ...] = ("w9@old",)
         self.asked = 0
+        self.jobs_asked_about: list[Job | None] = []
         self.a_worker_stops = False
 
     def state_for(self, record: Open, job: Job | None) -> Workers:
@@ -50,6 +51,7 @@ class Fleet:
 
     def ask_about(self, jobs: Mapping[str, Job], due: Sequence[Open]) -> None:
         self.asked += len(due)
+        self.jobs_asked_about = [jobs.get(each.job) for each in due]
 
 
 def job(name: str = "work", every_s: float = 60, reruns: int = 0, **policy: Any) -> Job:

@@ -9,7 +9,7 @@ have changed them meanwhile.
 import secrets
 import time
 from bisect import bisect_left
-from collections import Counter
+from collections import ChainMap, Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -108,7 +108,7 @@ class Upkeep:
     _warned: set[str] = field(default_factory=set)
     _set_aside: dict[Occurrence, datetime] = field(default_factory=dict)
     _received_at: dict[Occurrence, datetime] = field(default_factory=dict)  # a worker had the message then
-    _unclear: list[Open] = field(default_factory=list)  # the workers must say whether they have the message
+    _unclear: list[Seen[Open]] = field(default_factory=list)  # to ask the workers whether they have these
     _reran: bool = False
     _store_was_away: bool = False
 
@@ -123,7 +123,9 @@ class Upkeep:
         self._advance_all(runs := self._read(), until)
         if self._reran:  # publish the reruns that need not wait
             self._advance_all(self._read(), until)
-        self.fleet.ask_about(self.leader.jobs, self._unclear)
+        # The job says in which queue to look for a message, and may be gone from the schedule.
+        theirs = {job.name: job for job in map(self._job, self._unclear) if job}
+        self.fleet.ask_about(ChainMap(theirs, self.leader.jobs), [each.record for each in self._unclear])
         if self.cut_off:
             self.cut_off.ask(runs.stops)
 
@@ -211,7 +213,7 @@ class Upkeep:
             case Wait():
                 return
             case AskWorkers():
-                self._unclear.append(opened.record)
+                self._unclear.append(opened)
             case NoteUnguarded():
                 self._note_unguarded(opened)
             case GiveWay():

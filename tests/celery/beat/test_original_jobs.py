@@ -167,10 +167,12 @@ def test_runs_of_one_job_each_keep_their_own_arguments(project: Project) -> None
 
 
 def test_a_lost_message_of_a_deleted_entry_is_sent_again(project: Project) -> None:
-    project.deploy(entry("december"))
+    project.deploy(entry("december", options={"queue": "mail"}))
     project.trigger()
     project.upkeep()
     project.deploy()
+    assert project.upkeep(later_s=60) == []
+    assert [job and job.options for job in project.stage.fleet.jobs_asked_about] == [{"queue": "mail"}]
     project.stage.fleet.state = Workers.GUARDED
     assert project.upkeep(later_s=60) == [("mail", "december")]
 
