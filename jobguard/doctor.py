@@ -24,7 +24,7 @@ from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Member
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times
-from jobguard.observe.consistent_reads import readable
+from jobguard.observe.consistent_reads import first_readable, readable
 from jobguard.observe.duration_text import duration
 from jobguard.observe.duration_text import named as named
 from jobguard.observe.facts import real_etcd
@@ -34,6 +34,7 @@ from jobguard.observe.facts.open_store import open_ports
 from jobguard.observe.health.store import store_concerns
 from jobguard.observe.problems import RENEW, STORE, STORE_FIRST, Kind
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import Delivery
 from jobguard.runs.records.run import Active, Done
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import Worker
@@ -47,6 +48,7 @@ _PROBLEMS_MAX = 20  # of jobs
 _BALANCED_ASKS = 6
 _FULL = 0.8
 _TAKEN_WITHIN_S = 60.0
+_HEARTBEAT_KEPT_S = 300.0
 _EVENT_KEPT_S = 86400.0
 _CHANGES_MAX = 10_000  # about 2,000 runs
 
@@ -295,12 +297,24 @@ def _check_problems(client: Client) -> Iterator[Finding]:
         yield failed("beats", "no beat can plan a run", STORE_FIRST)
     elif beat and (count := len(beat.standing_by)):
         yield passed("beats", f"{beat.where} leads, {count} stand{'s' * (count == 1)} by")
+    if beat:
+        yield _check_heartbeat(client)
     found = [each for each in view.attention if each.kind.row.part is not STORE or each.kind is Kind.EMPTIED]
     of_jobs = [each for each in found if each.is_about_jobs]
     yield from map(_finding, [each for each in found if not each.is_about_jobs] + of_jobs[:_PROBLEMS_MAX])
     if more := of_jobs[_PROBLEMS_MAX:]:
         report = failed if any(each.is_trouble for each in more) else warned
         yield report("jobs", f"{len(more)} more problems", "jobguard status lists them all")
+
+
+def _check_heartbeat(client: Client) -> Finding:
+    last = first_readable([client.get(Keys(client.namespace).heartbeat())], Delivery)
+    if last is None or (client.store_time() - last.at).total_seconds() > _HEARTBEAT_KEPT_S:
+        text = "the leading beat reports no heartbeat, so nobody is alerted if all beats and web UIs stop"
+        return warned("heartbeat", text, "set JOBGUARD_HEARTBEAT for all beats (docs/alarms.md)")
+    if last.error:
+        return warned("heartbeat", f"the heartbeat's last call failed: {last.error}", "check its URL")
+    return passed("heartbeat", "the leading beat calls its heartbeat")
 
 
 def _check_webhook(client: Client) -> Iterator[Finding]:
@@ -320,7 +334,13 @@ def _check_webhook(client: Client) -> Iterator[Finding]:
 
 
 def _check_notify(client: Client) -> Iterator[Finding]:
-    for each in alarms(client).receivers:
+    found = alarms(client)
+    if not found.receivers and not found.older_beat:
+        fix = "set JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK for the beats and the web UI (docs/alarms.md)"
+        yield warned("notify", "no running process sends alarms, so a failed job alerts nobody", fix)
+    elif found.receivers and not any(each.error for each in found.receivers):
+        yield passed("notify", f"alarms go to {named(each.name for each in found.receivers)}")
+    for each in found.receivers:
         if each.error and each.name != "webhook":
             yield warned(
                 "notify",

@@ -37,6 +37,13 @@ groups:
           summary: "{{ $labels.schedule }} takes far longer than usual"
           description: "jobguard status says where it runs, and how to release it."
 
+      - alert: JobguardJobStuck
+        expr: max without (instance) (jobguard_schedule_trouble{state=~"blocked|crashing"}) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.schedule }} is {{ $labels.state }}"
+          description: "jobguard status says what is in its way."
+
       # More than five minutes late. After a takeover, or while a worker restarts, a run may be late for a moment.
       - alert: JobguardJobLate
         expr: max without (instance) (jobguard_fire_lag_seconds) > 300

@@ -72,8 +72,11 @@ class Node:
         answer = self._exchange(path, body, token, deadline, connect_by)
         if not asks_for_new_token(answer, token):
             return answer
-        return self.log_in(token, deadline) or self._exchange(
-            path, body, self.login.token, deadline, connect_by
+        began = time.monotonic()
+        refusal = self.log_in(token, deadline + self.login.extra_s)
+        extra_s = min(time.monotonic() - began, self.login.extra_s)
+        return refusal or self._exchange(
+            path, body, self.login.token, deadline + extra_s, connect_by + extra_s
         )
 
     def log_in(self, refused: str, deadline: float) -> HttpAnswer | None:

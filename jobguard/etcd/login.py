@@ -56,6 +56,7 @@ class Login:
         self._file = password_file
         self._renewing = Lock()
         self.token = ""
+        self.extra_s = 0.0  # how much longer than its request a login may take
         self._read_password()
 
     def with_own_lock(self) -> "Login":

@@ -103,6 +103,10 @@ class Kind(StrEnum):
         *("hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging"),
         fix="{where}; to stop it: jobguard runs stop {name}; to end such runs automatically, set {limit}",
     )
+    CRASHING = _job(
+        *("crashing", URGENT, "lost", "A run of {job} keeps crashing", "Runs of {jobs} keep crashing"),
+        fix="{show}; look for a memory limit or restarts of hosts; to stop it: jobguard runs stop {name}",
+    )
     NOT_PLANNED = _job(
         "not planned", URGENT, "late", "{job} is late", "{jobs} are due and not planned", "jobguard doctor"
     )
@@ -173,6 +177,10 @@ class Kind(StrEnum):
         *("unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim"),
         several="{jobs} finished after they had lost their claims",
         fix="{show}; the work was done, so do not start it again",
+    )
+    BLOCKED = _job(
+        *("blocked", URGENT, "missed", "All runs of {job} are skipped", "All runs of {jobs} are skipped"),
+        fix="{show}; jobguard locks shows what is in its way. If it should not run, pause it",
     )
     CLEAN_UP_IDLE = _job(
         *("clean-up idle", ADVICE, "", "No worker runs Celery's clean-up job", ""),
@@ -272,6 +280,7 @@ class Kind(StrEnum):
         "down", STORE, URGENT, "All jobs have stopped, because the store accepts no writes", check="quorum"
     )
     SPLIT = Row("split", STORE, URGENT, "The store's nodes belong to different clusters", check="quorum")
+    SLOW_STORE = _degraded("slow store", "The store is slow to answer")
     NODE_LOST = _degraded("node lost", "The store has lost {nodes}")
     DISK_FULL = _degraded("disk full", "The disk of {nodes} is full")
     WRONG_CLOCK = _degraded("wrong clock", "The clock of {nodes} is wrong")

@@ -16,7 +16,7 @@ from jobguard.etcd.wire import RangeRequest, int64
 from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record
-from jobguard.runs.records.run import NOT_STARTED, Done, Verdict
+from jobguard.runs.records.run import NOT_STARTED, Done, Ground, Verdict
 
 LATEST = 15
 """How many durations a summary keeps. Their median is how long a run usually takes."""
@@ -60,6 +60,14 @@ class Pace(msgspec.Struct, frozen=True, kw_only=True):
     at_most: float
 
 
+class Blocked(msgspec.Struct, frozen=True, kw_only=True):
+    """The latest runs of a job, which were all skipped although it was not paused."""
+
+    count: int
+    since: datetime  # when the first one was due
+    last: Done
+
+
 class JobSummary(Record, frozen=True, kw_only=True):
     """The state of a job after its latest verdict, stored under summaries/<job>."""
 
@@ -67,8 +75,9 @@ class JobSummary(Record, frozen=True, kw_only=True):
     succeeded_at: datetime | None = None  # when a run returned for the last time
     succeeded_for: datetime | None = None  # the latest planned time of a run that returned
     bad: int = 0  # how many runs in a row have ended badly, up to `last`
-    bad_since: datetime | None = None  # when the first of them ended
-    skipped: int = 0  # how many runs were skipped after `last`
+    bad_since: datetime | None = None  # when the first of them ended, or was due if it was late
+    skipped: int = 0  # how many runs were skipped since a run that had started has ended
+    blocked: Blocked | None = None
     took: list[float] = []  # how many seconds the latest runs took that returned, the oldest first
     today: Today | None = None  # of the day of the latest verdict
     ended: dict[str, int] = {}  # how many runs have ended with each verdict since the job's first run
@@ -100,13 +109,17 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
     ended = {**summary.ended, verdict: summary.ended.get(verdict, 0) + done.count}
     if done.verdict is Verdict.SKIPPED:
         return msgspec.structs.replace(
-            summary, skipped=summary.skipped + done.count, today=today, ended=ended
+            summary,
+            skipped=summary.skipped + done.count,
+            blocked=_blocked(summary.blocked, done),
+            today=today,
+            ended=ended,
         )
     if summary.last and _came_too_late(done, summary.last):
         return msgspec.structs.replace(summary, today=today, ended=ended)
     bad = not done.is_fine
     ran = done.verdict is Verdict.RAN
-    seconds = _seconds(done)
+    seconds, began = _seconds(done), done.nominal if done.verdict is Verdict.LATE else done.finished
     return JobSummary(
         last=msgspec.structs.replace(
             done,
@@ -118,11 +131,21 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         succeeded_at=done.finished if ran else summary.succeeded_at,
         succeeded_for=max(filter(None, (summary.succeeded_for, done.nominal if ran else None)), default=None),
         bad=summary.bad + done.count if bad else 0,
-        bad_since=(summary.bad_since or done.finished) if bad else None,
+        bad_since=(summary.bad_since or began) if bad else None,
+        skipped=summary.skipped if done.verdict in NOT_STARTED else 0,
         took=summary.took if seconds is None else [*summary.took, seconds][-LATEST:],
         today=today,
         ended=ended,
         pace=summary.pace,
+    )
+
+
+def _blocked(before: Blocked | None, done: Done) -> Blocked | None:
+    if done.read_reason()[0] is Ground.PAUSED:
+        return None
+    count, since = (before.count, before.since) if before else (0, done.nominal)
+    return Blocked(
+        count=count + 1, since=since, last=msgspec.structs.replace(done, reason=done.reason[:_TEXT_MAX])
     )
 
 

@@ -112,6 +112,9 @@ class Keys:
     def identity(self) -> bytes:
         return self.key("identity")
 
+    def heartbeat(self) -> bytes:
+        return self.key("heartbeat")
+
     def emptied(self) -> bytes:
         return self.key("emptied")
 

@@ -2,9 +2,10 @@
 
 import json
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -371,3 +372,22 @@ def test_no_password_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigurationError) as refused:
         Settings.from_app(App)
     assert "4711" not in str(refused.value)
+
+
+def test_the_web_ui_waits_for_a_slow_login(guarded: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
+    from jobguard.etcd.endpoints import Node
+    from jobguard_webui.app import STORE_TIMEOUT_S, client_for
+
+    left: dict[str, float] = {}
+    exchange = Node._exchange
+
+    def timed(node: Node, path: str, body: bytes, token: str, deadline: float, connect_by: float) -> Any:
+        left[path] = deadline - time.monotonic()
+        return exchange(node, path, body, token, deadline + 30, connect_by + 30)
+
+    monkeypatch.setattr(Node, "_exchange", timed)
+    settings = Settings(endpoints=tuple(guarded.cluster.endpoints), username="app", password=PASSWORD)
+    with client_for(settings) as client:
+        client.get(client.key("a"))
+    assert left["/v3/auth/authenticate"] > STORE_TIMEOUT_S
+    assert client_for(replace(settings, timeout=20)).timeout == 20

@@ -159,7 +159,9 @@ def the_apps_folder_is_all_that_programs_need(site: Site) -> None:
     site.start("doctor", "celery -A proj jobguard doctor")
     assert site.running["doctor"].wait(90) == 0
     findings = (site.folder / "doctor.log").read_text()
-    assert set(re.findall(r"^(?:warn|fail) +(\w+)", findings, re.MULTILINE)) == set(), findings
+    assert set(re.findall(r"^(?:warn|fail) +(\w+)", findings, re.MULTILINE)) == {"notify", "heartbeat"}, (
+        findings
+    )
     site.start("run", "jobguard run --lock nightly -- touch done")
     assert site.running["run"].wait(90) == 0
     assert (site.folder / "done").exists()

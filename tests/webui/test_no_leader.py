@@ -129,7 +129,7 @@ def test_without_any_node_each_page_is_one_sentence() -> None:
     for path in ("/", "/locks/", "/runs/", "/schedules/", "/config/", "/cluster/"):
         page = browser.get(path)
         assert page.status_code == 503
-        assert "The store is unreachable, so no job can start." in page.text
+        assert "The store does not answer in time. If it is down, no job can start." in page.text
         assert f"<pre>http://127.0.0.1:{port}" in page.text
         assert "may be out of date" not in page.text
         assert "Traceback" not in page.text

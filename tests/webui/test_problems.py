@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
 from html import unescape
+from itertools import count
 from types import CodeType, FunctionType
 from typing import Any, get_args
 
@@ -23,7 +24,9 @@ from flask.testing import FlaskClient
 from jobguard import Client, observe
 from jobguard.alarms.causes import Causes, Problem
 from jobguard.alarms.job_events import news
+from jobguard.celery.beat.heartbeat import Heartbeat
 from jobguard.cli import main
+from jobguard.doctor import check_store
 from jobguard.etcd import wire
 from jobguard.etcd.client import NodeStatus
 from jobguard.jobs.about import About
@@ -35,13 +38,14 @@ from jobguard.runs import recovery
 from jobguard.runs.job_summary import JobSummary, Pace, add
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.once import OnceJob, OnceRun
-from jobguard.runs.records.alarm import Emptied
-from jobguard.runs.records.run import BROADCAST, Active, Attempt, Ground, Open, Verdict
+from jobguard.runs.records.alarm import NOTIFY, Emptied
+from jobguard.runs.records.run import BROADCAST, Active, Attempt, Checkpoint, Ground, Open, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, NoBroker, StoredSchedule, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
 from jobguard.runs.restore import RESTORED
 from jobguard_webui.shared_reading import expire_all
 from tests.harness import stores
+from tests.harness.receiver import receiver
 from tests.harness.sample_records import NOW, done, ended, occurrence, put
 
 HOUR = timedelta(hours=1)
@@ -117,6 +121,9 @@ class Scene:
     def ends(self, verdict: Verdict, reason: str = "") -> None:
         ended(self.client, done("digest", 60, verdict, reason))
 
+    def skips(self, *seconds_ago: float, reason: str = "another call of the task holds its lock") -> None:
+        ended(self.client, *(done("digest", each, Verdict.SKIPPED, reason) for each in seconds_ago))
+
     def nodes(self, *nodes: dict[str, Any] | None) -> None:
         """Let the store's members answer with these fields in their status. None does not answer."""
         ids = [wire.int64(each + 1) for each in range(len(nodes))]
@@ -151,6 +158,8 @@ SOON = wire.NodeReport(certificates={"node.pem": int(NOW.timestamp()) + 86400})
 
 CASES = {
     Kind.HANGING: Case(Scene.hangs, "hanging"),
+    Kind.CRASHING: Case(lambda s: s.runs(5, n=4, lost=3), "lost"),
+    Kind.BLOCKED: Case(lambda s: s.skips(300, 200, 100), "missed"),
     Kind.NOT_PLANNED: Case(lambda s: s.job(times=HOURLY), "late"),
     Kind.NOT_PUBLISHED: Case(lambda s: s.waits(send_error="refused"), "late"),
     Kind.UNCONFIRMED: Case(lambda s: s.waits(planner="gone"), "late"),
@@ -190,6 +199,7 @@ CASES = {
     Kind.UNKNOWN_TIMES: advice(lambda s: s.host_job("cron 0 2 * * * Mars/Olympus once")),
     Kind.DOWN: Case(lambda s: s.nodes({"errors": ("memberID:1 alarm:NOSPACE ",)}), exit_code=6),
     Kind.SPLIT: Case(lambda s: s.nodes({}, {}, {"cluster": 7, "leader": 0})),
+    Kind.SLOW_STORE: advice(lambda s: s.nodes({}, None, None), alarm=True),
     Kind.NODE_LOST: Case(lambda s: s.nodes({}, {}, None), exit_code=0),
     Kind.DISK_FULL: Case(
         lambda s: s.nodes({}, {}, {"jobguard_node": wire.NodeReport(disk_full=True)}), exit_code=0
@@ -372,6 +382,64 @@ def test_a_restore_comes_first_and_its_fix_starts_nothing(scene: Scene) -> None:
     assert found.attention[0].fix.endswith("jobguard runs again JOB DUE")
     listed = scene.paste(found.attention[-1].fix.partition(" shows")[0] + " -o json")
     assert [each["job"] for each in json.loads(listed.stdout)["runs"]] == ["tidy", "trim"]
+
+
+def test_a_job_whose_runs_are_all_skipped_is_unhealthy_unless_a_pause_skipped_them(scene: Scene) -> None:
+    scene.skips(900, 800, 700, reason="the job was paused by ann: moving")
+    scene.skips(600, 500)
+    assert observe.status(scene.client).state == "well"
+    scene.skips(400)
+    (found,) = observe.status(scene.client).attention
+    assert found.text == "The last 3 runs were skipped. Not started: another call of the task holds its lock."
+    scene.ends(Verdict.RAN)
+    scene.skips(3, 2, 1)  # as when a frequent job meets a short call by hand
+    assert observe.status(scene.client).state == "well"
+
+
+def test_a_run_that_keeps_crashing_is_reported_although_it_makes_progress(scene: Scene) -> None:
+    scene.runs(5, n=4, lost=3)
+    scene.put(
+        scene.keys.checkpoint(occurrence("digest", 5)), Checkpoint(value="7", at=NOW, resumable=True, lost=3)
+    )
+    assert observe.status(scene.client).summary == "A run of digest keeps crashing."
+
+
+def test_a_late_run_does_not_restart_the_count_of_skipped_ones(scene: Scene) -> None:
+    scene.hangs()
+    scene.skips(300, 200)
+    scene.ends(Verdict.LATE)
+    assert observe.health_of(scene.client, "digest").skipped == 2
+
+
+def test_a_problem_keeps_its_start_while_its_runs_wait_and_are_dropped(scene: Scene) -> None:
+    first, starts = scene.waits(900, published=1, queue="other"), []
+    starts.append(observe.status(scene.client).attention[0].since)
+    scene.client.delete(scene.keys.open(first.occurrence))
+    ended(scene.client, first.ended(Verdict.LATE, reason=recovery.NO_WORKER, finished=NOW, nonce="n"))
+    starts.append(observe.status(scene.client).attention[0].since)
+    scene.waits(300, published=1, queue="other")
+    assert [*starts, observe.status(scene.client).attention[0].since] == [first.nominal] * 3
+
+
+def test_a_store_that_serves_is_not_down_because_its_nodes_answer_slowly(scene: Scene) -> None:
+    scene.nodes(None, None, None)
+    found = observe.status(scene.client)
+    assert (found.state, found.attention[0].headline) == ("well", "The store is slow to answer")
+
+
+def test_the_doctor_warns_if_nobody_would_be_alerted(scene: Scene) -> None:
+    def statuses() -> list[str]:
+        return [each.status for each in check_store(scene.client) if each.check in ("notify", "heartbeat")]
+
+    assert statuses() == ["warn", "warn"]
+    scene.client.put(scene.client.key("elections", NOTIFY, "1", "a"), '{"host":"a","value":"beat slack"}')
+    with receiver() as service:
+        beat = Heartbeat(service.url, count(1).__next__, scene.client)
+        beat.look()
+        assert statuses() == ["pass", "pass"]
+        service.status = 404
+        beat._call()
+    assert statuses() == ["warn", "pass"]
 
 
 def test_the_reasons_that_beats_write_are_understood() -> None:

@@ -117,7 +117,12 @@ def build(client: Client | None, token: str | None) -> Flask:
 
 
 def client_for(settings: Settings) -> Client:
-    return Client.from_settings(settings, timeout=min(settings.timeout, STORE_TIMEOUT_S))
+    """Pages give up early, unless a timeout was chosen. A login costs a node far more time than a read."""
+    is_chosen = settings.timeout != Settings().timeout
+    client = Client.from_settings(settings, timeout=settings.timeout if is_chosen else STORE_TIMEOUT_S)
+    if client.endpoints.login:
+        client.endpoints.login.extra_s = settings.timeout
+    return client
 
 
 def _token_from_environment() -> str:

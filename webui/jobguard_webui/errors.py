@@ -20,7 +20,7 @@ from jobguard_webui.auth import OPEN, SAFE, SignedOut, is_api
 from jobguard_webui.freshness import sentence, store
 from jobguard_webui.sent_once import form_key
 
-STORE_IS_DOWN = "The store is unreachable, so no job can start."
+STORE_IS_DOWN = "The store does not answer in time. If it is down, no job can start."
 TOO_LARGE = "nothing was changed, because a request may have 64 KiB at most"
 LONG_TEXTS = ("value", "args", "kwargs", "options", "reason")
 """Fields that take long to type. The page shows them, so people can copy them."""

@@ -9,10 +9,16 @@ reach the store, is silent.
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from celery.utils.log import get_logger
 
 from jobguard.alarms.call_url import NotTaken, call
+from jobguard.client import Client
+from jobguard.errors import JobguardError
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import Delivery
+from jobguard.runs.records.encoding import encode
 
 logger = get_logger("jobguard.beat")
 
@@ -23,8 +29,8 @@ LOOK_S = 1.0
 class Heartbeat:
     """Calls the URL if the number of ticks that this beat has finished as the leader has grown."""
 
-    def __init__(self, url: str, ticks: Callable[[], int]) -> None:
-        self._url, self._ticks = url, ticks
+    def __init__(self, url: str, ticks: Callable[[], int], client: Client) -> None:
+        self._url, self._ticks, self._client = url, ticks, client
         self._seen, self._next_call = 0, 0.0
         self._failing = False
 
@@ -41,7 +47,15 @@ class Heartbeat:
             if not self._failing:
                 logger.warning("jobguard: the URL in jobguard_heartbeat is unreachable: %s", error)
             self._failing = True
+            self._record(str(error))
         else:
             if self._failing:
                 logger.info("jobguard: the URL in jobguard_heartbeat is reachable again")
             self._failing = False
+            self._record("")
+
+    def _record(self, error: str) -> None:
+        """Let `jobguard doctor` know on any host that there is a heartbeat."""
+        with suppress(JobguardError):  # the next call records itself
+            record = Delivery(at=self._client.store_time(), error=error)
+            self._client.put(Keys(self._client.namespace).heartbeat(), encode(record))

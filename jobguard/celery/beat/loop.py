@@ -103,7 +103,7 @@ class Loop:
         if self.source.name == CODE and self._leftovers.are_possible():
             services.append(BackgroundWork("leftovers").every(1.0, self._leftovers.look))
         if settings.heartbeat:
-            calls = heartbeat.Heartbeat(settings.heartbeat, lambda: self._ticks_led)
+            calls = heartbeat.Heartbeat(settings.heartbeat, lambda: self._ticks_led, self._client)
             services.append(BackgroundWork("heartbeat").every(heartbeat.LOOK_S, calls.look))
         return services
 

@@ -1,6 +1,7 @@
 """Say whether the store is healthy: its members, which of them leads, and how many may still fail.
 
-This works without a leader, too. No function here waits longer than PATIENCE_S for a dead member.
+This works without a leader, too. A member counts as unreachable after PATIENCE_S, but the store counts as
+down only if it does not serve a read either.
 """
 
 import re
@@ -103,8 +104,9 @@ def cluster(client: Client) -> Cluster:
     release = real_etcd.release(client)
     serves = False
     led = [answer for answer in heard if answer.leader]
-    if release and not leader_id and (led or not heard):
-        # Too few members tell who leads. The reason may be the user's rights or the addresses, so try a read.
+    if not leader_id and (led or not heard):
+        # Too few members tell who leads. They may only be slow, or the user's rights or the addresses may be
+        # the reason, so try a read.
         # If no member that answers has a leader, a read would only wait for one.
         serves = _quorum_answers(client)
         leader_id = next((int(answer.leader) for answer in led if serves), 0)
@@ -134,7 +136,11 @@ def cluster(client: Client) -> Cluster:
         term=max((int(answer.raftTerm) for answer in heard), default=0),
         members=members,
         revision=revision,
-        advice=list(etcd_advice(members, revision, serves=serves) if release else advice(members, strays)),
+        advice=list(
+            etcd_advice(members, revision, serves=serves)
+            if release
+            else advice(members, strays, serves=serves)
+        ),
         etcd=release,
         strays=strays,
         notices=list(notices(client, statuses, datetime.now(UTC))),
@@ -225,7 +231,7 @@ def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
 
 def _quorum_answers(client: Client) -> bool:
     try:
-        client.at(client.urls, timeout=PATIENCE_S).get(client.key(""))
+        client.at(client.urls, timeout=min(client.timeout, 3 * PATIENCE_S)).get(client.key(""))
     except JobguardError:
         return False
     return True
@@ -377,13 +383,16 @@ def has_alarm(members: Sequence[Member], kind: Literal["CORRUPT", "NOSPACE"]) ->
     return any(kind in each.alarms for each in members)
 
 
-def advice(members: Sequence[Member], strays: Sequence[str] = ()) -> Iterator[str]:
+def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: bool = False) -> Iterator[str]:
     voters = [each for each in members if not each.learner]
     if strays:
         yield (
             f"stop {', '.join(strays)} and delete nothing: that may be the only copy of the earlier data. "
             'Then choose which data to keep, as in "The store is suddenly empty" in docs/operations.md'
         )
+        return
+    if serves and spare_voters(members) < 0:
+        yield "check the CPU and the disks of the nodes, and the network from this host"
         return
     is_full, has_leader = has_alarm(members, "NOSPACE"), any(each.state == "leader" for each in members)
     if is_full and has_leader:  # then only this stops the jobs

@@ -19,7 +19,7 @@ from jobguard.observe.facts.schedules import no_such_job
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.observe.problems import KINDS, URGENT, Kind
 from jobguard.observe.records_by_job import RecordsByJob, read_again
-from jobguard.runs.job_summary import JobSummary, Pace, usual
+from jobguard.runs.job_summary import Blocked, JobSummary, Pace, usual
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
@@ -32,6 +32,10 @@ SHORTEST_HANG = timedelta(minutes=1)
 FAR_SLOWER = 2
 SLOWER_BY_S = 10.0
 """The durations of jobs that take only seconds vary by a factor, and so few seconds matter to nobody."""
+CRASHES = 3
+"""A run with so many lost attempts is reported, even if each of them makes progress."""
+SKIPS, SKIPS_FOR = 3, timedelta(minutes=1)
+"""A job is blocked if so many runs in a row were skipped, over at least so long a time."""
 NO_WORKER_S, BUSY_S = 90.0, 3600.0
 """How long a run may wait if its job does not say: with no worker for its queue, and with busy ones."""
 
@@ -166,9 +170,16 @@ class HealthCheck:
             behind.setdefault(each.job, []).append(each)
         gone = behind.keys() - lateness.schedules.revisions.keys() - lateness.once.revisions.keys()
         self.without_job = [each for job in sorted(gone) for each in behind[job]]
+        crashing = {run.job: run for run in self.runs if run.lost >= CRASHES}
         abandoned = {run.job: run for run in self.runs if run.abandoned}
         told = summaries.found(mark, ended)
-        busy = going.keys() | behind.keys() | abandoned.keys() | lateness.controls.revisions.keys()
+        busy = (
+            going.keys()
+            | behind.keys()
+            | abandoned.keys()
+            | crashing.keys()
+            | lateness.controls.revisions.keys()
+        )
         before, self._idle = self._idle, {}
         workers = cache(lambda: self._read_workers(stale))  # only if a run needs one
         find = cache(lambda task, queue: route(task, queue, workers()))
@@ -181,6 +192,8 @@ class HealthCheck:
             if job in busy or known is None or known[0] is not summary or known[1] is not due:
                 health = self._health(job, summary, going.get(job, []), behind.get(job, []), find, now)
                 health = _idle_clean_up(health) if job == CLEAN_UP else health
+                if job in crashing and health.kind is not Kind.HANGING and not health.behind:
+                    health = _crashing(health, crashing[job])
                 if job in abandoned and not health.paused:
                     health = _abandoned(health, abandoned[job])
                 known = (summary, due, definition, health)
@@ -249,11 +262,15 @@ class HealthCheck:
             if run.started_at and now > _hangs_from(definition, summary, run, run.started_at):
                 return _hanging(facts, summary, run, now)
         if overdue:
-            return _late(facts, overdue[0], overdue[0].kind, find)
+            found = _late(facts, overdue[0], overdue[0].kind, find)
+            is_the_same = found.run_id and last and last.verdict is Verdict.LATE  # as of the run before
+            return msgspec.structs.replace(found, since=summary.bad_since) if is_the_same else found
         if disabled:  # no run will come that could end a problem
             return facts
         if last and not last.is_fine:
             return _ended_badly(facts, last, summary.bad_since, find)
+        if summary.blocked and _is_blocked(summary.blocked) and not paused and not going:
+            return _blocked(facts, summary.blocked)
         if behind:
             return _late(facts, behind[0], Kind.WAITING, find)
         if summary.pace and is_slower(summary.pace) and not paused:
@@ -304,6 +321,23 @@ def _abandoned(facts: JobHealth, run: Run) -> JobHealth:
     return facts.having(
         Kind.ABANDONED, run.why, cause, error=run.why, detail=Kind.ABANDONED.value, printed=""
     )
+
+
+def _crashing(facts: JobHealth, run: Run) -> JobHealth:
+    why = f"{run.lost} of its attempts were lost." + (
+        f" Progress so far: {run.progress.text}." if run.progress else ""
+    )
+    cause = Occurrence(run.job, run.nominal_time)
+    return facts.having(Kind.CRASHING, why, cause, error="", detail="", printed="", route=None)
+
+
+def _is_blocked(skips: Blocked) -> bool:
+    return skips.count >= SKIPS and skips.last.nominal - skips.since >= SKIPS_FOR
+
+
+def _blocked(facts: JobHealth, skips: Blocked) -> JobHealth:
+    why = f"The last {skips.count} runs were skipped. {ending(skips.last)}"
+    return facts.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)
 
 
 def _is_overdue(late: Late, about: About, find: FindRoute) -> bool:

@@ -50,6 +50,8 @@ def _diagnosis(cluster: Cluster) -> tuple[Kind | None, list[Member]]:
         return Kind.DOWN, []
     if cluster.strays:
         return Kind.SPLIT, []
+    if spare_voters(members) < 0:  # and yet it serves
+        return Kind.SLOW_STORE, []
     if gone := [each for each in members if each.state == "unreachable" and each.name]:
         return Kind.NODE_LOST, gone
     if full := [each for each in members if each.disk_full]:

@@ -63,7 +63,8 @@ class Message(Record, frozen=True, kw_only=True):
 class Delivery(Record, frozen=True, kw_only=True):
     """The last message that a service accepted, under delivered/<service>.
 
-    While the service accepts none, undelivered/<service> says since when, and why.
+    While the service accepts none, undelivered/<service> says since when, and why. The key heartbeat has
+    the last call of `jobguard_heartbeat`.
     """
 
     at: datetime

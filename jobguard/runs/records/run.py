@@ -181,6 +181,7 @@ class Ground(Enum):
     NOT_PUBLISHED = auto()  # late, because no beat could send it
     RESTORED = auto()  # missed, because the store was restored; it may have run
     EXIT_CODE = auto()  # failed, because a command did not exit with 0
+    PAUSED = auto()  # skipped for a pause
     IN_THE_WAY = auto()  # skipped for another run of its job
 
 
@@ -237,6 +238,8 @@ class Done(Record, frozen=True, kw_only=True):
                 return Ground.EXIT_CODE, self.error
             case Verdict.LOST if not self.error:
                 return Ground.OTHER, self.reason.partition(" was lost")[2].partition(": ")[2] or self.reason
+            case Verdict.SKIPPED if self.reason.startswith("the job was paused"):
+                return Ground.PAUSED, self.reason
             case Verdict.SKIPPED if not self.token and " is " in self.reason:
                 return Ground.IN_THE_WAY, self.reason.partition(" is ")[0]  # the time of the other run
         return Ground.OTHER, self.error or self.reason

@@ -20,9 +20,11 @@ def service() -> Iterator[Receiver]:
         yield found
 
 
-def test_each_call_follows_a_finished_turn(service: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_call_follows_a_finished_turn(
+    bench: Bench, service: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(heartbeat, "EVERY_S", 0.0)
-    beat = Heartbeat(f"{service.url}/ping/secret", iter([0, 1, 1, 1, 3, 4]).__next__)
+    beat = Heartbeat(f"{service.url}/ping/secret", iter([0, 1, 1, 1, 3, 4]).__next__, bench.client)
     for calls in (0, 1, 1, 1, 2, 3):
         beat.look()
         assert len(service.requests) == calls
@@ -37,9 +39,10 @@ def test_no_redirect_is_followed(service: Receiver) -> None:
 
 
 def test_a_url_that_does_not_answer_is_logged_without_its_secret_path(
+    bench: Bench,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    beat = Heartbeat(f"http://{REFUSING}/ping/secret", lambda: 1)
+    beat = Heartbeat(f"http://{REFUSING}/ping/secret", lambda: 1, bench.client)
     beat._call()
     beat._call()
     (record,) = caplog.records

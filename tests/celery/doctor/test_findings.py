@@ -121,7 +121,7 @@ def test_a_project_with_one_of_each_kind_of_worker(bench: Bench) -> None:
                 status: {name for name, each in found.items() if each["status"] == status}
                 for status in ("fail", "warn")
             }
-            if by_status != {"fail": {"workers"}, "warn": {"quorum", "pools"}}:
+            if by_status != {"fail": {"workers"}, "warn": {"notify", "heartbeat", "quorum", "pools"}}:
                 return None
             assert asked.returncode == 1
             return found

@@ -170,7 +170,7 @@ def test_open_pages_say_that_the_store_is_down_and_recover(browser: Browser, tmp
     with running("jobguard", tmp_path, 1, SURVIVES_KILLS["jobguard"]) as cluster:
         app = create_app(Client(cluster.endpoints, timeout=STORE_TIMEOUT_S), token=TOKEN)
         with signed_in(app, browser) as tab:
-            said = "The store is unreachable, so no job can start."
+            said = "The store does not answer in time. If it is down, no job can start."
             expect(tab.get_by_role("heading", name="No jobs yet")).to_be_visible(timeout=60_000)
             cluster.nodes[0].kill()
             expect(tab.get_by_text(said)).to_be_visible(timeout=60_000)
