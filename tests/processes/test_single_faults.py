@@ -15,7 +15,7 @@ from jobguard.celery.beat import full_store_log
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.beat.leader_transactions import isolated
 from jobguard.cli import main
-from jobguard.observe.facts import emptied_store
+from jobguard.observe.facts import store_notices
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Identity
@@ -221,7 +221,7 @@ def test_a_store_that_comes_back_empty_is_reported_but_not_one_that_is_brought_b
             assert "restore a backup" in status.stdout
             assert "fail  data" in told(store.endpoints, "doctor").stdout
             with monkeypatch.context() as tomorrow:
-                tomorrow.setattr(emptied_store, "SHOWN_FOR", timedelta())
+                tomorrow.setattr(store_notices, "EMPTIED_FOR", timedelta())
                 assert "lost its data" not in told(store.endpoints, "status").stdout
             assert told(store.endpoints, "acknowledge emptied").exit_code == 0
             assert "lost its data" not in told(store.endpoints, "status").stdout
@@ -356,7 +356,7 @@ def test_certificates_are_named_a_month_before_they_expire(tmp_path: Path) -> No
         assert "expires" not in told(store.endpoints, "doctor", **tls.environment).stdout
         tls.client.replace_by(authority.issue("short", days=2.5))
         answer = says(store.endpoints, "status", "client.pem on this host expires on", **tls.environment)
-        assert answer.stdout.startswith("A certificate expires in 2 days.")
+        assert "A certificate expires in 2 days" in told(store.endpoints, "doctor", **tls.environment).stdout
         assert answer.exit_code == 1
         tls.client.replace_by(authority.issue("over", expired=True))
         says(store.endpoints, "doctor", "fix: renew the certificate", **tls.environment)
