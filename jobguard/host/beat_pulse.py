@@ -23,7 +23,7 @@ from jobguard.host.boot_clock import boottime
 from jobguard.host.mapped_file import MappedRecord
 
 STALLED_S = 30.0
-"""A beat that has finished no turn for so long hangs. If it leads, it gives up its leadership."""
+"""A beat that has finished no tick for so long hangs. If it leads, it gives up its leadership."""
 
 Role = Literal["leader", "follower"]
 

@@ -14,13 +14,13 @@ from celery.worker.request import Request
 import jobguard
 from jobguard.celery import compat
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.kept_scheduler.any_scheduler import Source
+from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler
 from jobguard.celery.worker.boot import GuardTasks
 from jobguard.errors import ConfigurationError
 
 PACKAGE = Path(jobguard.__file__).parent
 OF_OTHERS = {"_default_manager", "_meta", "_getframe"}  # Django's and Python's, which both document them
-OF_OUR_BASES = {*vars(Scheduler), *vars(Source)} - set(dir(celery.beat.Scheduler))
+OF_OUR_BASES = {*vars(Scheduler), *vars(AnyScheduler)} - set(dir(celery.beat.Scheduler))
 EXTENDED = (Request, Task, celery.beat.Scheduler, bootsteps.StartStopStep)
 
 

@@ -6,6 +6,7 @@ Invariant: the campaign and the scheduler have separate clients. A signal may in
 holds its client's lock, and beat's signal handler must still be able to resign.
 """
 
+import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,10 +16,9 @@ from threading import Event, Thread
 from celery.utils.log import get_logger
 
 from jobguard.alarms.note_emptied import EmptiedWatch
-from jobguard.celery.beat.full_store_log import FULL, log_full_store
 from jobguard.celery.beat.leader_transactions import LeadershipEnded
 from jobguard.client import Client
-from jobguard.errors import START_OR_ASK, JobguardError, NotHolder, Unavailable, WrongCluster
+from jobguard.errors import MAKE_ROOM, START_OR_ASK, JobguardError, NotHolder, Unavailable, WrongCluster
 from jobguard.etcd.space import is_full
 from jobguard.host.beat_pulse import STALLED_S
 from jobguard.jobs.times import CLOCK_LIMIT_S
@@ -30,6 +30,9 @@ logger = get_logger("jobguard.beat")
 IDLE_LIMIT_S = STALLED_S
 """A leader resigns if it has finished no tick for so long, because its ticks fail or one of them hangs."""
 
+_FULL = f"jobguard: the store is full, so no run is planned and no beat is elected: {MAKE_ROOM}"
+_FULL_AGAIN_S = 300.0
+_quiet_until = 0.0
 _LOOK_S = 0.5
 _AGAIN_S = 0.5
 _STAND_BACK_S = 5.0
@@ -253,8 +256,8 @@ class Campaign:
 
     def _report_failure(self, error: JobguardError) -> None:
         if is_full(error):
-            self.trouble = FULL
-            log_full_store()
+            self.trouble = _FULL
+            _log_full_store()
         else:
             remedy = f"; {START_OR_ASK}" if isinstance(error, Unavailable) else ""
             self._report(f"jobguard: this beat cannot stand for election: {error}{remedy}")
@@ -264,3 +267,23 @@ class Campaign:
             self.trouble = trouble
             if trouble:
                 logger.error("%s", trouble)
+
+
+def _log_full_store() -> None:
+    """Log one sentence while the store is full, instead of a traceback for each write that it rejects."""
+    global _quiet_until
+    if time.monotonic() >= _quiet_until:
+        _quiet_until = time.monotonic() + _FULL_AGAIN_S
+        logger.error("%s", _FULL)
+
+
+def _replace_traceback(record: logging.LogRecord) -> bool:
+    error = record.exc_info[1] if record.exc_info else None
+    if isinstance(error, JobguardError) and is_full(error):
+        _log_full_store()
+        return False
+    return True
+
+
+# Each part of the beat logs its own failures, and all of them use this logger.
+logger.addFilter(_replace_traceback)

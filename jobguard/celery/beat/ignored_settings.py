@@ -24,14 +24,14 @@ HONOURED = frozenset(
         *("worker_redirect_stdouts", "worker_redirect_stdouts_level"),
     )
 )
-IN_VAIN = {
+IGNORED = {
     "beat_schedule_filename": "the store keeps when each job was last due",
     "beat_sync_every": "each run is in the store before it is sent",
     "broker_connection_max_retries": "beat tries the broker until it is back",
 }
 
 ENTRY_HONOURED = frozenset(("task", "schedule", "args", "kwargs", "options", "relative", "name", "app"))
-ENTRY_IN_VAIN = {
+ENTRY_IGNORED = {
     "last_run_at": "the store keeps when the job was last due",
     "total_run_count": "the store keeps the runs themselves",
 }
@@ -42,7 +42,7 @@ _ELSEWHERE = {"enabled": "to stop a job for a while, run: jobguard schedules pau
 
 def without_effect(app: Celery, schedule_filename: str | None = None) -> Iterator[str]:
     """Yield a sentence about each setting that jobguard's beat ignores, with the reason."""
-    for name, reason in IN_VAIN.items():
+    for name, reason in IGNORED.items():
         value = (
             schedule_filename
             if name == "beat_schedule_filename" and schedule_filename
@@ -51,7 +51,7 @@ def without_effect(app: Celery, schedule_filename: str | None = None) -> Iterato
         if value != DEFAULTS[name]:
             yield f"{name} = {value!r} has no effect: {reason}"
     for job, entry in app.conf.beat_schedule.items():
-        for key, reason in ENTRY_IN_VAIN.items():
+        for key, reason in ENTRY_IGNORED.items():
             if isinstance(entry, Mapping) and key in entry:
                 yield f"{key} of the beat entry {job!r} has no effect: {reason}"
 
@@ -70,7 +70,7 @@ def check(entries: Any) -> None:
 def _check_entry(where: str, entry: Any) -> None:
     if not isinstance(entry, Mapping):
         raise ConfigurationError(f'{where} is not a dict, such as {{"task": "app.digest", "schedule": 30}}')
-    known = ENTRY_HONOURED | ENTRY_IN_VAIN.keys()
+    known = ENTRY_HONOURED | ENTRY_IGNORED.keys()
     for key in entry:
         if key not in known:
             hint = _ELSEWHERE.get(key) or suggest(str(key), sorted(known - {"name", "app"}))

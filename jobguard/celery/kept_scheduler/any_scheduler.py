@@ -66,7 +66,7 @@ def copy_of(original: Any, kind: type | None = None) -> Any:
     return copied
 
 
-class Source:
+class AnyScheduler:
     """A project's own scheduler as the source of the schedule. Only beat's main thread may call it."""
 
     reads_table = False

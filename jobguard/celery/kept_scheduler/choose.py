@@ -17,7 +17,7 @@ from celery import Celery
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.kept_scheduler.any_scheduler import Source, name_of
+from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, name_of
 from jobguard.celery.kept_scheduler.django_rows import DjangoRows, has_django_rows, with_all_rows
 from jobguard.celery.kept_scheduler.kept_jobs import KeptJobs
 from jobguard.celery.kept_scheduler.main_thread import MainThread
@@ -78,7 +78,7 @@ class Service(celery.beat.Service):  # type: ignore[misc]
             return super().get_scheduler(lazy=True, **how)
         self.scheduler_cls = with_all_rows(kind)
         scheduler = super().get_scheduler(**how)
-        main = MainThread((DjangoRows if has_django_rows(kind) else Source)(scheduler))
+        main = MainThread((DjangoRows if has_django_rows(kind) else AnyScheduler)(scheduler))
         main.take_charge(Scheduler(self.app, job_source=KeptJobs(main)))
         return scheduler
 

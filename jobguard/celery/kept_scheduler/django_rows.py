@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import Any
 
 from jobguard.celery.beat.entries import Job
-from jobguard.celery.kept_scheduler.any_scheduler import Reading, Source, is_outage, overrides
+from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, Reading, is_outage, overrides
 from jobguard.jobs.rows import Row
 from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT
 
@@ -66,7 +66,7 @@ def has_django_rows(kind: Any) -> bool:
     return not own_way and not overrides(kind.Entry, stock.Entry, "is_due")
 
 
-class DjangoRows(Source):
+class DjangoRows(AnyScheduler):
     """The table of django-celery-beat as the source of the schedule. The scheduler is one `with_all_rows`."""
 
     reads_table = True

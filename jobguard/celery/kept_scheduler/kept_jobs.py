@@ -11,22 +11,28 @@ from collections.abc import Container
 from concurrent.futures import Future, wait
 from functools import partial
 
+import msgspec
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.beat.job_source import JobSource
-from jobguard.celery.beat.leader import OwnMessage, Sent, has_left
+from jobguard.celery.beat.leader import Leader, OwnMessage, Sent, has_left
+from jobguard.celery.beat.leader_transactions import Stale, send_all
 from jobguard.celery.beat.original_jobs import OTHER_CALL
 from jobguard.celery.beat.publisher import Publisher, timed_options
 from jobguard.celery.beat.term import Term
 from jobguard.celery.kept_scheduler.count_runs import RunCounter
-from jobguard.celery.kept_scheduler.imported_copies import take_over_copies
 from jobguard.celery.kept_scheduler.main_thread import MainThread, Snapshot
 from jobguard.celery.kept_scheduler.own_messages import send_through
+from jobguard.etcd.txn import compare_mod, delete_op, put_op
+from jobguard.etcd.wire import KeyValue
 from jobguard.host.boot_clock import boottime
+from jobguard.observe.consistent_reads import read, under
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode_known, encode
 from jobguard.runs.records.run import Open
-from jobguard.runs.records.schedule import digest_of
+from jobguard.runs.records.schedule import StoredSchedule, digest_of
+from jobguard.runs.transaction_parts import TOGETHER, Transaction, only_if
 
 logger = get_logger("jobguard.beat")
 
@@ -87,7 +93,7 @@ class KeptJobs(JobSource):
                 term.begun = False
             self._snapshot, definitions.code, definitions.is_code_current = snapshot, new, is_current
         if definitions.is_code_current and not self._has_taken_copies:
-            take_over_copies(term.leader, self.name)
+            _take_over_copies(term.leader, self.name)
             self._has_taken_copies = True
         if time.monotonic() >= self._tidy_at:
             self._tidy_at = time.monotonic() + _TIDY_S
@@ -147,3 +153,38 @@ class KeptJobs(JobSource):
         sent = send_through(source, entry, timed_options(record, entry.options or {}), header)
         counter.sent(record)
         return sent
+
+
+def _take_over_copies(leader: Leader, source: str) -> None:
+    """Give the jobs that were imported from the scheduler `source` back to it. Raises Stale.
+
+    Each gets the scheduler as its source. The leader then changes or withdraws it like any other row, and the
+    job keeps its history and its next planned time.
+    """
+    client, keys = leader.client, leader.keys
+    notes = client.prefix(keys.prefix("imported", source)).kvs
+    if not notes:
+        return
+    ranges = read(client, [under(keys.prefix(part)) for part in ("schedules", "controls")]).ranges
+    stored = {kv.key: kv for kvs in ranges for kv in kvs}
+    steps = [_take_over(leader, source, note, stored) for note in notes]
+    for position in range(0, len(steps), TOGETHER):
+        written: list[bool] = send_all(client, steps[position : position + TOGETHER])
+        if not all(written):
+            raise Stale("an imported schedule")
+
+
+def _take_over(
+    leader: Leader, source: str, note: KeyValue, stored: dict[bytes, KeyValue]
+) -> Transaction[bool]:
+    keys, job = leader.keys, leader.keys.parts(note.key)[2]
+    copy, pause = stored.get(keys.schedule(job)), stored.get(keys.control(job))
+    seen, writes = [leader.fence.holds()], [delete_op(note.key)]
+    for record in decode_known([copy.value] if copy else [], StoredSchedule):
+        if copy and record.made_at_run_time:
+            seen.append(compare_mod(copy.key, copy.mod_revision))
+            writes.append(put_op(copy.key, encode(msgspec.structs.replace(record, source=source))))
+    if pause and pause.mod_revision == note.mod_revision:  # the import wrote it, because the row was disabled
+        seen.append(compare_mod(pause.key, pause.mod_revision))
+        writes.append(delete_op(pause.key))
+    return only_if(seen, *writes)

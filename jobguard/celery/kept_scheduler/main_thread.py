@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import celery.beat
 from celery.utils.log import get_logger
 
-from jobguard.celery.kept_scheduler.any_scheduler import Reading, Source, overrides
+from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, Reading, overrides
 
 logger = get_logger("jobguard.beat")
 
@@ -50,7 +50,7 @@ class Snapshot:
 class MainThread:
     """Takes the place of a scheduler's `tick`. The planner calls the methods under "for the planner"."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: AnyScheduler) -> None:
         self.source = source
         self.snapshot = Snapshot(Reading(), 0)
         self._scheduler = scheduler = source.scheduler

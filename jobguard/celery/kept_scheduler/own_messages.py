@@ -16,12 +16,14 @@ from celery.signals import after_task_publish, before_task_publish
 
 from jobguard.celery.beat.broadcast import unguarded_if_broadcast
 from jobguard.celery.beat.leader import OwnMessage
-from jobguard.celery.kept_scheduler.any_scheduler import Source, copy_of
+from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, copy_of
 from jobguard.celery.worker.other_beats import BEAT_HEADER
 from jobguard.runs.records.header import HEADER
 
 
-def send_through(source: Source, entry: Any, options: dict[str, Any], header: dict[str, Any]) -> OwnMessage:
+def send_through(
+    source: AnyScheduler, entry: Any, options: dict[str, Any], header: dict[str, Any]
+) -> OwnMessage:
     """Have the scheduler send an entry with these options. Raises the error that kept the message back."""
     scheduler, entry = source.scheduler, copy_of(entry)
     entry.options = options

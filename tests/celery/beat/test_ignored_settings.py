@@ -15,9 +15,9 @@ from celery.beat import ScheduleEntry
 
 from jobguard.celery.beat.ignored_settings import (
     ENTRY_HONOURED,
-    ENTRY_IN_VAIN,
+    ENTRY_IGNORED,
     HONOURED,
-    IN_VAIN,
+    IGNORED,
     check,
     without_effect,
 )
@@ -42,12 +42,12 @@ def test_every_setting_that_celerys_beat_reads_is_honoured_or_named() -> None:
     read = {one or other for source in sources for one, other in _READ.findall(source.read_text())}
     read |= {name for name in DEFAULTS if name.startswith("beat_")}
     assert {"beat_schedule", "beat_sync_every", "worker_redirect_stdouts"} <= read
-    assert read - _METHODS - HONOURED - IN_VAIN.keys() == set()
+    assert read - _METHODS - HONOURED - IGNORED.keys() == set()
 
 
 def test_every_key_of_an_entry_is_honoured_or_named() -> None:
     keys = inspect.signature(ScheduleEntry).parameters.keys()
-    assert keys == ENTRY_HONOURED | ENTRY_IN_VAIN.keys()
+    assert keys == ENTRY_HONOURED | ENTRY_IGNORED.keys()
 
 
 def test_settings_without_effect_are_named(app: Celery, caplog: pytest.LogCaptureFixture) -> None:

@@ -16,7 +16,7 @@ from celery import Celery
 
 from jobguard.celery.beat.install_definitions import Definitions
 from jobguard.celery.beat.leader import Leader, Sent
-from jobguard.celery.kept_scheduler.any_scheduler import Source
+from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler
 from jobguard.celery.kept_scheduler.django_rows import DjangoRows, has_django_rows, with_all_rows
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
@@ -147,7 +147,7 @@ def stock_beat(kind, send):
 
 
 def jobguard_beat(kind, send):
-    source = (DjangoRows if has_django_rows(kind) else Source)(with_all_rows(kind)(app=app))
+    source = (DjangoRows if has_django_rows(kind) else AnyScheduler)(with_all_rows(kind)(app=app))
     client = Client.from_settings(Settings.from_app(app))
     keys, sent = Keys(client.namespace), []
     fence = Fence(keys.key("fence"), client.put(keys.key("fence"), b"").revision)
