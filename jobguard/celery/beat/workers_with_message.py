@@ -310,16 +310,19 @@ class Fleet:
         ids = [each.task_id or task_id(self._keys.namespace, each.occurrence, each.n) for each, _ in messages]
         routes = {route for _, route in messages}
         lengths = queue_lengths(self._app, {route.queue for route in routes})
-        staying = {name: each for name, each in listed.items() if not (each and each.shutting_down)}
+        # A worker that is shutting down counts as holding nothing, even if it still answers, as with gevent.
+        stopping = {name for name, each in listed.items() if each and each.shutting_down}
+        staying = {name: each for name, each in listed.items() if name not in stopping}
         unaskable = {
             name: each for name, each in staying.items() if each and each.deliveries and not each.answers
         }
         asked = [name for name in answering if (each := self._listed.get(name)) and RECEIVED in each.answers]
+        asked = [name for name in asked if name not in stopping]
         answers = self._ask_for_deliveries(asked, ids, routes)
         told = {name: each.deliveries for name, each in staying.items() if each and each.deliveries} | answers
         silent = (staying.keys() - answering - unaskable.keys()) | (asked - answers.keys())
         # A worker needs a moment to note what it holds, or to requeue it when it shuts down.
-        is_prompt = can_ask and not unaskable and len(staying) == len(listed)
+        is_prompt = can_ask and not unaskable and not stopping
         lag_s = SQS_LAG_S if broker_kind(self._app) == "sqs" else 0.0
         now = time.monotonic()
         looks = {

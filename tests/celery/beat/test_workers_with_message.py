@@ -427,6 +427,19 @@ def test_another_worker_gets_the_runs_that_a_stopping_worker_has_prefetched(
     assert fleet.a_worker_stops
 
 
+def test_a_stopping_worker_that_still_answers_counts_as_holding_nothing(bench: Bench, app: Celery) -> None:
+    """With gevent, the worker waits for a free greenlet, and notices the signal only then."""
+    fleet = Fleet(app, bench.client, bench.keys)
+    worker = bench.worker(
+        "-P", "gevent", "--prefetch-multiplier", "4", app="tests.celery.beat_app", TEST_GUARD="1"
+    )
+    app.send_task("beats.wait", [str(bench.gate("never"))])
+    bench.send(Occurrence("work", DUE), WORK)
+    until(lambda: answered(fleet) is Workers.RECEIVED, "it waits behind the long task")
+    worker.process.terminate()
+    until(lambda: answered(fleet) is Workers.GUARDED, "another worker may have a copy")
+
+
 # --- without remote control ---
 
 
