@@ -107,7 +107,7 @@ def run_check(check: str, look: Check) -> Iterator[Finding]:
 
 def _finding(concern: observe.Concern) -> Finding:
     names = f" ({named(concern.jobs)})" if len(concern.jobs) > 1 else ""
-    text = f"{concern.headline}{names}: {' '.join(concern.text.split())}"
+    text = f"{concern.headline}{names}. {' '.join(concern.text.split())}"
     return (failed if concern.is_trouble else warned)(concern.kind.row.check, text, concern.fix)
 
 

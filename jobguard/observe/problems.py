@@ -308,7 +308,7 @@ class Kind(StrEnum):
     )
 
 
-WORST = (Kind.DOWN, Kind.SPLIT, Kind.EMPTIED, Kind.NO_LEADER, Kind.RESTORED)
+WORST = (Kind.DOWN, Kind.SPLIT, Kind.EMPTIED, Kind.NO_LEADER, Kind.NO_BROKER, Kind.RESTORED)
 """The problems that are listed before all others, in this order."""
 
 KINDS = {kind.row.name: kind for kind in Kind}

@@ -1,6 +1,5 @@
 """Format times, durations and sizes for the pages. Times are in the viewer's time zone."""
 
-import re
 from datetime import UTC, datetime, timedelta, tzinfo
 
 from flask import Flask
@@ -9,14 +8,13 @@ from jobguard.config import editable_text
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe import ConfigEntry, Run, Schedule, job_id, to_json
 from jobguard.observe.duration_text import duration
+from jobguard.observe.facts.runs import clock as utc_clock
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.overdue import LATE
 from jobguard.runs.masking import MASK, masked
 from jobguard_webui.freshness import sentence
 from jobguard_webui.sent_once import form_key
 from jobguard_webui.viewer_zone import viewer_zone
-
-_IN_UTC = re.compile(r"(?:(\d{4}-\d\d-\d\d)[ T])?(\d\d:\d\d:\d\d)(?: UTC|Z)")
 
 
 def install(app: Flask) -> None:
@@ -80,20 +78,14 @@ def clock(moment: datetime | None) -> str:
     return local.strftime(form) + (fraction if len(fraction) <= 4 else "")
 
 
-def retold(sentence: str) -> str:
-    """Put the times of a sentence of `jobguard.observe`, which are in UTC, into the viewer's time zone."""
-
-    def local(found: re.Match[str]) -> str:
-        day, time = found.groups()
-        return clock(datetime.fromisoformat(f"{day or now().date()}T{time}Z"))
-
-    return _IN_UTC.sub(local, sentence)
+def retold(sentence: str, moment: datetime | None) -> str:
+    """Put the `moment` that a sentence names in UTC into the viewer's zone. Other text stays as it is."""
+    return sentence.replace(utc_clock(moment), clock(moment), 1) if moment else sentence
 
 
 def own_zone(schedule: Schedule) -> str:
     """Return the time zone of a schedule that is due by another clock than the viewer's, or an empty text."""
-    by_clock = ":" in schedule.words  # such as 02:30, unlike every five minutes
-    return schedule.zone if by_clock and schedule.zone != zone_name(viewer_zone()) else ""
+    return schedule.zone if schedule.by_clock and schedule.zone != zone_name(viewer_zone()) else ""
 
 
 def field(moment: datetime | None) -> str:

@@ -9,7 +9,9 @@ from jobguard.config import editable_text, operators_value
 from jobguard.observe.consistent_reads import Page
 from jobguard.observe.facts.schedule_changes import latest, what
 from jobguard.runs.masking import masked
+from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.schedule import Control
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,6 +28,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     what: str
     reason: str
     revision: int
+    until: datetime | None = None  # of a pause
 
 
 def audit(
@@ -50,6 +53,7 @@ def audit(
 
 
 def _entry(record: Audit, revision: int) -> Entry:
+    pause = next(decode_known([record.after.encode()], Control), None) if record.action == "pause" else None
     return Entry(
         at=record.at,
         by=record.by,
@@ -59,6 +63,7 @@ def _entry(record: Audit, revision: int) -> Entry:
         what=_what(record),
         reason=record.reason,
         revision=revision,
+        until=pause.until if pause else None,
     )
 
 

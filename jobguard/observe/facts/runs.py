@@ -6,7 +6,6 @@ out between two pages.
 """
 
 import json
-import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -34,7 +33,17 @@ from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals,
 from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.masking import masked
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
-from jobguard.runs.records.run import FINE, NOT_STARTED, Active, Attempt, Checkpoint, Done, Open, Verdict
+from jobguard.runs.records.run import (
+    FINE,
+    NOT_STARTED,
+    Active,
+    Attempt,
+    Checkpoint,
+    Done,
+    Ground,
+    Open,
+    Verdict,
+)
 from jobguard.runs.recovery import with_send_error
 from jobguard.runs.state import Phase, RunState, states_of
 from jobguard.runs.transaction_parts import TOGETHER
@@ -148,6 +157,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     lock_id: str | None = None
     blocked_by: str | None = None
     queue: str = ""
+    retry_at: datetime | None = None
     abandoned: bool = False  # its host is gone, and only the job's next start will end it
     progress: RunProgress | None = None
     history: list[RunAttempt] | msgspec.UnsetType = msgspec.UNSET
@@ -164,6 +174,13 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def where(self) -> str:
         return f"{self.host} pid {self.pid}" if self.host else ""
+
+    @property
+    def moment(self) -> datetime | None:
+        """The time that `why` names, if it names one."""
+        if self.blocked_by:
+            return occurrence_of(self.blocked_by).nominal
+        return self.retry_at if self.verdict == Phase.RETRYING else None if self.ended else self.started_at
 
     @property
     def rejected(self) -> bool:
@@ -360,6 +377,7 @@ def open_run(keys: Keys, state: RunState, record: Open) -> Run:
         worker=holder.worker if holder else "",
         fencing_token=int(held.create_revision) if held else None,
         sent_at=record.published_at,
+        retry_at=record.retry_at,
         queue=record.queue,
         started_at=holder.since if holder else None,
         lock_id=lock_id(keys, keys.active(record.occurrence)) if holder else None,
@@ -540,6 +558,7 @@ def ending(done: Done) -> str:
     at = f" on {done.worker or done.host} pid {done.pid}" if done.host else ""
     because = f": {done.reason}" if done.reason else ""
     lost = f", after {times(done.lost)} lost" if done.lost else ""
+    ground, detail = done.read_reason()
     match done.verdict:
         case Verdict.RAN:
             return f"Ran{at} as attempt {done.n}{lost}{because}."
@@ -548,13 +567,15 @@ def ending(done: Done) -> str:
                 f"Failed{at} as attempt {done.n}{lost}: {done.error or done.reason or 'no error recorded'}."
             )
         case Verdict.SKIPPED if blocking := done.run_in_the_way:
-            how = done.reason.removeprefix(f"{blocking.stamp} is ").partition(" since ")[0]
+            how = detail.partition(" ")[2] if ground is Ground.IN_THE_WAY else "in its way"
             return f"Not started: the run due at {clock(blocking.nominal)} was {how}."
         case Verdict.SKIPPED:
             return f"Not started{because or ': another run of the job was running'}."
         case Verdict.MISSED:
             many = f" {done.count} runs" if done.count > 1 else ""
-            return f"Missed{many}: {_why_missed(done.reason)}."
+            # A beat cannot lead without the store, and does not record which was down.
+            down = " Either the beats or the store were down." if ground is Ground.NO_BEAT else ""
+            return f"Missed{many}: {detail}.{down}"
         case Verdict.LATE:
             return f"Not started{because or ': no worker started it in time'}."
         case Verdict.EXPIRED:
@@ -571,16 +592,6 @@ def ending(done: Done) -> str:
             return f"Published, and never claimed{because or ': an unguarded worker may have run it'}."
         case Verdict.UNRECORDED:
             return f"The body finished{at}, but its claim was gone by then{because}."
-
-
-def _why_missed(reason: str) -> str:
-    """Explain a stored reason. A beat cannot lead without the store, and does not record which was down."""
-    reason = re.sub(
-        r"; catch_up is (.*)", r", and the job's catch_up policy (\1) does not include it", reason
-    )
-    if reason.startswith("no beat led") or not reason:
-        return f"{reason or 'no beat led when it was due'}. Either the beats or the store were down"
-    return reason
 
 
 def who(holder: Active) -> str:

@@ -13,7 +13,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.jobs.preview import Fire, in_words, preview
-from jobguard.jobs.times import Every, times_of
+from jobguard.jobs.times import Cron, Every, times_of
 from jobguard.jobs.window import ALWAYS, split_window
 from jobguard.observe.consistent_reads import (
     NotFound,
@@ -65,6 +65,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     until: datetime | None = None
     ended: bool = False
     disabled: bool = False
+    by_clock: bool = False  # its times depend on its zone: at 02:30, unlike every five minutes
     paused: bool
     paused_by: str = ""
     paused_why: str = ""
@@ -218,6 +219,7 @@ def _schedule(
         task=definition.task,
         text=definition.text,
         words=words,
+        by_clock=isinstance(definition.times, Cron) and len(definition.times.hours) < 24,
         zone=definition.zone,
         version=definition.version,
         since=definition.since,

@@ -8,10 +8,9 @@ from datetime import timedelta
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import read
+from jobguard.observe.consistent_reads import read, readable
 from jobguard.observe.facts.runs import WENT_WRONG, Run, as_run, unended
 from jobguard.runs.keys import REPEATS, Keys, Occurrence
-from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.transaction_parts import TOGETHER
 
@@ -24,7 +23,7 @@ def latest_repeat(client: Client, run: Occurrence, *, stale: bool = False) -> Ru
     # Read the open runs before the verdicts, so that a repeat that ends between the two reads is found.
     going, _ = unended(client, keys, run.job, stale)
     (kvs,) = read(client, [_repeats(keys, run)], stale=stale).ranges
-    found = [*map(as_run, decode_known((kv.value for kv in kvs), Done)), *going]
+    found = [*map(as_run, readable(kvs, Done)), *going]
     repeats = (each for each in found if run.nominal < each.nominal_time < run.nominal + REPEATS)
     return max(repeats, key=lambda each: each.nominal_time, default=None)
 
@@ -37,7 +36,7 @@ def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = Fal
         part = wrong[position : position + TOGETHER]
         asked = [_repeats(keys, Occurrence(run.job, run.nominal_time)) for run in part]
         for run, kvs in zip(part, read(client, asked, stale=stale).ranges, strict=True):
-            for done in decode_known((kv.value for kv in kvs), Done):
+            for done in readable(kvs, Done):
                 if done.verdict is Verdict.RAN and done.nominal > run.nominal_time:
                     found[run.id] = as_run(done)
     return found

@@ -8,14 +8,13 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import Page, read, under
+from jobguard.observe.consistent_reads import Page, read, readable, under
 from jobguard.observe.facts.runs import Run, occurrence_of, run
 from jobguard.observe.health.job_health import SHORTEST_HANG, JobHealth, job_health
 from jobguard.observe.problems import Kind
 from jobguard.observe.views.repeats import latest_repeat
 from jobguard.runs.keys import Keys, Occurrence, moment, stamp
 from jobguard.runs.masking import arguments_text
-from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt
 from jobguard.runs.records.schedule import StoredSchedule
@@ -45,7 +44,7 @@ def run_in_full(
     ]
     claimed, opened, done, schedule = read(client, asked, stale=stale).ranges
     claimed = tuple(sorted(claimed, key=lambda kv: kv.create_revision))
-    attempts = list(decode_known((kv.value for kv in claimed), Attempt))
+    attempts = list(readable(claimed, Attempt))
     last = attempts[-1] if attempts and output else None
     arguments, note = _arguments(attempts, schedule, (*claimed, *opened, *done))
     request = _request(client, found, stale) if found.trigger in ("manual", "backfill") else None
@@ -77,7 +76,7 @@ def _arguments(
     if recorded := [each.arguments for each in attempts if each.arguments is not None]:
         changed = len(set(recorded)) > 1
         return recorded[-1], "Earlier attempts had other arguments." if changed else ""
-    job = next(decode_known((kv.value for kv in schedule), StoredSchedule), None)
+    job = next(readable(schedule, StoredSchedule), None)
     if job is None:
         return None, "Not recorded, and the job no longer exists."
     if schedule[0].mod_revision > min((kv.create_revision for kv in of_run), default=0):
@@ -101,7 +100,7 @@ def _request(client: Client, found: Run, stale: bool) -> Audit | None:
     )
     for _ in range(_PAGES_MAX):
         (page,) = read(client, [asked], stale=stale).ranges
-        entries = decode_known((kv.value for kv in page), Audit)
+        entries = readable(page, Audit)
         entry = next((each for each in entries if _has_started(each, occurrence)), None)
         if entry or len(page) < _AUDITS_PAGE:
             return entry

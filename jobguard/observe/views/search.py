@@ -6,9 +6,8 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import int64
-from jobguard.observe.consistent_reads import read, run_id, under
+from jobguard.observe.consistent_reads import read, readable, run_id, under
 from jobguard.runs.keys import Keys, task_id
-from jobguard.runs.records.encoding import decode_known
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
 
@@ -22,7 +21,7 @@ def jobs_with_task(client: Client, text: str, *, stale: bool = False) -> dict[st
     planned, once = read(
         client, [under(keys.prefix(each)) for each in ("schedules", "once")], stale=stale
     ).ranges
-    jobs = decode_known((kv.value for kv in (*once, *planned)), StoredSchedule)
+    jobs = readable((*once, *planned), StoredSchedule)
     return {each.job: each.task for each in jobs if wanted in each.task.casefold()}
 
 
@@ -38,7 +37,7 @@ def run_with_task_id(client: Client, text: str, *, stale: bool = False) -> str |
         limit=int64(ATTEMPTS_SEARCHED),
     )
     opened, attempts = read(client, [under(keys.prefix("open")), latest], stale=stale).ranges
-    for each in decode_known((kv.value for kv in opened), Open):
+    for each in readable(opened, Open):
         if wanted == (each.task_id or task_id(client.namespace, each.occurrence, each.n)):
             return run_id(each.occurrence)
     field = f'"task_id":"{wanted}"'.encode()

@@ -179,6 +179,7 @@ class Ground(Enum):
     BROADCAST = auto()  # unclaimed, because it went to all workers
     NO_WORKER = auto()  # late, because no worker started it
     NOT_PUBLISHED = auto()  # late, because no beat could send it
+    NO_BEAT = auto()  # missed, because no beat led
     RESTORED = auto()  # missed, because the store was restored; it may have run
     EXIT_CODE = auto()  # failed, because a command did not exit with 0
     PAUSED = auto()  # skipped for a pause
@@ -234,6 +235,12 @@ class Done(Record, frozen=True, kw_only=True):
                 return Ground.NOT_PUBLISHED, self.reason.partition("; sending failed with ")[2]
             case Verdict.MISSED if "the store was restored" in self.reason:
                 return Ground.RESTORED, self.reason
+            case Verdict.MISSED if self.reason.startswith("no beat led") or not self.reason:
+                why, _, policy = (self.reason or "no beat led when it was due").partition("; catch_up is ")
+                return (
+                    Ground.NO_BEAT,
+                    why + f", and the job's catch_up policy ({policy}) does not include it" * bool(policy),
+                )
             case Verdict.FAILED if self.error.startswith("the command "):
                 return Ground.EXIT_CODE, self.error
             case Verdict.LOST if not self.error:
@@ -241,7 +248,8 @@ class Done(Record, frozen=True, kw_only=True):
             case Verdict.SKIPPED if self.reason.startswith("the job was paused"):
                 return Ground.PAUSED, self.reason
             case Verdict.SKIPPED if not self.token and " is " in self.reason:
-                return Ground.IN_THE_WAY, self.reason.partition(" is ")[0]  # the time of the other run
+                due, _, how = self.reason.partition(" is ")  # of the other run
+                return Ground.IN_THE_WAY, f"{due} {how.partition(' since ')[0]}"
         return Ground.OTHER, self.error or self.reason
 
     @property
@@ -258,9 +266,13 @@ class Done(Record, frozen=True, kw_only=True):
         """The run that had not ended when this one was skipped for it. Release 0.1.0 has no `blocked_by`."""
         if self.blocked_by:
             return Occurrence(self.job, self.blocked_by)
-        ground, due = self.read_reason()
+        ground, detail = self.read_reason()
         with suppress(ValueError):
-            return Occurrence(self.job, moment(due)) if ground is Ground.IN_THE_WAY else None
+            return (
+                Occurrence(self.job, moment(detail.partition(" ")[0]))
+                if ground is Ground.IN_THE_WAY
+                else None
+            )
         return None
 
 
