@@ -45,17 +45,21 @@ def simulate(play: Play, first: int, seconds: float, count: int | None, event: s
     )
     broken: list[int] = []
     events, named = Counter[str](), Counter(dict.fromkeys((row.name for row in TABLE), 0))
+    verdicts, alarms = Counter[str](), 0
     for told in play(itertools.takewhile(lambda _: time.monotonic() < end, seeds), draw):
         events.update(told.faults)
         named.update(told.named)
+        verdicts.update(told.verdicts)
+        alarms += told.alarms
         if told.failure:
             broken.append(told.seed)
             replay = f"make sim ARGS={shlex.quote(flags)} SEED={told.seed}"
             print(f"{draw(told.seed).event.kind}:\n{told.failure}replay: {replay}", flush=True)
     cpu_s = sum(os.times()[:4])
     print(f"{events.total():,} days from seed {first} on, {len(broken)} broke; {cpu_s:.0f} s of CPU time")
-    for kind, counts in (("events:", events), ("named:", named)):
-        print(f"{kind:8}{', '.join(f'{name} {count:,}' for name, count in counts.items())}")
+    for kind, counts in (("events:", events), ("verdicts:", verdicts), ("named:", named)):
+        print(f"{kind:10}{', '.join(f'{name} {count:,}' for name, count in counts.items())}")
+    print(f"{'alarms:':10}{alarms:,}")
     return f"these seeds broke: {', '.join(map(str, sorted(broken)))}" if broken else ""
 
 

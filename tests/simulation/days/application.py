@@ -37,6 +37,7 @@ class Application:
             "beat_schedule": {job.name: self._entry(job) for job in jobs},
             "worker_prefetch_multiplier": project.prefetch,
             "worker_enable_remote_control": project.remote_control,
+            "jobguard_all_workers_guarded": project.all_workers_guarded,
             "jobguard_jobs": {"*": dict(project.policy)},
             "jobguard_session_ttl": project.session_ttl,
         }
@@ -71,6 +72,8 @@ class Application:
             return "done"
 
     def _work(self, task: Any, job: Job) -> None:
+        if job.tries_twice and not task.request.retries:
+            raise task.retry(countdown=RETRY_S)
         if self.has_database():
             time.sleep(job.work_s)
             if self.has_database():

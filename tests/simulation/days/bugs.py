@@ -59,5 +59,65 @@ _REGRESSIONS = [
         "database-restart",
         Worse.PRERUN,
     ),
+    Regression(
+        Bug(
+            "resends_what_only_waits",
+            "A message waits behind other work, and the beat sends copies of it.",
+            "9baaea4c Send a message again only if it is lost, on any broker",
+            "jobguard.runs.lost_messages",
+            "whereabouts",
+            r"""
+-        return Workers.QUEUED if look.length or look.sees_all else Workers.NONE
++        return Workers.GUARDED
+""",
+        ),
+        "busy-queue",
+        Worse.MESSAGES,
+    ),
+    Regression(
+        Bug(
+            "leaves_runs_with_a_stopping_worker",
+            "A worker that shuts down holds prefetched runs until they are late, while another one is idle.",
+            "9baaea4c Send a message again only if it is lost, on any broker",
+            "jobguard.celery.beat.workers_with_message",
+            "Fleet._look_for",
+            r"""
+-        staying = {name: each for name, each in listed.items() if not (each and each.shutting_down)}
++        staying = listed
+""",
+        ),
+        "deploy-threads",
+        Worse.NOT_DONE,
+    ),
+    Regression(
+        Bug(
+            "lets_a_stranded_retry_stop_its_job",
+            "Without remote control, a retry that the broker has lost keeps all later runs from starting.",
+            "9baaea4c Send a message again only if it is lost, on any broker",
+            "jobguard.runs.recovery",
+            "_resend",
+            r"""
+-        return GiveWay()
++        return Wait(now + _LOOK_AGAIN)
+""",
+        ),
+        "broker-restart-no-control",
+        Worse.NOT_DONE,
+    ),
+    Regression(
+        Bug(
+            "alarms_while_a_run_may_wait",
+            "Workers start from zero, and an alarm comes long before the message expires.",
+            "1fe29fa0 Let a run wait for as long as its job allows before an alarm",
+            "jobguard.observe.health.job_health",
+            "_is_overdue",
+            r"""
+-    return late.waited_seconds > allowed
++    return True
+""",
+        ),
+        "cold-start",
+        Worse.ALARM,
+    ),
 ]
 BUGS = {each.bug.name: each for each in _REGRESSIONS}

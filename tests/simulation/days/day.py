@@ -29,6 +29,7 @@ class Job:
     expires: int | None = None
     acks_late: bool = False
     retries: bool = False  # if the database is down; otherwise the task fails
+    tries_twice: bool = False  # its first try always asks for a retry, as when it waits for an export
 
 
 ADDED = Job("added", 30, 2.3)
@@ -44,6 +45,7 @@ class Project:
     broker: str = "redis"
     prefetch: int = 4
     remote_control: bool = True
+    all_workers_guarded: bool = False  # the setting
     policy: Mapping[str, Any] = field(default_factory=dict)  # of all jobs
     session_ttl: float = 15.0
 
@@ -129,7 +131,7 @@ def draw(seed: int) -> Day:
 def _some_project(random: Random) -> Project:
     daily = replace(_some_job(random, "nightly"), every_s=DAILY, crontab=True, at=random.choice(DAILY_TIMES))
     frequent = [_some_job(random, name) for name in ("poll", "sync")[: random.choice((1, 1, 2))]]
-    return Project(
+    project = Project(
         jobs=(daily, *frequent),
         pool=random.choice(("prefork", "prefork", "threads", "solo")),
         workers=random.choice((1, 1, 2)),
@@ -138,7 +140,10 @@ def _some_project(random: Random) -> Project:
         prefetch=random.choice((1, 4)),
         remote_control=random.random() < 0.7,
         policy=random.choice(_POLICIES) if random.random() < 0.3 else {},
+        all_workers_guarded=random.random() < 0.5,
     )
+    jobs = tuple(replace(job, tries_twice=random.random() < 0.2) for job in project.jobs)
+    return replace(project, jobs=jobs)
 
 
 def _some_job(random: Random, name: str) -> Job:

@@ -10,12 +10,14 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import islice
 
 from tests.simulation.days.day import Kind
-from tests.simulation.days.seen import How, Note, Run, Seen, What, moments
+from tests.simulation.days.seen import STEP_S, How, Note, Run, Seen, What, moments
 
 PROMPT_S = 5.0
 """A run is not later if it has waited for no longer than this."""
+_RESENT_S = 50.0
 _UNATTENDED_S = 30.0  # after so long without any worker, an alarm is due
 
 
@@ -70,13 +72,13 @@ def _of_run(seen: Seen, run: Run, plain: Run) -> Iterator[Worse]:
         yield Worse.DONE_TWICE
     if run.ended(How.STOPPED):
         yield Worse.STOPPED
-    if not plain.notes and run.due < seen.day.end - PROMPT_S:
+    if not plain.notes and run.due < seen.day.end - PROMPT_S and not _had_no_broker(seen, run.due):
         yield Worse.EXTRA
     if _without_body(run, What.PRERUN) > _without_body(plain, What.PRERUN):
         yield Worse.PRERUN
     if plain.notes and run.expires - run.sent < plain.expires - plain.sent - 1:
         yield Worse.EXPIRES_SOONER
-    if _met_no_broker(seen, run):
+    if _had_no_broker(seen, run.sent):
         return
     if not plain.bodies and not _waits(seen, plain):
         return  # plain Celery has lost this run, so whatever jobguard does for it is better
@@ -110,10 +112,10 @@ def _waits(seen: Seen, plain: Run) -> bool:
     return bool(plain.notes) and seen.day.event.kind in (Kind.BUSY_QUEUE, Kind.OVERLOAD, Kind.NO_WORKERS)
 
 
-def _met_no_broker(seen: Seen, run: Run) -> bool:
-    """Whether the run was first sent while the broker was down. Celery's beat loses such a run."""
+def _had_no_broker(seen: Seen, moment: float) -> bool:
+    """Whether the broker was down. Celery's beat loses a run that is due then."""
     event = seen.day.event
-    return event.kind is Kind.BROKER and event.at <= run.sent <= event.at + event.lasts_s
+    return event.kind is Kind.BROKER and event.at <= moment <= event.at + event.lasts_s
 
 
 def _was_unlucky(seen: Seen, run: Run, *, is_later: bool) -> bool:
@@ -121,16 +123,16 @@ def _was_unlucky(seen: Seen, run: Run, *, is_later: bool) -> bool:
     if run.bodies:
         last = run.bodies[-1]
         if last.how == How.RETRIED:
-            return run.expires < seen.day.end or not is_stranded(seen, run, last.ended, math.inf)
+            return run.expires < seen.day.end or stranded_at(seen, run, last.ended) > seen.day.end
         return last.how != How.STOPPED
     if run.verdict == "expired":
         return bool(run.notes) and seen.idle_s(run, run.sent, run.expires) <= PROMPT_S
     return not run.verdict and not is_later  # the day has ended before its turn
 
 
-def is_stranded(seen: Seen, run: Run, since: float, until: float) -> bool:
-    """Whether a retry has waited for longer than its countdown and one resending take."""
-    return seen.idle_s(run, since, until) > 50.0
+def stranded_at(seen: Seen, run: Run, sent: float) -> float:
+    """Return when a message has waited for longer than a retry's countdown and one resending take."""
+    return next(islice(seen.idle_moments(run, sent, math.inf), int(_RESENT_S / STEP_S), None), math.inf)
 
 
 def _wording(line: Note) -> str:
@@ -147,7 +149,7 @@ def _tells_of_the_event(seen: Seen, line: Note) -> bool:
 
 
 def _has_a_reason(seen: Seen, alarm: Note) -> bool:
-    """Whether work of the alarm's job was lost, or no worker or no beat could do it."""
+    """Whether work of the alarm's job was lost, has waited too long, or had no worker or no broker."""
     job, event = seen.day.job(alarm.job), seen.day.event
     verdicts = [each for each in seen.all(What.VERDICT) if each.job == job.name and each.due < alarm.at]
     runs = [each for each in seen.of_job(job.name) if each.due < alarm.at]
@@ -155,6 +157,8 @@ def _has_a_reason(seen: Seen, alarm: Note) -> bool:
     if any(each.text != "skipped" and round(each.due) not in done for each in verdicts):
         return True
     if event.kind is Kind.BROKER and alarm.at > event.at + _UNATTENDED_S:
+        return True
+    if any(each.expires < alarm.at < each.began + 2 * PROMPT_S for each in runs if each.began > each.expires):
         return True
     if job.expires or "start_deadline" in seen.day.project.policy:
         return False  # the job says how long it may wait

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from tests.simulation.days.day import MORNING_S, Day
-from tests.simulation.days.seen import Note, Seen
+from tests.simulation.days.seen import Note, Seen, What
 from tests.simulation.days.simulated import Simulated
 from tests.simulation.days.table import judge
 from tests.simulation.fleet.histories import Told
@@ -29,6 +29,8 @@ def live(day_of: Callable[[int], Day], seeds: Sequence[int], _temper: object, wh
         return [told]
     named, unnamed = judge(*plays)
     told.named = dict(Counter(row.name for row, _ in named))
+    told.verdicts = dict(Counter(each.text for each in plays[1].all(What.VERDICT)))
+    told.alarms = len(plays[1].all(What.ALARM))
     told.failure = "".join(f"worse with jobguard: {each}\n" for each in unnamed)
     if whole_log:
         told.log = ["--- the log with jobguard", *place.log.lines]

@@ -20,6 +20,16 @@ SCENES = {
         Project((replace(_POLL, retries=True),), pool="solo", broker="amqp"), Event(Kind.DATABASE, 35, 25)
     ),
     "no-workers": Day(Project((_POLL,)), Event(Kind.NO_WORKERS, at=30, lasts_s=90)),
+    "cold-start": Day(Project((replace(_NIGHTLY, at=60, expires=600),)), Event(Kind.NO_WORKERS, 30, 140), 15),
+    "busy-queue": Day(Project((replace(_NIGHTLY, at=60),), prefetch=1), Event(Kind.BUSY_QUEUE, 55, 110), 15),
+    "overload": Day(Project((_POLL, _NIGHTLY), pool="solo", prefetch=1), Event(Kind.OVERLOAD, lasts_s=130)),
+    "deploy": Day(Project((_POLL,)), Event(Kind.DEPLOY, at=35, lasts_s=90), settles_s=10),
+    "deploy-threads": Day(Project((_POLL,), pool="threads"), Event(Kind.DEPLOY, 35, 90), settles_s=10),
+    "broker-restart-no-control": Day(
+        Project((replace(_POLL, tries_twice=True),), remote_control=False),
+        Event(Kind.BROKER, 45, 10, harsh=True),
+        settles_s=90,
+    ),
     # These two are short enough for real processes.
     "real-store-restart": Day(
         Project((Job("poll", 10, 7.3),), session_ttl=4), Event(Kind.STORE, at=11, lasts_s=6), settles_s=12

@@ -9,7 +9,7 @@ from tests.simulation.days.day import DAILY, Day
 
 ORDINARY = "ordinary"  # the task that belongs to no schedule
 RETRY_S = 12  # the countdown of a retry
-_STEP_S = 0.5
+STEP_S = 0.5
 
 
 class What(StrEnum):
@@ -168,11 +168,13 @@ class Seen:
         return workers - stopping
 
     def idle_s(self, run: Run, begin: float, end: float) -> float:
-        """Return for how long a process that could have taken this run had nothing to do.
+        return STEP_S * sum(1 for _ in self.idle_moments(run, begin, end))
+
+    def idle_moments(self, run: Run, begin: float, end: float) -> Iterator[float]:
+        """Yield the moments at which a process that could have taken this run had nothing to do.
 
         A message stays with the worker that has prefetched it, unless that worker takes no more.
         """
-        idle_s = 0.0
         for moment in moments(begin, min(end, self.day.end)):
             workers = self.workers_at(moment)
             holders = [each.process for each in run.all(What.RECEIVED) if each.at <= moment][-1:]
@@ -180,14 +182,13 @@ class Seen:
             if any(
                 busy.count(each) < self.day.project.concurrency for each in workers & {*holders} or workers
             ):
-                idle_s += _STEP_S
-        return idle_s
+                yield moment
 
 
 def moments(begin: float, end: float) -> Iterator[float]:
     while begin < end:
         yield begin
-        begin += _STEP_S
+        begin += STEP_S
 
 
 def _period(message: Note) -> int:

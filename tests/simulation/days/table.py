@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.simulation.days.day import DAILY, Kind
-from tests.simulation.days.differences import PROMPT_S, Difference, Worse, differences, is_stranded
-from tests.simulation.days.seen import ORDINARY, How, Run, Seen, What
+from tests.simulation.days.differences import PROMPT_S, Difference, Worse, differences, stranded_at
+from tests.simulation.days.seen import ORDINARY, RETRY_S, How, Run, Seen, What
 
 _RECOVERS_S = 15.0  # after the store is back, until a beat leads and the workers have their leases
 _GIVES_UP_S = 20.0  # until a beat and then a worker have stopped waiting for the store
@@ -53,9 +53,17 @@ def _in_progress(seen: Seen, run: Run) -> Iterator[tuple[float, float]]:
         if body.how == How.KILLED:  # which shows only when its worker's lease expires
             end += seen.day.project.session_ttl + 1
         if following or body.how == How.RETRIED:
-            again = following.began if following else run.expires + PROMPT_S
-            end = end if is_stranded(seen, run, body.ended, again) else max(again, end)
+            again = following.began if following else _expired_at(seen, run)
+            end = max(end, min(again, stranded_at(seen, run, body.ended)))
         yield body.began, end
+
+
+def _expired_at(seen: Seen, run: Run) -> float:
+    """Return when a worker has dropped a retry that expired. It must first store that result."""
+    event = seen.day.event
+    stored = event.at + event.lasts_s if event.kind is Kind.DATABASE and event.harsh else 0.0
+    revoked = [each.at for each in run.all(What.RESULT) if each.text == "REVOKED"]
+    return max([run.expires, stored, *(each for each in revoked if each < run.expires + RETRY_S)]) + PROMPT_S
 
 
 def _overlap(seen: Seen, difference: Difference) -> bool:
@@ -72,9 +80,7 @@ def _overlap(seen: Seen, difference: Difference) -> bool:
         return False
     # It queues up: its turn comes when the earlier runs have ended, and these have not waited needlessly.
     earlier = [each for each in seen.of_job(run.job) if each.period < run.period]
-    if not earlier or any(
-        not each.bodies and seen.idle_s(each, each.sent, math.inf) > 50 for each in earlier
-    ):
+    if not earlier or any(stranded_at(seen, each, each.sent) < each.began for each in earlier):
         return False
     turn = max(max((end for _, end in _in_progress(seen, each)), default=math.inf) for each in earlier)
     return seen.idle_s(run, turn, run.began) <= PROMPT_S
@@ -127,14 +133,10 @@ def _store_down(seen: Seen, difference: Difference) -> bool:
 def _store_down_anyway(seen: Seen, difference: Difference) -> bool:
     if not _is_in_outage(seen, difference):
         return False
-    event = seen.day.event
     if (line := difference.note) is not None:
         return difference.worse is Worse.ERROR and line.text.startswith(_BEAT_WITHOUT_STORE)
     assert difference.run is not None
     assert difference.plain is not None
-    if difference.worse is Worse.MESSAGES:  # a worker that cannot claim a run sends it on
-        again = difference.run.all(What.PUBLISHED)[1:]
-        return all(0 <= each.at - event.at <= event.lasts_s + _RECOVERS_S for each in again)
     waited_s = seen.idle_s(difference.run, difference.plain.began, difference.run.began)
     return difference.worse is Worse.LATER and waited_s <= _GIVES_UP_S
 
@@ -146,6 +148,30 @@ def _is_in_outage(seen: Seen, difference: Difference) -> bool:
     return event.kind is Kind.STORE and -1 <= moment - event.at <= event.lasts_s + _RECOVERS_S
 
 
+def _published_again(seen: Seen, difference: Difference) -> bool:
+    run = difference.run
+    if difference.worse is not Worse.MESSAGES or run is None:
+        return False
+    retries = [each.ended for each in run.ended(How.RETRIED)]
+    again = [each.at for each in run.all(What.PUBLISHED)[1:] if all(abs(each.at - at) > 1 for at in retries)]
+    return bool(again) and all(_needs_a_message(seen, run, each) for each in again)
+
+
+def _needs_a_message(seen: Seen, run: Run, moment: float) -> bool:
+    """Whether a run's last message may be lost, or is with a worker that cannot start it."""
+    event = seen.day.event
+    if event.kind is Kind.STORE:
+        return 0 <= moment - event.at <= event.lasts_s + _RECOVERS_S
+    if event.kind is Kind.DATABASE:  # a retry cannot start until the result before it is stored
+        stuck = [each for each in run.ended(How.RETRIED) if 0 <= each.ended - event.at <= event.lasts_s]
+        return event.harsh and any(each.ended + RETRY_S < moment for each in stuck)
+    last = max(each.at for each in run.all(What.PUBLISHED) if each.at < moment)
+    if event.kind is Kind.BROKER:
+        return last < event.at + event.lasts_s and event.at < moment
+    holders = [each.process for each in run.all(What.RECEIVED) if last < each.at < moment]
+    return bool(holders) and holders[-1] not in seen.workers_at(moment)
+
+
 def _expires(seen: Seen, difference: Difference) -> bool:
     run = difference.run
     if difference.worse is not Worse.EXPIRES_SOONER or run is None:
@@ -154,17 +180,19 @@ def _expires(seen: Seen, difference: Difference) -> bool:
 
 
 def _intervals(seen: Seen, difference: Difference) -> bool:
-    """Cover the first and the last period of an interval that an edit has added or changed."""
+    """Cover the first and the last period of an interval that Celery's beat has begun to count again."""
     event, run = seen.day.event, difference.run
     if run is None or difference.worse not in (Worse.NOT_DONE, Worse.EXTRA) or run.every_s == DAILY:
         return False
     edited = {job.name for job in {*event.jobs} - {*seen.day.project.jobs} if not job.crontab}
+    is_last = run.period + run.every_s > seen.day.end  # Celery's beat would send it after the day's end
+    if event.kind is Kind.BROKER:  # which has held up Celery's beat, and so has moved its intervals
+        return difference.worse is Worse.EXTRA and is_last and not seen.day.job(run.job).crontab
     if run.job not in edited:
         return False
     if difference.worse is Worse.NOT_DONE:
         return not run.notes and run.period < event.at + PROMPT_S  # it is due on the next multiple instead
-    # Celery's beat sends that run up to an interval later.
-    return run.period < event.at + run.every_s + PROMPT_S or run.period + run.every_s > seen.day.end
+    return run.period < event.at + run.every_s + PROMPT_S or is_last
 
 
 TABLE = (
@@ -178,6 +206,8 @@ TABLE = (
         _store_down,
         _store_down_anyway,
     ),
-    Row("expires", "`expires` [usually counts]", {}, _expires),
-    Row("intervals", "Intervals in `beat_schedule`", {}, _intervals),
+    Row("published again", "A run's message is [published again]", {}, _published_again),
+    Row(
+        "times", "Times no longer depend on the beat", {}, lambda *both: _intervals(*both) or _expires(*both)
+    ),
 )

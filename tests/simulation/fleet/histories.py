@@ -61,6 +61,7 @@ class Told:
     digest: str = ""
     log: list[str] = field(default_factory=list)
     named: dict[str, int] = field(default_factory=dict)  # differences from plain Celery, see simulation/days
+    alarms: int = 0
 
     @property
     def breaks_a_rule(self) -> bool:
