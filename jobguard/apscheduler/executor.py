@@ -66,6 +66,7 @@ class _Due(Start):
         self.job_id, self.jobstore, self.fired = job.id, job._jobstore_alias, fired
         self.call = partial(job.func, *job.args, **job.kwargs)
         self.following = None if timetable.is_one_off else timetable.after(planned)
+        self._without_start = timetable.without_start(planned)
         # The store may have forgotten an older last run, which would then run twice.
         limits = [timedelta(seconds=job.misfire_grace_time or 0), None if self.following else REMEMBERED]
         self._grace = min(filter(None, limits), default=timedelta.max)
@@ -116,6 +117,8 @@ class _Due(Start):
         known = now.job.record if now.job else None
         if known is None:
             return None
+        if known.latest_run == self._without_start != self.planned:
+            return known.latest_run  # that process has ignored its start_date, and so has fired earlier
         if known.text != self.times and self.following and not has_ended(known):
             self._other_times = known.text
         is_near = known.latest_run != self.planned and abs(known.latest_run - self.planned) <= _TOGETHER

@@ -31,7 +31,7 @@ def anchored(trigger: Any, now: datetime, first: datetime | None = None) -> Any:
 
     A `start_date` with a fraction of a second comes from the clock, so such an interval counts from 1970, as
     jobguard's own do. But a time such as 09:00:00.3 was chosen, unless the clock has just shown it. The job's
-    `first` run can take the place of the default start.
+    `first` run can take the place of the default start. A wrong guess adds no run: see `without_start`.
     """
     if not isinstance(trigger, IntervalTrigger) or not trigger.start_date.microsecond:
         return trigger
@@ -109,6 +109,13 @@ class Timetable:
         while found and found.astimezone(UTC) < since:  # some triggers begin at their start, whatever `now`
             found = self._trigger.get_next_fire_time(found, since)
         return found.astimezone(UTC) if found else None
+
+    def without_start(self, planned: datetime) -> datetime:
+        """Return the time of a planned run in processes whose interval counts from 1970. It is not later."""
+        if isinstance(self._trigger, IntervalTrigger) and self.after(planned - _INSTANT) == planned:
+            since_1970: timedelta = (planned - _EPOCH) % self._trigger.interval
+            return planned - since_1970
+        return planned
 
     def fires_after(self, moment: datetime) -> datetime | None:
         """Return the first planned time after `moment`, plus jitter."""

@@ -490,6 +490,26 @@ def test_a_start_that_each_process_computes_is_ignored_with_a_warning(
     assert caplog.text.count("ignores the time of day in its start_date") == 1
 
 
+def test_a_start_that_is_round_by_chance_adds_no_run(
+    processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    midnight = (now() - timedelta(days=2)).replace(hour=0, minute=0, second=0, microsecond=0)
+
+    def fire(start: datetime, fired: datetime) -> list[datetime]:
+        scheduler = processes.new()
+        job = scheduler.add_job(work, "interval", days=1, start_date=start, id="a", misfire_grace_time=None)
+        scheduler.start(paused=True)
+        processes.executors[-1].submit_job(scheduler.get_job(job.id), [fired])
+        eventually(lambda: not processes.executors[-1]._threads)
+        return [run.nominal_time for run in DONE]
+
+    nine, day = midnight.replace(hour=9), timedelta(days=1)
+    assert fire(nine.replace(second=7, microsecond=250) - day, midnight) == [midnight]
+    assert fire(nine.replace(microsecond=250), nine) == [midnight]
+    assert "both run" not in caplog.text
+    assert fire(nine.replace(microsecond=250), nine + day) == [midnight, nine + day]  # the other is gone
+
+
 def test_apscheduler_4_is_refused_in_a_sentence(tmp_path: Path) -> None:
     (tmp_path / "apscheduler.py").touch()  # like version 4, it has no module `events`
     command = [sys.executable, "-c", "import jobguard.apscheduler"]
