@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from itertools import islice, takewhile
 
 from jobguard.jobs.time_zones import zone_name
-from jobguard.jobs.times import Cron, latest
+from jobguard.jobs.times import DAY, Cron, latest
 
 RUNS_COMPARED = 100
 """So many of a job's newest runs count. A job with more in one period is never owed one."""
@@ -38,8 +38,12 @@ def owed_run(
         promised = next(old.after(cursor), None)
         if promised is None or _start_of_period(new, promised) != start:
             return None
+        if not runs and now - passed > DAY:  # more likely, a mistake in a new job was corrected
+            return None
+    # If the zone has changed, the same period may have begun earlier in the old one.
+    counted_from = min(start, start.astimezone(new.zone).replace(tzinfo=old.zone))
     wanted = takewhile(lambda each: each <= passed, islice(new.after(start - _INSTANT), RUNS_COMPARED))
-    return passed if sum(each >= start for each in runs) < len(list(wanted)) else None
+    return passed if sum(each >= counted_from for each in runs) < len(list(wanted)) else None
 
 
 def _start_of_period(times: Cron, moment: datetime) -> datetime:

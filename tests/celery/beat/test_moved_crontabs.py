@@ -62,6 +62,25 @@ def test_a_new_job_owes_nothing_if_neither_time_was_ahead(stage: Stage) -> None:
     assert (sent(stage), stage.done()) == ([], [])
 
 
+def test_a_new_job_whose_day_is_corrected_does_not_run_for_weeks_ago(stage: Stage) -> None:
+    deploy(stage, "0 3 28 * *", 10)
+    deploy(stage, "0 3 1 * *", 10.1)
+    assert (sent(stage), stage.done()) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("fields", "old", "new"),
+    [("0 0 1 * *", "Europe/Berlin", "UTC"), ("0 2 * * *", "UTC", "America/New_York")],
+)
+def test_another_zone_does_not_repeat_a_run(fields: str, old: str, new: str) -> None:
+    now, before = START + timedelta(hours=14), cron(fields, old)
+    last = latest(before, now)
+    assert last
+    assert (
+        owed_run(before, cron(fields, new), [last], since=START.replace(2020), cursor=last, now=now) is None
+    )
+
+
 @pytest.mark.parametrize(
     ("old", "new", "zone", "owed"),
     [
