@@ -24,7 +24,7 @@ from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.revoked_messages import on_revoked
 from jobguard.celery.worker.shared import Shared
-from jobguard.celery.worker.spared_bodies import start_self_check
+from jobguard.celery.worker.spared_bodies import self_check
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.jobs.policy import policy_of
@@ -149,7 +149,7 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
     def start(self, worker: Any) -> None:
         hub, main = worker.hub, getattr(worker, _MAIN)
         main.start(hub.call_soon if hub is not None else None)
-        start_self_check(worker.app, main.shared, main.keeper.stopping)
+        main.broker_calls.add(self_check(worker.app, main.shared))
 
     def close(self, worker: Any) -> None:
         """Note which runs the worker holds, because Celery forgets them when it stops consuming."""

@@ -23,7 +23,7 @@ from jobguard.celery.worker.reaper import Reaper
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
-from jobguard.host.background import LOOK_S
+from jobguard.host.background import LOOK_S, BackgroundWork
 from jobguard.runs.records.worker import Worker
 from jobguard.stack_requests import StackRequests
 
@@ -39,6 +39,7 @@ class MainProcess:
         self.entry = WorkerEntry(shared, worker, self.unclaimed_runs)
         self.keeper = LeaseKeeper(shared, self.entry)
         self.reaper = Reaper(shared, self.outbox, self.unclaimed_runs)
+        self.broker_calls = BackgroundWork("broker")  # needed just when the calls to the store hang
         self._stack_requests = StackRequests(shared.client, partial(stack_of, shared.directory))
 
     def start(self, in_loop: Callable[[Callable[[], None]], None] | None = None) -> None:
@@ -56,6 +57,7 @@ class MainProcess:
         background.start()
         self.keeper.thread.start()
         self._stack_requests.start()
+        self.broker_calls.start()
 
     def _regain(self) -> float:
         shared = self.shared
@@ -81,6 +83,7 @@ class MainProcess:
         # get the full time, because they are recorded nowhere else.
         self.keeper.stopping.set()
         self._stack_requests.stop()
+        self.broker_calls.close()
         self.reaper.finish(_STOP_PATIENCE_S)
         self.keeper.thread.join(_STOP_PATIENCE_S)
         try:

@@ -12,7 +12,6 @@ The worker asks itself the same way, and each answer gives its spared bodies ano
 Invariant: spared bodies get time from a new lease only after each has its claim there, or was asked to stop.
 """
 
-from threading import Event, Thread
 from typing import Any
 
 from celery import Celery
@@ -21,7 +20,7 @@ from celery.worker.control import inspect_command
 
 from jobguard.celery.ask_workers import ask
 from jobguard.celery.worker.shared import Shared
-from jobguard.host.background import LOOK_S
+from jobguard.host.background import LOOK_S, Work
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings
 from jobguard.runs.keys import cluster_name
@@ -75,19 +74,18 @@ def regain_claims(shared: Shared, lease: int) -> None:
         shared.directory.ask_to_stop(nonce)
 
 
-def start_self_check(app: Celery, shared: Shared, stopping: Event) -> None:
-    """Answer beats from now on. While spared bodies lack the store, check that remote control reaches us."""
+def self_check(app: Celery, shared: Shared) -> Work:
+    """Answer beats from now on. Returns the work that gives spared bodies time while the lease is overdue."""
 
-    def check() -> None:
-        while not stopping.wait(LOOK_S):
-            sent_at, ttl = boottime(), shared.session.ttl if shared.session else 0.0
+    def check() -> float:
+        sent_at, ttl = boottime(), shared.session.ttl if shared.session else 0.0
+        if shared.lease.spared_until - sent_at < ttl * _OVERDUE and _running(shared):
             try:
-                is_needed = shared.lease.spared_until - sent_at < ttl * _OVERDUE and _running(shared)
-                if is_needed and ask(app, SPARED, [shared.name], nonces=[], stop=[]):
+                if ask(app, SPARED, [shared.name], nonces=[], stop=[]):
                     shared.reachable_until = sent_at + ttl
             except Exception as error:  # noqa: BLE001 - each transport has errors of its own
-                logger.warning("jobguard: this worker reaches neither the store nor the broker: %s", error)
+                logger.warning("jobguard: remote control does not reach this worker either: %s", error)
+        return LOOK_S
 
     setattr(app, SPARED, shared)
-    # Not in the background thread, whose calls to the store hang just then.
-    Thread(target=check, name="jobguard-self-check", daemon=True).start()
+    return check

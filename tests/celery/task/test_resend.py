@@ -163,10 +163,11 @@ def pool_process(answer: Rejected | BaseException) -> Any:
         send=give,
         pid=1,
         report_file=None,
+        may_wait_at=float("inf"),
         directory=SimpleNamespace(leave_rejected=nothing),
         incarnation="a",
         recording=nullcontext,
-        **dict.fromkeys(("report", "leave_unsent", "take_new_incarnation"), nothing),
+        **dict.fromkeys(("report", "leave_unsent", "take_new_incarnation", "stop_sparing"), nothing),
     )
 
 
@@ -495,6 +496,7 @@ def died(task: Any, ours: dict[str, Any], how: Exception) -> Any:
         told.late = lambda death, **known: late(death and (death, delivery.with_header(**known)))
 
     main: Any = SimpleNamespace(reaper=SimpleNamespace(process_ended=process_ended, give_up=told.lost.append))
+    main.shared = SimpleNamespace(directory=SimpleNamespace(why_killed=lambda _: ""))
     request = guarded_request(Request, main)(task, ours)
     request.on_failure(SimpleNamespace(exception=how))
     told.request = request

@@ -48,10 +48,14 @@ class Project:
 
 
 @contextmanager
-def project(bench: Bench, policies: dict[str, dict[str, str]], **tasks: str) -> Iterator[Project]:
+def project(
+    bench: Bench, policies: dict[str, dict[str, str]], *, queues: bool = False, **tasks: str
+) -> Iterator[Project]:
     entries = {
         job: {"task": task, "schedule": 3e7, "args": [str(bench.gate(job))]} for job, task in tasks.items()
     }
+    for job in entries if queues else ():
+        entries[job]["options"] = {"queue": job}
     app = {"TEST_ENTRIES": json.dumps(entries), "TEST_JOBS": json.dumps(policies), "TEST_TTL": str(TTL)}
     with beats(bench) as stage, Client([bench.store.url], namespace=bench.namespace, timeout=30) as client:
         beat = stage.start("tests.celery.worker_app", **app)
@@ -89,6 +93,27 @@ def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: No
         errors = [line for line in worker.log.splitlines() if "ERROR" in line]
         assert any("jobguard killed its process" in line for line in errors)
         assert not [line for line in errors if "run_once" in line or "during" in line or "after 2" in line]
+
+
+def test_in_the_other_pools_the_outcome_counts_too(bench: Bench, store: Node) -> None:
+    """The store is frozen, so it ends the leases when it continues."""
+    pools = ("threads", "gevent", "solo")
+    with project(bench, {}, queues=True, **dict.fromkeys(pools, "run_once")) as our:
+        runs, workers = [], []
+        for pool in pools:
+            workers.append(bench.worker("-P", pool, "-Q", pool, **our.app))
+            runs.append(our.start(pool))
+            bench.started(runs[-1])
+        store.pause()
+        try:
+            until(lambda: all("is lost" in each.log for each in workers), "their leases have ended")
+        finally:
+            store.resume()
+        for pool, run, worker in zip(pools, runs, workers, strict=True):
+            until(lambda worker=worker: "kept running without" in worker.log, "it has its claim again")  # type: ignore[misc]
+            bench.gate(pool).touch()
+            assert bench.verdict(run).verdict is Verdict.RAN
+            assert "ERROR" not in worker.log
 
 
 def test_a_run_whose_worker_alone_has_lost_the_store_still_keeps_others_from_starting(bench: Bench) -> None:
