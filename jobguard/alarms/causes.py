@@ -211,7 +211,7 @@ def _recoveries(over: Sequence[Alarm]) -> Iterator[Step]:
     covered: set[str] = set()
     for alarm in sorted(over, key=lambda each: (len(each.jobs), each.at), reverse=True):
         # The warning about lost data ends although nothing has come back.
-        is_news = not covered >= {*alarm.jobs} if alarm.jobs else alarm.state != Kind.EMPTIED
+        is_news = alarm.state != Kind.EMPTIED and not (len(alarm.jobs) == 1 and covered >= {*alarm.jobs})
         covered |= {*alarm.jobs}
         yield Step(close=[alarm.cause], report=Recovery(alarm) if is_news else None)
 

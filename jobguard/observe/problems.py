@@ -180,7 +180,7 @@ class Kind(StrEnum):
     )
     BLOCKED = _job(
         *("blocked", URGENT, "missed", "All runs of {job} are skipped", "All runs of {jobs} are skipped"),
-        fix="{show}; jobguard locks shows what is in its way. If it should not run, pause it",
+        fix="{show}; jobguard locks list shows what is in its way. If it should not run, pause it",
     )
     CLEAN_UP_IDLE = _job(
         *("clean-up idle", ADVICE, "", "No worker runs Celery's clean-up job", ""),

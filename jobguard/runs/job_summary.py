@@ -61,7 +61,7 @@ class Pace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Blocked(msgspec.Struct, frozen=True, kw_only=True):
-    """The latest runs of a job, which were all skipped although it was not paused."""
+    """The latest runs of a job, which were all skipped although their work was wanted."""
 
     count: int
     since: datetime  # when the first one was due
@@ -141,7 +141,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
 
 
 def _blocked(before: Blocked | None, done: Done) -> Blocked | None:
-    if done.read_reason()[0] is Ground.PAUSED:
+    if done.read_reason()[0] is Ground.NOT_WANTED:
         return None
     count, since = (before.count, before.since) if before else (0, done.nominal)
     return Blocked(

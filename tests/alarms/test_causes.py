@@ -134,6 +134,16 @@ def test_a_job_that_hung_and_then_failed_recovers_once() -> None:
     assert person.alarms == {}
 
 
+def test_an_alarm_about_several_jobs_gets_its_own_recovery() -> None:
+    person = Person()
+    assert person.learns(0, *(bad(name, 0, "queue", "not started") for name in "ab")) == ["queue 2"]
+    assert person.learns(60, *(bad(name) for name in "abc")) == ["database 3"]
+    assert person.gets(200, *(well(name, 150) for name in "abc")) == [
+        "recovered database 3",
+        "recovered queue 2",
+    ]
+
+
 def test_alert_after_counts_bad_runs_but_does_not_delay_a_hanging_one() -> None:
     person, about = Person(), About(alert_after=3)
     assert person.learns(0, bad("a", about=about, failed_in_a_row=2)) == []

@@ -386,6 +386,7 @@ def test_a_restore_comes_first_and_its_fix_starts_nothing(scene: Scene) -> None:
 
 def test_a_job_whose_runs_are_all_skipped_is_unhealthy_unless_a_pause_skipped_them(scene: Scene) -> None:
     scene.skips(900, 800, 700, reason="the job was paused by ann: moving")
+    scene.skips(690, 680, 610, reason="t was completed by h pid 1 at 02:00Z, once until 03:00Z")
     scene.skips(600, 500)
     assert observe.status(scene.client).state == "well"
     scene.skips(400)

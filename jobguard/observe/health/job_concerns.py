@@ -60,8 +60,8 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     assert first.kind
     alone, paused = len(jobs) == 1, all(each.paused for each in jobs)
     text = f"{first.why} Its last line of output: {first.printed}" if first.printed else first.why
-    queues = {each.route.queue for each in jobs if each.route}
-    if not alone and (first.kind is Kind.SLOWER or len(queues) > 1):
+    details = {each.route.queue if each.route else each.detail for each in jobs}
+    if not alone and (first.kind is Kind.SLOWER or len(details) > 1):
         text = f"For example {first.job}: {text}"
     facts = {
         "job": shortened(first.job),

@@ -161,25 +161,16 @@ class HealthCheck:
         now = self._client.store_time()
         self.runs = open_runs(self._client, self._keys, unended, stale)
         self.unreadable = self._unreadable(opened)
-        going: dict[str, list[Run]] = {}
+        runs: dict[str, list[Run]] = {}
         for run in self.runs:
-            if run.verdict == "running":
-                going.setdefault(run.job, []).append(run)
+            runs.setdefault(run.job, []).append(run)
         behind: dict[str, list[Late]] = {}
         for each in lateness.found(opened, running, elections, now):
             behind.setdefault(each.job, []).append(each)
         gone = behind.keys() - lateness.schedules.revisions.keys() - lateness.once.revisions.keys()
         self.without_job = [each for job in sorted(gone) for each in behind[job]]
-        crashing = {run.job: run for run in self.runs if run.lost >= CRASHES}
-        abandoned = {run.job: run for run in self.runs if run.abandoned}
         told = summaries.found(mark, ended)
-        busy = (
-            going.keys()
-            | behind.keys()
-            | abandoned.keys()
-            | crashing.keys()
-            | lateness.controls.revisions.keys()
-        )
+        busy = runs.keys() | behind.keys() | lateness.controls.revisions.keys()
         before, self._idle = self._idle, {}
         workers = cache(lambda: self._read_workers(stale))  # only if a run needs one
         find = cache(lambda task, queue: route(task, queue, workers()))
@@ -190,12 +181,8 @@ class HealthCheck:
             if known and known[2] is not definition:
                 known = None
             if job in busy or known is None or known[0] is not summary or known[1] is not due:
-                health = self._health(job, summary, going.get(job, []), behind.get(job, []), find, now)
+                health = self._health(job, summary, runs.get(job, []), behind.get(job, []), find, now)
                 health = _idle_clean_up(health) if job == CLEAN_UP else health
-                if job in crashing and health.kind is not Kind.HANGING and not health.behind:
-                    health = _crashing(health, crashing[job])
-                if job in abandoned and not health.paused:
-                    health = _abandoned(health, abandoned[job])
                 known = (summary, due, definition, health)
             if job not in busy and not known[3].route:  # a route changes with the workers
                 self._idle[job] = known
@@ -219,11 +206,12 @@ class HealthCheck:
         self,
         job: str,
         summary: JobSummary,
-        going: list[Run],
+        runs: list[Run],
         behind: list[Late],
         find: FindRoute,
         now: datetime,
     ) -> JobHealth:
+        going = [run for run in runs if run.verdict == "running"]
         first = min(going, key=lambda run: run.started_at or now, default=None)
         control, last = self._lateness.controls.records.get(job, _NO_CONTROL), summary.last
         paused = control.pauses(now)
@@ -258,6 +246,9 @@ class HealthCheck:
             due_next=None if paused else self._lateness.due_next(job),
             delay_seconds=definition.delay.total_seconds() if definition else 0.0,
         )
+        # A job shows only the first of its problems.
+        if not paused and (abandoned := next((run for run in runs if run.abandoned), None)):
+            return _abandoned(facts, abandoned)
         for run in sorted(going, key=lambda run: run.started_at or now):
             if run.started_at and now > _hangs_from(definition, summary, run, run.started_at):
                 return _hanging(facts, summary, run, now)
@@ -265,6 +256,8 @@ class HealthCheck:
             found = _late(facts, overdue[0], overdue[0].kind, find)
             is_the_same = found.run_id and last and last.verdict is Verdict.LATE  # as of the run before
             return msgspec.structs.replace(found, since=summary.bad_since) if is_the_same else found
+        if crashing := next((run for run in runs if run.lost >= CRASHES), None):
+            return _crashing(facts, crashing)
         if disabled:  # no run will come that could end a problem
             return facts
         if last and not last.is_fine:
@@ -318,17 +311,13 @@ def _hanging(facts: JobHealth, summary: JobSummary, run: Run, now: datetime) -> 
 def _abandoned(facts: JobHealth, run: Run) -> JobHealth:
     """A run of hosts gets its verdict only from the next start, which may be a month away."""
     cause = Occurrence(run.job, run.nominal_time)
-    return facts.having(
-        Kind.ABANDONED, run.why, cause, error=run.why, detail=Kind.ABANDONED.value, printed=""
-    )
+    return facts.having(Kind.ABANDONED, run.why, cause, error=run.why, detail=Kind.ABANDONED.value)
 
 
 def _crashing(facts: JobHealth, run: Run) -> JobHealth:
-    why = f"{run.lost} of its attempts were lost." + (
-        f" Progress so far: {run.progress.text}." if run.progress else ""
-    )
-    cause = Occurrence(run.job, run.nominal_time)
-    return facts.having(Kind.CRASHING, why, cause, error="", detail="", printed="", route=None)
+    progress = f" Progress so far: {run.progress.text}." if run.progress else ""
+    why = f"{run.lost} attempts of its run were lost.{progress}"
+    return facts.having(Kind.CRASHING, why, Occurrence(run.job, run.nominal_time))
 
 
 def _is_blocked(skips: Blocked) -> bool:

@@ -50,7 +50,7 @@ def _diagnosis(cluster: Cluster) -> tuple[Kind | None, list[Member]]:
         return Kind.DOWN, []
     if cluster.strays:
         return Kind.SPLIT, []
-    if spare_voters(members) < 0:  # and yet it serves
+    if cluster.health == "degraded" and spare_voters(members) < 0:  # too few answer, and yet it serves
         return Kind.SLOW_STORE, []
     if gone := [each for each in members if each.state == "unreachable" and each.name]:
         return Kind.NODE_LOST, gone

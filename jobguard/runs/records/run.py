@@ -182,7 +182,7 @@ class Ground(Enum):
     NO_BEAT = auto()  # missed, because no beat led
     RESTORED = auto()  # missed, because the store was restored; it may have run
     EXIT_CODE = auto()  # failed, because a command did not exit with 0
-    PAUSED = auto()  # skipped for a pause
+    NOT_WANTED = auto()  # skipped for a pause, or because the task's option `once` was met already
     IN_THE_WAY = auto()  # skipped for another run of its job
 
 
@@ -245,8 +245,10 @@ class Done(Record, frozen=True, kw_only=True):
                 return Ground.EXIT_CODE, self.error
             case Verdict.LOST if not self.error:
                 return Ground.OTHER, self.reason.partition(" was lost")[2].partition(": ")[2] or self.reason
-            case Verdict.SKIPPED if self.reason.startswith("the job was paused"):
-                return Ground.PAUSED, self.reason
+            case Verdict.SKIPPED if (
+                self.reason.startswith("the job was paused") or ", once until " in self.reason
+            ):
+                return Ground.NOT_WANTED, self.reason
             case Verdict.SKIPPED if not self.token and " is " in self.reason:
                 due, _, how = self.reason.partition(" is ")  # of the other run
                 return Ground.IN_THE_WAY, f"{due} {how.partition(' since ')[0]}"
