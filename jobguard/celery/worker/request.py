@@ -255,6 +255,8 @@ def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
             comes_again = isinstance(error, Reject) and error.requeue
             if not comes_again and not isinstance(error, _PROCESS_IS_GONE):
                 self._main.unclaimed_runs.ended(self, retried=isinstance(error, Retry))
+                # Its retry has the same id, so Celery's list of requests cannot show that this one has ended.
+                remote_control.requests_received.pop(id(self), None)
         return on_success(self, outcome, **kwargs)
 
     return notice_the_end

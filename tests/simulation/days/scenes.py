@@ -23,6 +23,9 @@ SCENES = {
     "cold-start": Day(Project((replace(_NIGHTLY, at=60, expires=600),)), Event(Kind.NO_WORKERS, 30, 140), 15),
     "busy-queue": Day(Project((replace(_NIGHTLY, at=60),), prefetch=1), Event(Kind.BUSY_QUEUE, 55, 110), 15),
     "overload": Day(Project((_POLL, _NIGHTLY), pool="solo", prefetch=1), Event(Kind.OVERLOAD, lasts_s=130)),
+    "busy-threads-and-a-retry": Day(
+        Project((Job("poll", 60, 0.3, tries_twice=True),), pool="threads"), Event(Kind.BUSY_QUEUE, 65, 95), 0
+    ),
     "deploy": Day(Project((_POLL,)), Event(Kind.DEPLOY, at=35, lasts_s=90), settles_s=10),
     "deploy-threads": Day(Project((_POLL,), pool="threads"), Event(Kind.DEPLOY, 35, 90), settles_s=10),
     "broker-restart-no-control": Day(

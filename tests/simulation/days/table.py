@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.simulation.days.day import DAILY, Kind
 from tests.simulation.days.differences import PROMPT_S, Difference, Worse, differences, stranded_at
-from tests.simulation.days.seen import ORDINARY, RETRY_S, How, Run, Seen, What
+from tests.simulation.days.seen import ORDINARY, RETRY_S, STEP_S, How, Run, Seen, What
 
 _RECOVERS_S = 15.0  # after the store is back, until a beat leads and the workers have their leases
 _GIVES_UP_S = 20.0  # until a beat and then a worker have stopped waiting for the store
@@ -78,12 +78,17 @@ def _overlap(seen: Seen, difference: Difference) -> bool:
         return False
     if difference.worse is not Worse.LATER and (difference.worse is not Worse.NOT_DONE or run.verdict):
         return False
-    # It queues up: its turn comes when the earlier runs have ended, and these have not waited needlessly.
+    # It queues up: its turn comes after the earlier runs, when no other run of the job is in progress.
     earlier = [each for each in seen.of_job(run.job) if each.period < run.period]
     if not earlier or any(stranded_at(seen, each, each.sent) < each.began for each in earlier):
         return False
     turn = max(max((end for _, end in _in_progress(seen, each)), default=math.inf) for each in earlier)
-    return seen.idle_s(run, turn, run.began) <= PROMPT_S
+    free = [
+        moment
+        for moment in seen.idle_moments(run, turn, run.began)
+        if not any(began <= moment <= ended for began, ended in others)
+    ]
+    return len(free) * STEP_S <= PROMPT_S
 
 
 def _late(seen: Seen, difference: Difference) -> bool:
