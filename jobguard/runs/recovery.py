@@ -23,7 +23,7 @@ Invariant: a decision reads no clock and no store, and guesses nothing about the
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from jobguard.runs.lost_messages import Workers as Workers
+from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Checkpoint, Open, Verdict
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.state import Phase, RunState

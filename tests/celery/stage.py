@@ -22,11 +22,11 @@ from jobguard.jobs.times import Every
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Claimed, Rejected
 from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.records.schedule import CODE, StoredSchedule
-from jobguard.runs.recovery import Workers
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 

@@ -17,7 +17,7 @@ from jobguard.celery.beat.workers_with_message import Fleet
 from jobguard.celery.doctor.app import check_app
 from jobguard.client import Client
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.recovery import Workers
+from jobguard.runs.lost_messages import Workers
 from tests.celery.beat.test_workers_with_message import DUE, WORK, answered, run
 from tests.celery.stage import publish
 from tests.harness import sqs

@@ -161,6 +161,11 @@ def hand_on(self: Any, seconds: int) -> Any:
     return self.replace(run_once.s().set(countdown=seconds))
 
 
+@app.task(name="move_to_queue", bind=True)
+def move_to_queue(self: Any, how: str) -> Any:
+    return self.retry(queue="slow") if how == "retry" else self.replace(run_once.s().set(queue="slow"))
+
+
 @app.task(name="retry_slowly", bind=True, max_retries=3)
 def retry_slowly(self: Any, gate: str) -> str:
     """Ask for a retry, and hold the backend between reading the state and writing RETRY."""

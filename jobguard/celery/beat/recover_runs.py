@@ -27,6 +27,7 @@ from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs import beat_transactions, checkpoints
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.run import Attempt, Open, Outcome, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
@@ -40,7 +41,6 @@ from jobguard.runs.recovery import (
     Rerun,
     Step,
     Wait,
-    Workers,
     attempt_text,
     decide,
     is_last,

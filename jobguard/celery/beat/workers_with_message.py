@@ -123,7 +123,7 @@ class Fleet:
         if self.who_may_have_run(record, job):
             # Once the run has a note about them, only the question to the guarded workers is open.
             return state if record.unguarded and state is Workers.UNASKED else Workers.MIXED
-        if answer.unclear and any(node.may_run(self._route(record.task, job)) for node in answer.unclear):
+        if answer.unclear and any(node.may_run(self._route_of(record, job)) for node in answer.unclear):
             return Workers.UNKNOWN
         return state
 
@@ -132,7 +132,7 @@ class Fleet:
         unguarded = self._answer.unguarded
         if not unguarded:
             return ()
-        route = self._route(record.task, job)
+        route = self._route_of(record, job)
         return tuple(node.name for node in unguarded if node.may_run(route))
 
     def ask_about(self, jobs: Mapping[str, Job], due: Sequence[Open]) -> None:
@@ -152,6 +152,12 @@ class Fleet:
     def _is_asking(self) -> bool:
         return self._asking is not None and self._asking.is_alive()
 
+    def _route_of(self, record: Open, job: Job | None) -> Route:
+        """Return where a run's message went. A router, a retry or a replacement may choose another queue."""
+        route = self._route(record.task, job)
+        is_elsewhere = record.queue not in ("", route.queue)
+        return replace(route, queue=record.queue, key=record.queue) if is_elsewhere else route
+
     def _route(self, task: str, job: Job | None) -> Route:
         if job is None:
             return Route(task, None)
@@ -166,7 +172,7 @@ class Fleet:
         before = self._answer
         try:
             routes = {self._route(job.task, job) for job in jobs.values()}
-            messages = [(each, self._route(each.task, jobs.get(each.job))) for each in due]
+            messages = [(each, self._route_of(each, jobs.get(each.job))) for each in due]
             answer = self._ask_everyone(routes | {route for _, route in messages}, messages, fence)
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
             if not before.failed and self._refused_since is None:

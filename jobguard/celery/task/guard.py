@@ -372,15 +372,15 @@ class ClaimedRun:
         # Beats compare `eta` with the store's clock. If this host's clock is behind, they would think the
         # retry overdue and send it again. A clock that is ahead does no harm.
         eta += timedelta(seconds=max(self.process.client.clock_offset() or 0.0, 0.0))
-        attempt = self.claim.attempt
+        attempt, record, notes = self.claim.attempt, self.claim.opened.record, notes_of(self.delivery.request)
         step = claim_endings.retry(
             self.process.keys,
-            self.claim.opened.record,
+            msgspec.structs.replace(record, queue=notes.queue or record.queue),  # beats look for it there
             token=self.claim.token,
             claimed=attempt,
             ended=msgspec.structs.replace(attempt, outcome=Outcome.RETRY, ended=datetime.now(UTC)),
             eta=eta,
-            own_call=notes_of(self.delivery.request).own_call,
+            own_call=notes.own_call,
         )
         match self._send(step):
             case Written():

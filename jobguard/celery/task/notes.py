@@ -25,6 +25,7 @@ class Notes:
     failure: str = ""  # the error, if FAILURE is the last state that the body stored with `update_state`
     replaced: bool = False  # another task continues the run
     own_call: bool = False  # the retry or replacement is another call than the schedule has
+    queue: str = ""  # to which the retry or replacement went, if that is known
     hand_over: Callable[[str], None] | None = None  # to call when Celery has stored the task's state
     aio_delivery: object = None  # in celery-aio-pool, its `delivery_info`, which is new for each delivery
 

@@ -24,6 +24,7 @@ from celery.states import FAILURE
 from celery.utils.imports import symbol_by_name
 from celery.utils.saferepr import saferepr
 
+from jobguard.celery.ask_workers import route_of
 from jobguard.celery.message_header import header_kept, hide_from_subtasks, set_header
 from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task import before_body, call_limit, celery_aio_pool, celery_batches
@@ -170,7 +171,7 @@ def on_replace(self: Task, previous: Method, sig: Any) -> Any:
     request = _as_delivered(self, self.request)
     # If `sig` is a workflow, the run ends with this task, because no single task ends a workflow.
     if (notes := _guarded(request)) and type(sig) is Signature:
-        notes.own_call = True
+        notes.own_call, notes.queue = True, route_of(self.app, sig.task, sig.options).queue or ""
         sig.set(retries=request.retries + 1)
         if (header := getattr(request, HEADER, None)) is not None:
             set_header(sig, {**header, "own_call": True})
@@ -196,6 +197,8 @@ def _note_retry(request: Context, retry: Retry) -> None:
     if notes := _guarded(request):
         notes.retry_at = _due(retry.when)
         notes.own_call |= not _is_the_same_call(request, retry.sig)
+        queue = retry.sig.options.get("queue") if retry.sig else None
+        notes.queue = str(getattr(queue, "name", queue) or "")
 
 
 def _due(when: object) -> datetime:

@@ -13,8 +13,8 @@ from jobguard.celery.beat.leader import Leader
 from jobguard.operate.audited import Actor
 from jobguard.operate.release_holders import release
 from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.recovery import Workers
 from tests.celery.stage import START, Stage, job, operators
 
 

@@ -27,13 +27,14 @@ from jobguard.runs import claim_endings, claims
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.job_summary import JobSummary, Summarised
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.lost_messages import Workers
 from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import Header
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt, Done, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor, Identity
-from jobguard.runs.recovery import LEASE_EXPIRED, Workers
+from jobguard.runs.recovery import LEASE_EXPIRED
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.transaction_parts import TOGETHER, see
 from tests.celery.stage import START, Stage, finish, job, operators, shared_of

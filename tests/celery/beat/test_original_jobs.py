@@ -26,9 +26,9 @@ from jobguard.operate.run_again import CannotResume, run_again
 from jobguard.progress import StoredProgress
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.run import Attempt, Open, Verdict
 from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, Unsent
-from jobguard.runs.recovery import Workers
 from jobguard.schedules import Actor, Definition
 from tests.celery.stage import START, Stage, operators
 

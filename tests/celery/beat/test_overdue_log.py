@@ -15,10 +15,10 @@ from jobguard.client import Client
 from jobguard.jobs.message_times import timing_of
 from jobguard.observe.health.overdue import Lateness
 from jobguard.runs.keys import Keys
+from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
-from jobguard.runs.recovery import Workers
 from jobguard.settings import Settings
 from tests.celery.stage import START, Stage, job, operators
 from tests.harness.beats import campaigning

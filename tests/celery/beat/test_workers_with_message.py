@@ -24,10 +24,10 @@ from jobguard.celery.beat.workers_with_message import Fleet
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request
 from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.worker import Deliveries
-from jobguard.runs.recovery import Workers
 from jobguard.runs.transaction_parts import Fence
 from tests.celery.stage import job
 from tests.harness.ports import refusing_port
@@ -387,6 +387,26 @@ def test_a_message_waits_until_its_queue_has_moved_past_it(bench: Bench, app: Ce
     bench.gate("first").touch()
     until(lambda: answered(fleet, minute=1) is Workers.GUARDED, "later messages have passed it")
     assert answered(fleet) is Workers.QUEUED
+
+
+def test_a_message_is_looked_for_in_the_queue_to_which_it_went(bench: Bench, app: Celery) -> None:
+    fleet, record = (
+        Fleet(app, bench.client, bench.keys, all_guarded=True),
+        structs.replace(run(), queue="slow"),
+    )
+    bench.send(record.occurrence, WORK, queue="slow")
+    fleet.ask_about({"work": planned()}, [record])
+    fleet._asking.join()
+    assert fleet.state_for(record, planned()) is Workers.QUEUED
+
+
+def test_a_retry_or_replacement_says_to_which_queue_it_went(bench: Bench) -> None:
+    bench.worker()
+    runs = {how: bench.plan(how, "move_to_queue", queue="celery") for how in ("retry", "replace")}
+    for how, occurrence in runs.items():
+        bench.send(occurrence, "move_to_queue", 1, how)
+    until(lambda: all(bench.open(each).r for each in runs.values()), "both have moved on")
+    assert [bench.open(each).queue for each in runs.values()] == ["slow"] * 2
 
 
 def test_messages_that_overtake_ours_do_not_count(bench: Bench, app: Celery) -> None:
