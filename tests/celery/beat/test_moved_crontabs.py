@@ -27,9 +27,13 @@ def sent(stage: Stage) -> list[str]:
     return [time[:5] for time, _, _ in stage.sent]
 
 
-@pytest.mark.parametrize(("old", "new"), [("0 23 * * *", "0 3 * * *"), ("0 3 * * 5", "0 3 * * 1")])
-def test_a_job_that_is_moved_to_a_time_that_has_passed_runs_at_once(stage: Stage, old: str, new: str) -> None:
-    deploy(stage, old, 2)
+@pytest.mark.parametrize(
+    ("old", "new", "added"), [("0 23 * * *", "0 3 * * *", 2), ("0 3 * * 5", "0 3 * * 1", -40)]
+)
+def test_a_job_that_is_moved_to_a_time_that_has_passed_runs_at_once(
+    stage: Stage, old: str, new: str, added: int
+) -> None:
+    deploy(stage, old, added)
     deploy(stage, new, 12)
     assert sent(stage) == ["03:00"]
     assert [each.trigger for each in stage.open()] == ["catch-up"]
