@@ -342,6 +342,16 @@ def test_a_waiting_run_is_shown_and_raises_an_alarm_when_its_job_allows_no_more(
         assert [each.event for each in news(view.health, {}, view.at)] == events
 
 
+def test_the_wait_before_an_alarm_is_typed_as_a_duration(scene: Scene, pages: FlaskClient) -> None:
+    add = "jobguard schedules add report --task t --every 1d --reason new --alert-if-waiting"
+    assert "from 30 seconds" in scene.paste(f"{add} 5s").stderr
+    assert scene.paste(f"{add} 10m").exit_code == 0
+    assert observe.health_of(scene.client, "report").about.alert_if_waiting == 600
+    assert (
+        'name="alert_if_waiting" value="600"' in pages.get(f"/schedules/{observe.job_id('report')}/edit").text
+    )
+
+
 def test_a_waiting_run_hides_no_failure(scene: Scene) -> None:
     scene.ends(Verdict.FAILED)
     scene.waits(40, published=1)
