@@ -243,6 +243,9 @@ class Definitions:
         own = self.code.get(name)
         if own and own.row:
             is_new = self._is_new(own.row, old, cursor)
+            if cursor and own.row.id and own.row.changed and not own.row.once:
+                # Disabling a row clears its last run. Under its scheduler's own beat, each run is a change.
+                own = replace(own, row=replace(own.row, changed=max(own.row.changed, cursor.record.nominal)))
             own = self._renamed(own, now) or own.settled(old.record if old else None, now, is_new=is_new)
         if old and old.record.made_at_run_time:
             if own:

@@ -73,6 +73,11 @@ class DjangoTable:
         row.last_run_at = last_run_at
         row.save()
 
+    def switch(self, name, **fields):
+        """Do what the admin's actions for selected rows do."""
+        self.models.PeriodicTask.objects.filter(name=name).update(**fields)
+        self.models.PeriodicTasks.update_changed()
+
     def clear(self):
         self.models.PeriodicTask.objects.all().delete()
 
@@ -111,6 +116,10 @@ def draw(seed, *, rewrites):
     """Return what the application does, by minute. With `rewrites`, it also writes `last_run_at`."""
     chance, steps = random.Random(seed), defaultdict(list)
     steps[0].append(("add", "at night", {"cron": {"minute": "0", "hour": "1"}}))
+    if rewrites:
+        steps[0].append(("add", "switched", {"every": 30}))
+        steps[40].append(("switch", "switched", {"enabled": False, "last_run_at": None}))
+        steps[45].append(("switch", "switched", {"enabled": True}))
     for number in range(20):
         name, added, every = f"row {number}", chance.randint(1, 40), chance.choice([7, 30, 60, 1440, 10080])
         later = added + chance.randint(1, 60)
