@@ -199,7 +199,7 @@ class Fleet:
             if node.guards and (node.name in listed or any(node.may_run(route) for route in routes))
         }
         self._nodes |= guarded
-        blind = not can_ask or any(each and not each.answers and each.deliveries for each in listed.values())
+        blind = not can_ask or any(each and each.is_unaskable for each in listed.values())
         # If no worker answers, one without jobguard may be too busy to.
         state = Workers.UNASKED if guarded or blind or self._all_guarded else Workers.NONE
         if messages and state is Workers.UNASKED:
@@ -312,38 +312,33 @@ class Fleet:
         *,
         can_ask: bool,
     ) -> None:
-        """Add a look to the trail of each message. It asks the broker first, as messages go from there on."""
+        """Add a look to the trail of each message."""
         ids = [each.task_id or task_id(self._keys.namespace, each.occurrence, each.n) for each, _ in messages]
         routes = {route for _, route in messages}
+        # The broker first. Otherwise a message could move from its queue to a worker that has answered.
         lengths = queue_lengths(self._app, {route.queue for route in routes})
         # A worker that is shutting down counts as holding nothing, even if it still answers, as with gevent.
         stopping = {name for name, each in listed.items() if each and each.shutting_down}
         staying = {name: each for name, each in listed.items() if name not in stopping}
-        unaskable = {
-            name: each for name, each in staying.items() if each and each.deliveries and not each.answers
-        }
-        asked = [name for name in answering if (each := self._listed.get(name)) and RECEIVED in each.answers]
-        asked = [name for name in asked if name not in stopping]
-        answers = self._ask_for_deliveries(asked, ids, routes)
+        unaskable = {name for name, each in staying.items() if each and each.is_unaskable}
+        able = {name for name in answering if (each := self._listed.get(name)) and RECEIVED in each.answers}
+        answers = self._ask_for_deliveries(sorted(able - stopping), ids, routes)
         told = {name: each.deliveries for name, each in staying.items() if each and each.deliveries} | answers
-        silent = (staying.keys() - answering - unaskable.keys()) | (asked - answers.keys())
-        # A worker needs a moment to note what it holds, or to requeue it when it shuts down.
-        is_prompt = can_ask and not unaskable and not stopping
-        lag_s = SQS_LAG_S if broker_kind(self._app) == "sqs" else 0.0
-        now = time.monotonic()
-        looks = {
-            route: Look(
+        silent = (staying.keys() - answering - unaskable) | (able - stopping - answers.keys())
+        now, on_sqs, looks = time.monotonic(), broker_kind(self._app) == "sqs", {}
+        for route in routes:
+            # Where one worker has remote control off, its neighbours without jobguard may have it off, too.
+            all_answer = can_ask and not any(self._may_hold(name, route) for name in unaskable)
+            looks[route] = Look(
                 at=now,
                 length=lengths[route.queue],
                 taken=self._taken(route, told),
                 silent=any(self._may_hold(name, route) for name in silent),
-                sees_all=self._all_guarded
-                or (can_ask and not any(self._may_hold(name, route) for name in unaskable)),
-                length_lag_s=lag_s,
-                held_lag_s=0.0 if is_prompt else 2 * HELD_S,
+                sees_all=all_answer or self._all_guarded,
+                length_lag_s=SQS_LAG_S if on_sqs else 0.0,
+                # A worker needs a moment to note what it holds, or to requeue it when it shuts down.
+                held_lag_s=0.0 if all_answer and not stopping else 2 * HELD_S,
             )
-            for route in routes
-        }
         held = b"".join(each.held for each in told.values())
         trails = {key: trail for key, trail in self._trails.items() if now - trail.last.at < _TRAIL_S}
         for (record, route), id in zip(messages, ids, strict=True):

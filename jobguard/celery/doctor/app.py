@@ -88,9 +88,7 @@ class WorkerReports:
     def with_entries(self, tasks: Collection[str]) -> "WorkerReports":
         """Add the workers that cannot be asked. An entry says only which of `tasks` its worker knows."""
         listed = {
-            node: worker
-            for node, worker in self.guarding.items()
-            if self.unasked or (worker.deliveries and not worker.answers)
+            node: worker for node, worker in self.guarding.items() if self.unasked or worker.is_unaskable
         }
         known = {node: worker for node, worker in listed.items() if worker.queues is not None}
         return replace(

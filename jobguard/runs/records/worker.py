@@ -41,6 +41,11 @@ class Worker(Record, frozen=True, kw_only=True):
     remaps_sigterm: bool = False  # so that it does not wait for its tasks when it is stopped
     deliveries: Deliveries | None = None  # only if it cannot be asked for them by remote control
 
+    @property
+    def is_unaskable(self) -> bool:
+        """Whether it has no remote control. Workers before 0.3.0 do not say so."""
+        return self.deliveries is not None and not self.answers
+
     def knows(self, task: str) -> bool:
         return has_digest(self.tasks, task)
 
