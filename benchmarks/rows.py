@@ -120,12 +120,13 @@ def cpu_s(pid: int) -> float:
 
 
 def edit_s(client: Client, evaluate: Callable[[str], None], edit: str, number: int) -> float:
-    """Return how long the job of a row stays in the store after an edit that removes it."""
+    """Return how long the job of a row stays as it is after an edit that removes or disables the row."""
     key = Keys(client.namespace).schedule(f"row {number}")
     time.sleep(number % EDITS + 1)  # so that the edits come at different moments between two readings
+    before = client.get(key)
     evaluate(edit)
     began = time.monotonic()
-    eventually(lambda: client.get(key) is None, PATIENCE_S, "the job is withdrawn")
+    eventually(lambda: client.get(key) != before, PATIENCE_S, "the edit is stored")
     return time.monotonic() - began
 
 

@@ -162,7 +162,7 @@ def test_a_subclass_repeats_a_lost_attempt_only_with_the_same_arguments(project:
         claims.claim(keys, run, attempt, lease=0).send(shop.client)
     before = shop.stored()["edited"]
     shop.django("row('disabled').update(enabled=False), row('edited').update(args='[2]')")
-    until(lambda: [each != before for each in shop.stored().values()] == [True], "both edits are stored")
+    until(lambda: shop.stored()["edited"] != before and shop.stored()["disabled"].disabled, "both are stored")
     for run in runs:
         shop.client.delete(keys.active(run))
     assert [each.error for each in until(lambda: shop.verdicts("edited"), "its verdict")] == [OTHER_CALL]

@@ -78,7 +78,7 @@ def test_its_table_its_tick_and_its_receivers_keep_working(project: Make) -> Non
     assert {name: each.source for name, each in shop.stored().items()} == {"work": f"{MODULE}.TableScheduler"}
 
     shop.sql("UPDATE jobs SET enabled = 0")
-    until(lambda: not shop.stored() and not shop.beats.opened(), "the job is withdrawn")
+    until(lambda: shop.stored()["work"].disabled and not shop.beats.opened(), "the job is disabled")
     counts = [(len(shop.journal("ticket")),), (0,)]
     until(lambda: shop.sql("SELECT runs FROM jobs") == counts, "each message is counted")
     for beat in beats:
