@@ -16,12 +16,12 @@ from celery.app.trace import build_tracer
 from celery.worker import state as worker_state
 
 from jobguard.celery import compat
-from jobguard.celery.protocols import Request
 from jobguard.celery.startup_errors import in_one_sentence
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
+from jobguard.celery.worker.request import GuardedRequest
 from jobguard.celery.worker.revoked_messages import on_revoked
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.spared_bodies import self_check
@@ -144,7 +144,7 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
     label = "Guard's lease"
     requires = ("celery.worker.components:Hub", "celery.worker.components:Pool")
     _timer: Any = None
-    _held: Sequence[Request] = ()
+    _held: Sequence[GuardedRequest] = ()
 
     def start(self, worker: Any) -> None:
         hub, main = worker.hub, getattr(worker, _MAIN)
@@ -157,7 +157,7 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def stop(self, worker: Any) -> None:
         """Requeue the runs that will not start here. Celery would keep them until the last task has ended."""
-        unpooled = [each for each in self._held if compat.pool_result(each) is None]
+        unpooled = [each for each in self._held if each.leave_pool()]
         unstarted = [each for each in unpooled if each.time_start is None and not each.acknowledged]
         if not unstarted or not worker_state.active_requests:
             return

@@ -9,6 +9,7 @@ Invariant: nothing here waits for the store, because it runs in Celery's event l
 import itertools
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +57,7 @@ class GuardedRequest(AsksBeforeRetry, Request):
     _main: MainProcess
     _goes_back = False  # Celery returns the message to the broker
     _hangs = False  # its process was said to hang
+    _future: object = None  # of the pool `threads`, which is given messages before a thread is free
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -71,6 +73,10 @@ class GuardedRequest(AsksBeforeRetry, Request):
         if HEADER in self.request_dict:
             clear_if_inherited(self.id, self.request_dict)
             remote_control.requests_received[id(self)] = self
+
+    def leave_pool(self) -> bool:
+        """Take this request back from the pool, if possible. Returns whether the pool will not start it."""
+        return pool_result(self) is None or (isinstance(self._future, Future) and self._future.cancel())
 
     def hangs_before_claim(self) -> bool:
         """Whether the process that has this message probably hangs. Ask only if the run is not claimed."""
@@ -236,7 +242,9 @@ def _unless_late(execute_using_pool: Callable[..., Any]) -> Callable[..., Any]:
     def execute(self: GuardedRequest, *args: Any, **kwargs: Any) -> Any:
         if HEADER in self.request_dict:
             self.drop_if_late()
-        return execute_using_pool(self, *args, **kwargs)
+        result = execute_using_pool(self, *args, **kwargs)
+        self._future = getattr(result, "f", None)
+        return result
 
     return execute
 

@@ -428,11 +428,12 @@ def test_a_queue_on_redis_is_measured_at_all_priorities_and_under_its_prefix(app
 
 
 @WORLDS
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_another_worker_gets_the_runs_that_a_stopping_worker_has_prefetched(
-    bench: Bench, app: Celery
+    bench: Bench, app: Celery, pool: str
 ) -> None:
     environment = {"app": "tests.celery.beat_app", "TEST_GUARD": "1"}
-    old = bench.worker("--prefetch-multiplier", "4", **environment)
+    old = bench.worker("-P", pool, "--prefetch-multiplier", "4", **environment)
     app.send_task("beats.wait", [str(bench.gate("never"))])
     run = bench.plan("work", WORK)
     sent = bench.send(run, WORK)

@@ -79,11 +79,11 @@ _REGRESSIONS = [
             "leaves_runs_with_a_stopping_worker",
             "A worker that shuts down holds prefetched runs until they are late, while another one is idle.",
             "9baaea4c Send a message again only if it is lost, on any broker",
-            "jobguard.celery.beat.workers_with_message",
-            "Fleet._look_for",
+            "jobguard.celery.worker.boot",
+            "KeepLease.stop",
             r"""
--        staying = {name: each for name, each in listed.items() if not (each and each.shutting_down)}
-+        staying = listed
+-        if not unstarted or not worker_state.active_requests:
++        if True:
 """,
         ),
         "deploy-threads",

@@ -19,6 +19,9 @@ SCENES = {
     "database-restart": Day(
         Project((replace(_POLL, retries=True),), pool="solo", broker="amqp"), Event(Kind.DATABASE, 35, 25)
     ),
+    "results-restart": Day(
+        Project((replace(_POLL, retries=True),)), Event(Kind.DATABASE, 27, 42, harsh=True)
+    ),
     "no-workers": Day(Project((_POLL,)), Event(Kind.NO_WORKERS, at=30, lasts_s=90)),
     "cold-start": Day(Project((replace(_NIGHTLY, at=60, expires=600),)), Event(Kind.NO_WORKERS, 30, 140), 15),
     "busy-queue": Day(Project((replace(_NIGHTLY, at=60),), prefetch=1), Event(Kind.BUSY_QUEUE, 55, 110), 15),
@@ -27,7 +30,9 @@ SCENES = {
         Project((Job("poll", 60, 0.3, tries_twice=True),), pool="threads"), Event(Kind.BUSY_QUEUE, 65, 95), 0
     ),
     "deploy": Day(Project((_POLL,)), Event(Kind.DEPLOY, at=35, lasts_s=90), settles_s=10),
-    "deploy-threads": Day(Project((_POLL,), pool="threads"), Event(Kind.DEPLOY, 35, 90), settles_s=10),
+    "deploy-threads": Day(
+        Project((_POLL,), pool="threads", remote_control=False), Event(Kind.DEPLOY, 35, 90), settles_s=10
+    ),
     "broker-restart-no-control": Day(
         Project((replace(_POLL, tries_twice=True),), remote_control=False),
         Event(Kind.BROKER, 45, 10, harsh=True),

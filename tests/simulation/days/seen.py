@@ -111,6 +111,8 @@ class Seen:
         self._by_id: dict[str, Run] = {}
         for note in self.notes:
             self._add(note)
+        for run in self.runs.values():
+            run.verdict = self._verdict(run.job, run.due)
         self._bodies = [body for run in self.runs.values() for body in run.bodies]
 
     def _add(self, note: Note) -> None:
@@ -147,10 +149,14 @@ class Seen:
     def run_like(self, other: Run) -> Run:
         """Return our run of the same period as a run of the other play."""
         key = other.job, other.every_s, other.period
-        run = self.runs.get(key) or Run(other.job, other.period, other.every_s, max(other.period, 0))
-        verdicts = (each for each in self.all(What.VERDICT) if each.job == run.job)
-        run.verdict = next((each.text for each in verdicts if abs(each.due - run.due) < 1), "")
-        return run
+        verdict = self._verdict(other.job, other.period)
+        return self.runs.get(key) or Run(
+            other.job, other.period, other.every_s, other.period, verdict=verdict
+        )
+
+    def _verdict(self, job: str, due: float) -> str:
+        verdicts = (each for each in self.all(What.VERDICT) if each.job == job)
+        return next((each.text for each in verdicts if abs(each.due - due) < 1), "")
 
     def workers_at(self, moment: float) -> set[str]:
         """Return the workers that take messages at this moment."""

@@ -80,9 +80,12 @@ def _overlap(seen: Seen, difference: Difference) -> bool:
         return False
     # It queues up: its turn comes after the earlier runs, when no other run of the job is in progress.
     earlier = [each for each in seen.of_job(run.job) if each.period < run.period]
-    if not earlier or any(stranded_at(seen, each, each.sent) < each.began for each in earlier):
+    waited = [each for each in earlier if each.bodies or not each.verdict]
+    if not earlier or any(stranded_at(seen, each, each.sent) < each.began for each in waited):
         return False
-    turn = max(max((end for _, end in _in_progress(seen, each)), default=math.inf) for each in earlier)
+    if any(not each.bodies and not each.verdict for each in earlier):
+        return True
+    turn = max((end for each in earlier for _, end in _in_progress(seen, each)), default=run.due)
     free = [
         moment
         for moment in seen.idle_moments(run, turn, run.began)
