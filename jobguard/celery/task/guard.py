@@ -8,6 +8,7 @@ allows it. No run is called "ran" if the store rejected that outcome.
 """
 
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -410,15 +411,11 @@ class ClaimedRun:
         return self.claim.attempt.spared_s > 0 and not has_noticed
 
     def _send(self, step: Transaction[T]) -> T | None:
-        process = self.process
-        if not self._counts_late or process.directory.is_shutting_down():  # the main process ends soon
-            return process.send_or_leave(self.unsent_name, step, self.claim.lease)
-        # Callers and the next task need not wait for the store.
-        patience_s = process.settings.timeout if process.lease().id else _ASK_S
-        answer = process.send_briefly(self.unsent_name, step, time.monotonic() + patience_s)
-        if answer is None:
-            logger.warning("%s: the worker records its outcome when the store is back", self.delivery)
-        return answer
+        process, patience_s = self.process, math.inf
+        # Callers and the next task need not wait for the store, unless the main process is about to end.
+        if self._counts_late and not process.directory.is_shutting_down():
+            patience_s = process.settings.timeout if process.lease().id else _ASK_S
+        return process.send_or_leave(self.unsent_name, step, self.claim.lease, patience_s)
 
     def _log_end(self, at: datetime, how: str, why: str, level: int = logging.INFO) -> None:
         attempt, why = self.claim.attempt, why.partition("\n")[0]  # Celery logs an error in full

@@ -7,6 +7,7 @@ Invariant: this process connects to the store, and starts a thread, only when th
 process forked from it uses none of its objects.
 """
 
+import math
 import os
 import signal
 import socket
@@ -256,17 +257,20 @@ class PoolProcess:
             self.leave_unsent(nonce, step)
             return None
 
-    def send_or_leave(self, nonce: str, step: Transaction[T], lease: WorkerLease) -> T | None:
+    def send_or_leave(
+        self, nonce: str, step: Transaction[T], lease: WorkerLease, patience_s: float = math.inf
+    ) -> T | None:
         """Send a transaction. If that takes over a second, have the worker's main process send it, too.
 
-        Returns None if there is no answer until `lease` has certainly expired. The main process then
-        continues alone.
+        Returns None if there is no answer within `patience_s`, or until `lease` has certainly expired. The
+        main process then continues alone.
         """
+        latest = time.monotonic() + patience_s
 
         def give_up_at() -> float:
             now = self.lease()
             expires_at = now.expires_at if now.id == lease.id else lease.expires_at
-            return time.monotonic() + expires_at + lease.ttl - boottime()
+            return min(latest, time.monotonic() + expires_at + lease.ttl - boottime())
 
         left_behind, pause = False, _PAUSE_S
         while True:

@@ -268,7 +268,7 @@ STORE_IS_AWAY = (  # the beat stands still, so that it does not decide before th
     ),
     Scenario(
         CARELESS,  # covers("on_suspect")
-        Ending("unrecorded", 1, 1, "LockLost"),
+        Ending("ran", 1, 1, "done"),
         held=BODY,
         steps=(
             cut_the_worker_off_from_the_store,
