@@ -67,6 +67,9 @@ def _stop_bodies_without_claim(
         places = shared.client.prefix(shared.keys.prefix("locks"), keys_only=True).kvs
         missing -= {kv.key.rpartition(b"/")[2].decode() for kv in places}
         missing &= {report.nonce for report in shared.reports() if report.has_body}  # not ended since
+    # If the lease has expired meanwhile, all its claims are missing. Spared bodies get theirs back.
+    if missing and shared.client.time_to_live(lease).TTL < 0:
+        missing -= {report.nonce for report in reports if report.spared}
     for nonce in missing:
         shared.directory.ask_to_stop(nonce)
     for nonce in set(shared.directory.asked_to_stop()) - {report.nonce for report in reports}:

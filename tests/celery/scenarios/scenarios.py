@@ -255,8 +255,9 @@ WORKER_HANGS = (
 )
 STORE_IS_AWAY = (  # the beat stands still, so that it does not decide before the worker can report
     Scenario(
-        "the worker is cut off from the store for longer than its lease",
-        Ending("lost", 1, 1, "LockLost"),
+        "the worker is cut off from the store for longer than its lease, and a rerun may follow",
+        Ending("ran", 2, 2, "LockLost"),
+        policy=RERUN,
         held=BODY,
         steps=(
             cut_the_worker_off_from_the_store,
@@ -340,5 +341,13 @@ TAKES_LONG = (
         steps=(wait_a_minute, wait_for_its_answer, kill_its_process),
     ),
 )
-SIMULATED = {**GROUPS, 20: (*GROUPS[20], TAKES_LONG)}
+SPARED = (
+    Scenario(  # the worker compares its claims just as it is back, and still on its old lease
+        "the worker is cut off from the store for longer than its lease, and no rerun can follow",
+        Ending("ran", 1, 1, "done"),
+        held=BODY,
+        steps=(cut_the_worker_off_from_the_store, claim_ends, reconnect_the_worker, wait_a_minute, let_go),
+    ),
+)
+SIMULATED = {20: (*GROUPS[20], TAKES_LONG), 5: (*GROUPS[5], SPARED)}
 """The scenarios that are played in virtual time."""
