@@ -19,10 +19,8 @@ from tests.harness import debian, releases
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE_S = 400.0
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.timeout(2 * PATIENCE_S + 60),
-]  # dozens of processes, one after the other
+# Dozens of processes start, one after the other.
+pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * PATIENCE_S + 60)]
 
 
 @contextmanager
