@@ -19,7 +19,7 @@ from jobguard.celery.worker.boot import GuardTasks
 from jobguard.errors import ConfigurationError
 
 PACKAGE = Path(jobguard.__file__).parent
-OF_OTHERS = {"_default_manager", "_meta", "_getframe"}  # Django's and Python's, which both document them
+OF_OTHERS = {"_default_manager", "_meta", "_getframe", "_value_"}  # documented by Django and by Python
 OF_OUR_BASES = {*vars(Scheduler), *vars(AnyScheduler)} - set(dir(celery.beat.Scheduler))
 EXTENDED = (Request, Task, celery.beat.Scheduler, bootsteps.StartStopStep)
 
