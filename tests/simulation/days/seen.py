@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from tests.simulation.days.day import DAILY, Day
+from tests.simulation.days.day import DAILY, Day, Kind
 
 ORDINARY = "ordinary"  # the task that belongs to no schedule
 RETRY_S = 12  # the countdown of a retry
@@ -181,7 +181,10 @@ class Seen:
 
         A message stays with the worker that has prefetched it, unless that worker takes no more.
         """
+        event = self.day.event
         for moment in moments(begin, min(end, self.day.end)):
+            if event.kind is Kind.DATABASE and event.harsh and 0 <= moment - event.at <= event.lasts_s:
+                continue  # a process without a body may be waiting to store a result
             workers = self.workers_at(moment)
             holders = [each.process for each in run.all(What.RECEIVED) if each.at <= moment][-1:]
             busy = [each.worker for each in self._bodies if each.began <= moment < each.ended]
