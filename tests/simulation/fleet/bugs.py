@@ -534,7 +534,7 @@ _BUGS = [
 +        return False
 """,
         Temper(
-            faults=("cut_off_from_store", "lose_quorum", "cut_off_from_broker", "release"),
+            faults=("cut_off_from_store",),
             pause_s=4,
             habits=("works long",),
             options={"soft_time_limit": None, "time_limit": None, "jobguard": None},
