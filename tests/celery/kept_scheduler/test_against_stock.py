@@ -26,7 +26,7 @@ def test_seeded_rows_are_sent_when_the_stock_beat_sends_them(
     command = [
         sys.executable,
         "-m",
-        "tests.celery.kept_scheduler.projects.against_stock",
+        "tests.celery.kept_scheduler.against_stock",
         scheduler,
         str(seed),
     ]

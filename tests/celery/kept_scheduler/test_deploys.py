@@ -30,7 +30,11 @@ def test_each_item_is_done_once_with_the_same_arguments(project: Callable[..., P
     with databases.postgresql() as url, psycopg.connect(url.replace("+psycopg", ""), autocommit=True) as sql:
         where = {"HOST": "127.0.0.1", "PORT": sql.info.port, "USER": "postgres", "NAME": "postgres"}
         database = {"ENGINE": "django.db.backends.postgresql", **where}
-        shop = project("with_django", TEST_DJANGO={"DATABASES": {"default": database}})
+        shop = project(
+            "with_django",
+            TEST_DJANGO={"DATABASES": {"default": database}},
+            TEST_SETTINGS={"imports": ["tests.celery.kept_scheduler.mail_task"]},
+        )
         sql.execute(
             "CREATE TABLE sent (item int, issue text, attempt int); CREATE TABLE last_item (item int)"
         )

@@ -1,6 +1,5 @@
 """A Django project with django-celery-beat. As a program, it runs each line of its input as Python."""
 
-import itertools
 import json
 import os
 import sys
@@ -30,24 +29,6 @@ def report(job):
 
     time.sleep(0.3)
     note(ran=job, count=PeriodicTask.objects.get(name=job).total_run_count)
-
-
-@app.task(name="shop.mail")
-def mail(issue):
-    """Write one item in each transaction, until the table `last_item` says which is the last."""
-    from django.db import connection, transaction
-
-    import jobguard
-
-    run = jobguard.current()
-    for item in itertools.count((run.last_checkpoint or 0) + 1):
-        with transaction.atomic(), connection.cursor() as cursor:
-            cursor.execute("SELECT 1 FROM last_item WHERE item < %s", [item])
-            if cursor.fetchone():
-                return
-            cursor.execute("INSERT INTO sent VALUES (%s, %s, %s)", [item, issue, run.attempt])
-            time.sleep(0.1)
-            run.checkpoint(item)
 
 
 def __getattr__(name):
