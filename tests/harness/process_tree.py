@@ -36,22 +36,22 @@ def run_and_clean_up(command: Sequence[str]) -> int:
     """Run a command, kill whatever it has left behind, and return its exit code."""
     adopt_orphans()
     signal.signal(signal.SIGINT, lambda *_: None)  # the terminal sends it to the command, too
-    process = subprocess.Popen(command)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
+    try:
+        return _wait_for(subprocess.Popen(command))
+    finally:
+        while left := family().keys() - {os.getpid()}:
+            for pid in left:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            os.wait()
 
-    def pass_on(number: int, _: object) -> None:
-        if process.returncode is None:
-            os.kill(process.pid, number)
 
-    signal.signal(signal.SIGTERM, pass_on)
-    signal.signal(signal.SIGHUP, pass_on)
+def _wait_for(process: "subprocess.Popen[bytes]") -> int:
     while (ended := os.wait())[0] != process.pid:
         pass  # an orphan, which would otherwise look alive to the test that has killed it
     code = process.returncode = os.waitstatus_to_exitcode(ended[1])
-    while left := family().keys() - {os.getpid()}:
-        for pid in left:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        os.wait()
     return code if code >= 0 else 128 - code
 
 
