@@ -94,11 +94,11 @@ programs: $(READY)
 		$(BIN)/python -m tests.harness.debian && $(BIN)/python -m tests.harness.releases && wait
 
 test: programs
-	@echo "Running the tests (about ten minutes on two cores: real nodes, workers and brokers are started and killed)"
+	@echo "Running the tests (real nodes, workers and brokers are started and killed)"
 	@$(PYTEST) -m "not long" $(SIDE_BY_SIDE) $(ARGS)
 
 test-long: programs
-	@echo "Running the long tests (about a quarter of an hour on two cores)"
+	@echo "Running the long tests"
 	@$(PYTEST) -m long $(SIDE_BY_SIDE) $(ARGS)
 
 bounds: $(READY)
