@@ -187,6 +187,7 @@ class Loop:
             return 0.0
         if self._store_answers():
             self._offline = None  # another beat may lead by now
+            self._report("")
         else:
             self._send_offline()
         return _FOLLOW_S

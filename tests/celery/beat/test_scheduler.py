@@ -153,9 +153,11 @@ def test_a_beat_that_reaches_the_store_again_stops_sending_offline(
     scheduler = Scheduler(app)
     monkeypatch.setattr(scheduler._loop, "_current_term", lambda: None)
     scheduler._loop._offline = SimpleNamespace(send_due=lambda: turns.append(1))  # type: ignore[assignment]
+    scheduler._loop._report("the store is down")
     for _ in range(4):
         assert scheduler.tick() >= 0
     scheduler.close()
+    assert not scheduler._loop._error, "`jobguard health` would repeat it for as long as this beat follows"
     assert (turns, next(asked)) == ([1], 2)
 
 
