@@ -16,7 +16,7 @@ from jobguard.alarms.incidents import AGAIN, Change, Present, Reported, changes,
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.overdue import LATE
-from jobguard.observe.problems import KINDS, STORE, Kind
+from jobguard.observe.problems import KINDS, STORE, UNDONE, Kind
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Sighting
 
 QUIET = timedelta(seconds=5)
@@ -130,7 +130,7 @@ def _alarming(
         if concern.is_about_jobs:
             if names := [name for name in concern.jobs if is_alarming(jobs[name])]:
                 yield concern, names
-        elif concern.kind.row.part is STORE or (concern.urgent and jobs):
+        elif concern.kind.row.part is STORE or concern.kind.row.level is UNDONE or (concern.urgent and jobs):
             yield concern, []
 
 

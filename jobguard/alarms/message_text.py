@@ -22,6 +22,7 @@ from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.schedules import job_id
 from jobguard.observe.health.concern import Acknowledged
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.problems import NEVER_RECOVER
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Message
 
 _TITLE_MAX, _LINE_MAX, _FIX_MAX = 200, 500, 2000
@@ -101,6 +102,8 @@ class Writer:
 
     def message(self, report: Problem | Recovery, jobs: Mapping[str, JobHealth], now: datetime) -> Message:
         if isinstance(report, Recovery):
+            if report.alarm.state in NEVER_RECOVER:
+                return self.closed(report.alarm, now)
             ending = "Recovered" if _has_succeeded(report.alarm, jobs) else "Disabled or removed"
             title = f"{ending}: {report.alarm.headline}"
             return self._message(report.alarm.cause, "success", title, self._recovery(report, jobs, now), now)

@@ -17,6 +17,7 @@ from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.problems import Kind
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
 from jobguard.runs.keys import Keys
@@ -90,8 +91,10 @@ class Notify:
             else:  # that is no news for people, but its incidents must be resolved
                 on_call = [name for name in told if name in self._on_call]
                 yield from self._put(self._writer.closed(each, now), each, on_call)
-        for cause in step.close:
-            yield from (delete_op(self._keys.alarm(cause)), delete_op(self._keys.acknowledged(cause)))
+        for each in closed:
+            yield delete_op(self._keys.alarm(each.cause))
+            if each.state != Kind.ENDED_WITHOUT_JOB:  # without its acknowledgement, it would come back
+                yield delete_op(self._keys.acknowledged(each.cause))
 
     def _tell_new_owners(self, concern: Concern, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
         """Send an open alarm to the receivers of jobs that have joined it since its last message."""

@@ -256,6 +256,13 @@ class Kind(StrEnum):
         "JSON; or end the run with: jobguard runs stop {quoted}",
         check="entries",
     )
+    ENDED_WITHOUT_JOB = Row(
+        *("ended without job", SCHEDULE, UNDONE, "Ended badly after the job was removed or disabled: {runs}"),
+        text="The run of {job} was due at {due}. {why}",
+        fix="jobguard runs list shows what went wrong. If the work is still needed, do it by hand. To end "
+        "this problem now, and not after a day: jobguard acknowledge {cause}",
+        check="entries",
+    )
     EMPTY = Row(
         *("empty", SCHEDULE, ADVICE, "The schedule is empty"),
         text="A beat leads, but its schedule has no jobs of your own.",
@@ -310,6 +317,9 @@ class Kind(StrEnum):
 
 WORST = (Kind.DOWN, Kind.SPLIT, Kind.EMPTIED, Kind.NO_LEADER, Kind.NO_BROKER, Kind.RESTORED)
 """The problems that are listed before all others, in this order."""
+
+NEVER_RECOVER = (Kind.UNGUARDED, Kind.WITHOUT_JOB, Kind.ENDED_WITHOUT_JOB)
+"""The problems about runs that also disappear if the work was not done."""
 
 KINDS = {kind.row.name: kind for kind in Kind}
 """Each kind by its name. Every `state` that a released build has stored is such a name."""

@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 from msgspec.structs import replace
 
-from jobguard import Client, install, schedules
+from jobguard import Client, install, observe, schedules
 from jobguard.alarms import causes, outbox, sender
 from jobguard.alarms.apprise_service import services
 from jobguard.alarms.routing import receivers_of
@@ -24,10 +24,12 @@ from jobguard.observe.facts.schedules import defined
 from jobguard.operate.acknowledge import acknowledge
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.run import Open, Verdict
 from jobguard.settings import Settings
 from tests.alarms.desk import ANN, TOKEN, Desk, chat_texts, chat_url, titles, work
 from tests.harness.mailbox import Mailbox
 from tests.harness.receiver import Receiver
+from tests.harness.sample_records import ended, occurrence
 from tests.harness.stores import eventually, running
 from tests.processes.changes import data_dir
 
@@ -355,3 +357,26 @@ def test_celery_reports_none_of_the_urls() -> None:
     shown = f"{app.bugreport()} {app.conf.table()}"  # `inspect conf` answers with the table
     assert "jobguard_notify" in shown
     assert TOKEN not in shown
+
+
+def test_a_run_that_is_dropped_after_its_job_was_removed_is_no_recovery(
+    desk: Desk, service: Receiver
+) -> None:
+    desk.add("digest", "other")
+    beat, client = desk.sender(notify=(chat_url(service),)), desk.client
+    run = Open(n=1, r=0, job="digest", nominal=occurrence("digest", 600).nominal, task="t", published=1)
+    key = Keys(client.namespace).open(run.occurrence)
+    client.put(key, encode(run))
+    schedules.remove(client, "digest", actor=ANN)
+    work(beat, beat)
+    client.delete(key)
+    ended(client, run.ended(Verdict.LATE, finished=client.store_time(), nonce="n"))
+    work(beat, beat)
+    found = observe.status(client)
+    assert found.state == "trouble"
+    acknowledge(client, found.attention[0].fix.split()[-1], actor=ANN)
+    work(beat, beat, beat)
+    assert observe.status(client).state == "well"
+    waiting = "Waiting although the job is gone: a run of digest"
+    dropped = "Ended badly after the job was removed or disabled: a run of digest"
+    assert titles(service) == [waiting, f"Closed: {waiting}", dropped, f"Closed: {dropped}"]

@@ -84,6 +84,7 @@ def test_a_late_run_says_why_in_a_sentence(client: Client) -> None:
 
 
 def test_runs_that_a_dead_beat_may_have_sent_are_not_called_unsendable(client: Client) -> None:
+    client.put(client.key("elections", "beat", "1", "next"), '{"host":"next"}')
     for job in ("digest", "other"):
         schedules.add(client, job, NIGHTLY, actor=ANN)
         run = Open(n=1, r=0, job=job, nominal=occurrence(job, 300).nominal, task="t", planner="gone")

@@ -39,6 +39,7 @@ from jobguard.runs.job_summary import JobSummary, Pace, add
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.once import OnceJob, OnceRun
 from jobguard.runs.records.alarm import NOTIFY, Emptied
+from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import BROADCAST, Active, Attempt, Checkpoint, Ground, Open, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, NoBroker, StoredSchedule, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
@@ -121,6 +122,16 @@ class Scene:
     def ends(self, verdict: Verdict, reason: str = "") -> None:
         ended(self.client, done("digest", 60, verdict, reason))
 
+    def outlives(self, action: str = "withdraw", seconds_ago: float = 600) -> None:
+        """Let the job old be withdrawn, or installed as disabled. Its run has failed a minute ago."""
+        if action == "install":
+            self.job("old", disabled=True)
+        entry = Audit(
+            at=after(-seconds_ago), by="a", via="beat", action=action, target="schedule old", reason=""
+        )
+        self.put(self.keys.audit(entry.at, "n"), entry)
+        ended(self.client, done("old", 60, Verdict.FAILED))
+
     def skips(self, *seconds_ago: float, reason: str = "another call of the task holds its lock") -> None:
         ended(self.client, *(done("digest", each, Verdict.SKIPPED, reason) for each in seconds_ago))
 
@@ -193,6 +204,7 @@ CASES = {
         lambda s: s.put(s.keys.unsent(), Unsent(leader=s.leader, count=1, reasons={"a": "b"}))
     ),
     Kind.WITHOUT_JOB: Case(lambda s: s.waits(job="removed", overlap="wait")),
+    Kind.ENDED_WITHOUT_JOB: Case(Scene.outlives, urgent=False),
     Kind.EMPTY: advice(lambda s: s.client.delete(s.keys.schedule("digest"))),
     Kind.TOO_LARGE: advice(lambda s: s.patch.setattr("jobguard.observe.health.attention.JOBS_MAX", 0)),
     Kind.UNREADABLE_RECORDS: Case(lambda s: s.client.put(s.keys.schedule("digest"), b'{"v":2}')),
@@ -350,6 +362,32 @@ def test_the_wait_before_an_alarm_is_typed_as_a_duration(scene: Scene, pages: Fl
     assert (
         'name="alert_if_waiting" value="600"' in pages.get(f"/schedules/{observe.job_id('report')}/edit").text
     )
+
+
+@pytest.mark.parametrize("action", ["withdraw", "remove", "install"])
+def test_a_failure_is_reported_for_a_day_unless_its_job_was_given_up_after_it(
+    scene: Scene, action: str
+) -> None:
+    scene.outlives(action)
+    assert [each.kind for each in observe.status(scene.client).attention] == ["ended without job"]
+    with scene.patch.context() as patch:
+        patch.setattr(scene.client, "store_time", partial(after, 86400))
+        assert observe.status(scene.client).summary == "All is well."
+    scene.outlives(action, seconds_ago=30)
+    assert observe.status(scene.client).summary == "All is well."
+
+
+def test_the_run_of_a_removed_job_may_wait_for_busy_workers(scene: Scene) -> None:
+    scene.waits(600, job="removed", published=1)
+    assert observe.status(scene.client).summary == "All is well."
+    scene.worker("other")
+    assert [each.kind for each in observe.status(scene.client).attention] == ["without job"]
+
+
+def test_a_run_that_is_not_sent_while_no_beat_leads_is_no_second_problem(scene: Scene) -> None:
+    scene.without_beats("a", "b")
+    scene.waits(90, n=2)
+    assert [(p.kind, p.jobs) for p in observe.status(scene.client).attention] == [("no leader", ["digest"])]
 
 
 def test_a_waiting_run_hides_no_failure(scene: Scene) -> None:

@@ -1,6 +1,6 @@
 """Read from the audit log what deploys and operators have changed in the schedule."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import TypeVar
 
@@ -13,6 +13,7 @@ from jobguard.observe.consistent_reads import Page, cursor_text, first_readable,
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Done
 from jobguard.runs.records.schedule import Control, StoredSchedule
 
 _TARGET = "schedule"
@@ -53,6 +54,14 @@ def schedule_changes(
         return change if change and job in (None, change.job) else None
 
     return latest(client, of_job, limit=limit, cursor=cursor, stale=stale)
+
+
+def ended_after_removal(client: Client, runs: Sequence[Done], *, stale: bool = False) -> list[Done]:
+    """Of some `runs` of removed or disabled jobs, return those that ended only after that change."""
+    changes = schedule_changes(client, limit=_STEP * _STEPS_MAX, stale=stale).items if runs else []
+    # A beat disables a job by installing it for the last time.
+    at = {each.job: each.at for each in reversed(changes) if each.action in ("withdraw", "remove", "install")}
+    return [each for each in runs if each.job in at and at[each.job] < each.finished]
 
 
 def latest(

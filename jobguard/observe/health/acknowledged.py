@@ -34,6 +34,7 @@ def with_acknowledgements(
         if (found := said.get(concern.cause)) and applies(found, concern, by_name, now)
         else concern
         for concern in concerns
+        if not (concern.kind is Kind.ENDED_WITHOUT_JOB and concern.cause in said)  # no run can end it
     ]
 
 

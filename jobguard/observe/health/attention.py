@@ -12,15 +12,16 @@ from jobguard.observe.duration_text import named
 from jobguard.observe.facts.cluster import Cluster
 from jobguard.observe.facts.locks import Leader
 from jobguard.observe.facts.other_beats import OtherBeat
+from jobguard.observe.facts.runs import ending
 from jobguard.observe.facts.schedulers import Schedulers
-from jobguard.observe.health.concern import Concern, system_concern
+from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.health.job_concerns import began, job_concerns, shortened
 from jobguard.observe.health.job_health import JobHealth, need_beat
 from jobguard.observe.health.overdue import Late
 from jobguard.observe.health.store import store_concerns
 from jobguard.observe.problems import BEATS, STORE_FIRST, WORST, Kind
 from jobguard.runs.keys import stamp
-from jobguard.runs.records.run import Open
+from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 
 
@@ -34,6 +35,7 @@ def attention(
     *,
     unguarded: Sequence[Open] = (),
     without_job: Sequence[Late] = (),
+    ended_without_job: Sequence[Done] = (),
     unknown_times: Sequence[str] = (),
     has_workers: bool = True,
 ) -> list[Concern]:
@@ -46,17 +48,20 @@ def attention(
     beat = next((each for each in leaders if each.election == "beat"), None)
     # If no beat leads, or it cannot reach the broker or its database, all jobs are late for that one reason.
     cannot_send = sources.unsent.unreadable or sources.broker_error
-    blocked = Kind.NOT_PLANNED if not beat else Kind.NOT_PUBLISHED if cannot_send else None
-    held_up = [each for each in jobs if each.state == blocked]
+    blocked = (
+        (Kind.NOT_PLANNED, Kind.NOT_PUBLISHED) if not beat else (Kind.NOT_PUBLISHED,) if cannot_send else ()
+    )
+    held_up = [each for each in jobs if each.state in blocked]
     found = [
         *(_beats(beat, held_up, store_is_down=cluster.health == "down") if beat or need_beat(jobs) else ()),
         *(() if has_workers else _no_workers(jobs)),
         *_unguarded(unguarded),
         *_without_job(without_job),
+        *_ended_without_job(ended_without_job),
         *map(_sent_twice, others),
         *_schedulers(sources, jobs, held_up),
         *_schedule(jobs, unreadable, unknown_times),
-        *job_concerns(each for each in jobs if each.state != blocked),
+        *job_concerns(each for each in jobs if each.state not in blocked),
     ]
     found = [*store_concerns(cluster), *sorted(found, key=_order)]
     return sorted(found, key=lambda each: (*WORST, each.kind).index(each.kind))
@@ -131,6 +136,23 @@ def _without_job(runs: Sequence[Late]) -> Iterator[Concern]:
             due=stamp(first.nominal_time),
             why=first.why,
             quoted=quote(first.job),
+        )
+
+
+def _ended_without_job(runs: Sequence[Done]) -> Iterator[Concern]:
+    """Each further run makes a new cause, so an acknowledgement covers only the runs before it."""
+    if runs:
+        last = max(runs, key=lambda each: each.finished)
+        key = (last.job, stamp(last.nominal))
+        yield system_concern(
+            Kind.ENDED_WITHOUT_JOB,
+            key,
+            since=last.finished,
+            runs=f"a run of {shortened(last.job)}" if len(runs) == 1 else f"{len(runs)} runs",
+            job=shortened(last.job),
+            due=stamp(last.nominal),
+            why=ending(last),
+            cause=digest(Kind.ENDED_WITHOUT_JOB.value, key),
         )
 
 

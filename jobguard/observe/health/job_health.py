@@ -38,6 +38,8 @@ SKIPS, SKIPS_FOR = 3, timedelta(minutes=1)
 """A job is blocked if so many runs in a row were skipped, over at least so long a time."""
 NO_WORKER_S, BUSY_S = 90.0, 3600.0
 """How long a run may wait if its job does not say: with no worker for its queue, and with busy ones."""
+RETIRED_FOR = timedelta(days=1)
+"""How long a run is reported that ended badly after its job was removed or disabled."""
 
 _PRINTED_MAX = 300
 _NEVER = datetime.max.replace(tzinfo=UTC)
@@ -126,7 +128,8 @@ class HealthCheck:
         # Nothing changes for a job that does not run, until its summary, next time or definition does.
         self._idle: dict[str, tuple[JobSummary, datetime | None, StoredSchedule | None, JobHealth]] = {}
         self.runs: list[Run] = []  # the runs that had not ended at the last look
-        self.without_job: list[Late] = []  # those of them that were late, and whose job was gone
+        self.without_job: list[Late] = []  # those of them that were overdue, and whose job was gone
+        self.retired: list[Done] = []  # the recent bad verdicts of jobs that were gone or disabled
         self.unreadable: list[str] = []  # the jobs whose schedule, pause or open run could not be read then
 
     @property
@@ -167,13 +170,15 @@ class HealthCheck:
         behind: dict[str, list[Late]] = {}
         for each in lateness.found(opened, running, elections, now):
             behind.setdefault(each.job, []).append(each)
-        gone = behind.keys() - lateness.schedules.revisions.keys() - lateness.once.revisions.keys()
-        self.without_job = [each for job in sorted(gone) for each in behind[job]]
         told = summaries.found(mark, ended)
         busy = runs.keys() | behind.keys() | lateness.controls.revisions.keys()
         before, self._idle = self._idle, {}
         workers = cache(lambda: self._read_workers(stale))  # only if a run needs one
         find = cache(lambda task, queue: route(task, queue, workers()))
+        gone = (behind.keys() | told.keys()) - lateness.schedules.revisions.keys()
+        gone -= lateness.once.revisions.keys()
+        waiting = (each for job in sorted(gone) for each in behind.get(job, ()))
+        self.without_job = [each for each in waiting if _is_overdue(each, NOTHING, find)]
         items = []
         for job in (*lateness.schedules.revisions, *lateness.once.revisions):
             summary, due = told.get(job, _NO_SUMMARY), lateness.due_next(job)
@@ -187,6 +192,9 @@ class HealthCheck:
             if job not in busy and not known[3].route:  # a route changes with the workers
                 self._idle[job] = known
             items.append(known[3])
+        retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
+        lasts = filter(None, (told.get(job, _NO_SUMMARY).last for job in sorted(retired)))
+        self.retired = [each for each in lasts if not each.is_fine and now - each.finished < RETIRED_FOR]
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
         return Page(items=items, revision=snapshot.revision, stale=stale)
 

@@ -19,6 +19,7 @@ from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_lo
 from jobguard.observe.facts.other_beats import other_beats
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.runs import Run
+from jobguard.observe.facts.schedule_changes import ended_after_removal
 from jobguard.observe.facts.schedulers import schedulers
 from jobguard.observe.facts.store_notices import emptied
 from jobguard.observe.health.acknowledged import with_acknowledgements
@@ -27,6 +28,7 @@ from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import HealthCheck, JobHealth, need_beat
 from jobguard.observe.views.last_hours import LastHours, last_hours
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Done
 
 T = TypeVar("T")
 
@@ -112,11 +114,12 @@ class FirstPage:
         self._health = HealthCheck(client)
         self._store: Kept[Cluster] = Kept(at_least=0.0)
         self._past: Kept[LastHours] = Kept(at_least=5.0)
+        self._ended: Kept[list[Done]] = Kept(at_least=5.0)
 
     def look(self, *, stale: bool = False) -> Overview:
         client, keys = self._client, Keys(self._client.namespace)
         page = self._health.look(stale=stale)
-        health, runs = page.items, self._health.runs
+        health, runs, retired = page.items, self._health.runs, self._health.retired
         store = self._store.get(lambda: cluster(client))
         kinds = ("elections", "locks", "active", "running", "once-hosts")
         asked = [under(keys.prefix(each)) for each in kinds]
@@ -139,6 +142,9 @@ class FirstPage:
             self._health.unreadable,
             unguarded=self._health.unguarded,
             without_job=self._health.without_job,
+            ended_without_job=self._ended.get(
+                lambda: ended_after_removal(client, retired, stale=stale), about=retired
+            ),
             unknown_times=self._health.unknown_times,
             has_workers=snapshot.counts[-1] > 0,
         )
