@@ -241,6 +241,11 @@ class Definitions:
         old, cursor = see(schedule_kv, StoredSchedule), see(cursor_kv, Cursor)
         self.controls[name] = see(control_kv, Control)
         own = self.code.get(name)
+        if own and own.row and own.row.last_run is None and old and old.record.disabled:
+            # A row counts a run only once it has ended, so a row whose first run is open looks new.
+            opened = self.client.prefix(self.keys.prefix("open", name), keys_only=True).kvs
+            last_run = max((self.keys.occurrence(kv.key).nominal for kv in opened), default=None)
+            own = replace(own, row=replace(own.row, last_run=last_run))
         if own and own.row:
             is_new = self._is_new(own.row, old, cursor)
             if cursor and own.row.id and own.row.changed and not own.row.once:
