@@ -39,7 +39,7 @@ def check() -> None:
         ("celery.app.trace", celery.app.trace, ("send_prerun", "send_postrun")),
         ("Scheduler", celery.beat.Scheduler, ("_ensure_connected",)),
         ("crontab", celery.schedules.crontab(), _CRONTAB),
-        ("celery._state", sys.modules.get("celery._state"), ("_tls", "default_app")),
+        ("celery._state", sys.modules.get("celery._state"), ("_tls", "default_app", "_task_stack")),
     )
     missing = [f"{who}.{name}" for who, owner, names in owners for name in names if not hasattr(owner, name)]
     if missing:
@@ -53,6 +53,13 @@ def current_app() -> Any:
     """Return the current app, or None. `celery.current_app` would create a nameless app if there is none."""
     state = sys.modules.get("celery._state")
     return state and (getattr(state._tls, "current_app", None) or state.default_app)
+
+
+def delivered_request() -> Context | None:
+    """Return the request of the message that this thread works on, also inside a plain or eager call."""
+    tasks = sys.modules["celery._state"]._task_stack.stack
+    requests = tasks[0].request_stack.stack if tasks else ()
+    return requests[0] if requests and not (requests[0].called_directly or requests[0].is_eager) else None
 
 
 @cache

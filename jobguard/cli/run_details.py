@@ -7,6 +7,8 @@ import click
 from jobguard import observe
 from jobguard.cli.command import Invocation, command, one_line
 from jobguard.cli.schedule_options import read_moment
+from jobguard.observe.facts.runs import clock
+from jobguard.observe.facts.subtasks import RunSubtasks
 from jobguard.operate import ask_for_stack
 from jobguard.runs.keys import Occurrence, stamp
 
@@ -53,6 +55,19 @@ def print_details(run: observe.Run) -> None:
     if run.log:
         _print_block("Last log lines", run.log)
         click.echo()
+
+
+def print_subtasks(found: RunSubtasks) -> None:
+    counts = f"{found.sent:,} sent, {found.succeeded:,} succeeded, {found.failed:,} failed"
+    last = f" The last one ended at {clock(found.last_ended_at)}." if found.last_ended_at else ""
+    lines = [f"Subtasks: {counts}, {found.outstanding:,} outstanding.{last}"]
+    if found.incomplete:
+        lines.append("More tasks were sent than a run follows, so these counts are incomplete.")
+    for each in found.errors:
+        lines += f"  {each.count:,} of {each.task}: {each.error}", *(f"    {id}" for id in each.task_ids)
+    if found.other_failures:
+        lines.append(f"  {found.other_failures:,} with other errors")
+    click.echo("\n".join(map(one_line, lines)) + "\n")
 
 
 def _print_block(title: str, text: str) -> None:

@@ -18,7 +18,7 @@ from jobguard.cli.command import (
     utc,
 )
 from jobguard.cli.locks import ask_reason, require_terminal
-from jobguard.cli.run_details import print_details, stack
+from jobguard.cli.run_details import print_details, print_subtasks, stack
 from jobguard.cli.schedule_options import read_moment, read_start
 from jobguard.observe.consistent_reads import run_id
 from jobguard.observe.duration_text import duration
@@ -254,6 +254,8 @@ def _print_run(run: observe.Run) -> None:
     if run.progress:
         age = duration((datetime.now(UTC) - run.progress.at).total_seconds())
         click.echo(f"Progress: {one_line(run.progress.text)}. Its last checkpoint is {age} old.\n")
+    if run.subtasks:
+        print_subtasks(run.subtasks)
     if run.trigger == "host":
         print_details(run)
         if run.output:  # its only attempt stands in the sentence above

@@ -8,6 +8,7 @@ choose it for schedules made at run time, add it to `Policy.stored` too. If work
 row for each policy.
 """
 
+import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, tzinfo
@@ -100,6 +101,12 @@ def _moment(value: Any) -> datetime:
         raise ValueError('a time with its offset is needed, as in "2027-01-01T00:00Z"') from None
 
 
+def _number_or_share(value: Any) -> str:
+    if not re.fullmatch(r"[0-9]{1,9}|([0-9]{1,2}(\.[0-9]{1,6})?|100)%", text := str(value).replace(" ", "")):
+        raise ValueError('a whole number is needed, or a share such as "1%"')
+    return text
+
+
 def _policy(default: Any, read: Callable[[Any], Any]) -> Any:
     return field(default=default, metadata={"read": read})
 
@@ -140,6 +147,12 @@ class Policy:
 
     spread: float = _policy(0.0, _window)
     """The seconds within which each run is delayed. It is stored next to what `stored` returns."""
+
+    subtasks: str = _policy("report", _one_of("report", "ignore"))
+    """Whether the tasks that a run sends are counted, and their failures make the job unhealthy."""
+
+    subtasks_may_fail: str = _policy("0", _number_or_share)
+    """How many of a run's subtasks may fail without an alarm: a number, or a share such as "1%"."""
 
     # For alarms. These are stored as an `About`, and never by `stored`.
     description: str = _policy("", READERS["description"])

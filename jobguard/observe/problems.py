@@ -96,7 +96,7 @@ class Kind(StrEnum):
     @property
     def is_verdict(self) -> bool:
         """Whether it is about a run that is over, and not about one that waits or runs."""
-        return self.state in _VERDICTS
+        return self.state in _VERDICTS or self is Kind.SUBTASKS_FAILED
 
     # --- a run has not ended
     HANGING = _job(
@@ -148,6 +148,16 @@ class Kind(StrEnum):
 
     # --- a run has ended
     FAILED = _job("failed", URGENT, "failed", "{job} failed{in_a_row}", "{jobs} failed for one reason")
+    SUBTASKS_FAILED = _job(
+        *(
+            "subtasks failed",
+            URGENT,
+            "failed",
+            "{job}: {subtasks}",
+            "Subtasks of {jobs} failed for one reason",
+        ),
+        fix="{show}, with the errors and task ids. If you start a run again, it sends all its subtasks again",
+    )
     LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason")
     LATE = _job("late", URGENT, "late", "{job} did not run", "{jobs} did not run")
     NEVER_SENT = _job(

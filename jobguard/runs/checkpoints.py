@@ -113,16 +113,19 @@ def store(
 
 
 def forget_orphans(keys: Keys, fence: Fence, runs: list[Occurrence]) -> Transaction[bool]:
-    """Delete the checkpoints of those `runs`, up to 60, that are not open and have no verdict any more.
+    """Delete checkpoints and tallies of those `runs`, up to 60, that are not open and have no verdict.
 
-    An older beat trims a verdict without its checkpoint. Hosts see to the jobs that they start themselves.
+    An older beat trims a verdict without them. Hosts see to the jobs that they start themselves.
     """
 
     def reasons_to_keep(run: Occurrence) -> tuple[bytes, ...]:
         return keys.open(run), keys.done(run), keys.once(run.job)
 
     deletes = (
-        nested(tuple(map(compare_absent, reasons_to_keep(run))), (delete_op(keys.checkpoint(run)),))
+        nested(
+            tuple(map(compare_absent, reasons_to_keep(run))),
+            (delete_op(keys.checkpoint(run)), delete_op(keys.subtasks(run))),
+        )
         for run in runs
     )
     return only_if((fence.holds(),), *deletes)

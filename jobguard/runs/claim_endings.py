@@ -139,7 +139,15 @@ def regain(
 
 
 def retry(
-    keys: Keys, record: Open, *, token: int, claimed: Attempt, ended: Attempt, eta: datetime, own_call: bool
+    keys: Keys,
+    record: Open,
+    *,
+    token: int,
+    claimed: Attempt,
+    ended: Attempt,
+    eta: datetime,
+    own_call: bool,
+    workflow: bool = False,
 ) -> Transaction[Written | Gone]:
     """End an attempt whose task has asked for a retry, so that a worker can claim that retry.
 
@@ -151,8 +159,11 @@ def retry(
 
     If the worker's lease has expired, the retry is opened nevertheless, as long as the attempt has not been
     recorded as lost or released. If it has, the result is Gone, and the store rejects the retry's message.
+
+    With `workflow`, the run waits for the workflow that replaces its task. Other runs of the job may start.
     """
-    following = next_retry(record, ended.r + 1, due=eta, own_call=own_call)
+    following = next_retry(record, ended.r + 1, due=eta, own_call=own_call or workflow)
+    following = msgspec.structs.replace(following, workflow=workflow, gave_way=workflow or record.gave_way)
     return _continue_as(keys, record, following, token, claimed, ended)
 
 
@@ -178,7 +189,9 @@ def _continue_as(
     active, own = keys.active(occurrence), keys.attempt(occurrence, ended.n, ended.r)
     # Not the whole record: the leading beat may have noted since that it has published the run.
     still_open = open_at(keys, occurrence, ended.n, ended.r)
-    writes = (put_op(keys.open(occurrence), encode(following)), put_op(own, encode(ended)))
+    writes: Ops = (put_op(keys.open(occurrence), encode(following)), put_op(own, encode(ended)))
+    if following.workflow:
+        writes += (delete_op(keys.running(occurrence)),)
 
     def read(answer: TxnResponse) -> Written | Gone:
         if answer.succeeded:

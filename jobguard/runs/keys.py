@@ -17,7 +17,7 @@ _TASK_IDS = uuid.UUID("6ba6d1f5-6d9f-5b0e-9a4f-0f2b5d8f4c11")
 REPEATS = timedelta(milliseconds=1)
 """A run that an operator starts again is planned a microsecond later. It is the same work, not later work."""
 
-RUN_RECORDS = ("done", "attempts", "checkpoints")
+RUN_RECORDS = ("done", "attempts", "checkpoints", "subtasks")
 """The keys that a run leaves behind are <one of these>/<job>/<nominal>, or below that. They count against the
 history's budget, and are deleted together."""
 
@@ -138,6 +138,12 @@ class Keys:
 
     def checkpoint(self, occurrence: Occurrence) -> bytes:
         return self.key("checkpoints", occurrence.job, occurrence.stamp)
+
+    def subtasks(self, occurrence: Occurrence) -> bytes:
+        return self.key("subtasks", occurrence.job, occurrence.stamp)
+
+    def failed_subtasks(self, job: str) -> bytes:
+        return self.key("failed-subtasks", job)
 
     def unanswered(self, task_id: str) -> bytes:
         return self.key("unanswered", task_id)

@@ -36,6 +36,7 @@ LEASE_EXPIRED = (
 NO_WORKER = "no worker started it before its start_deadline"
 NOT_PUBLISHED = "it could not be published"
 SEND_FAILED = "; sending failed with "
+_SILENT_WORKFLOW = "it was replaced by a workflow, whose end no worker has reported within a day"
 _LOOK_AGAIN = timedelta(seconds=5)
 _RERUN_S = (0, 10, 60, 300, 600)  # the pause before each rerun
 RERUNS = 3  # of a resumable run that makes no progress, if `on_lost` names no number
@@ -133,6 +134,9 @@ def decide(
         return Wait()
     if from_backup:
         return End(Verdict.MISSED, RESTORED)
+    if record.workflow:  # the worker that runs its last step writes the verdict
+        until = start + RERUN_PATIENCE
+        return Wait(until) if now < until else End(Verdict.LOST, _SILENT_WORKFLOW)
     # A task that asks for a retry is not lost. The run is then open at that retry, which has no `attempt`.
     # But the worker writes this after the delivery (`after_delivery` in celery/task/guard.py), and Celery has
     # sent the retry before. If the process dies in between, the attempt counts as lost.

@@ -12,13 +12,13 @@ from jobguard.observe import Cluster
 from jobguard.observe.facts.routes import route
 from jobguard.observe.health.attention import attention
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.same_error import essence
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import BROADCAST, Active, Open, Verdict
 from jobguard.runs.records.schedule import Unsent
 from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED, with_send_error
+from jobguard.runs.same_error import essence
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, health, occurrence, put
 
 ANN = Actor(by="ann", via="test", reason="asked for")

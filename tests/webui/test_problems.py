@@ -44,6 +44,7 @@ from jobguard.runs.records.run import BROADCAST, Active, Attempt, Checkpoint, Gr
 from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, NoBroker, StoredSchedule, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
 from jobguard.runs.restore import RESTORED
+from jobguard.runs.subtasks import Failing
 from jobguard_webui.shared_reading import expire_all
 from tests.harness import stores
 from tests.harness.receiver import receiver
@@ -164,6 +165,7 @@ def advice(stage: Callable[[Scene], object], *, alarm: bool = False) -> Case:
 
 
 SLOW = add(JobSummary(pace=Pace(lately=960, before=480, at_most=500)), done("digest", 60))
+FAILING = Failing(nominal=occurrence("digest", 60).nominal, sent=412, failed=3, error="no", since=NOW, at=NOW)
 TWICE = OtherBeats(worker="w1", messages=(BeatMessage(task="t", call="", origin="gen7@old", at=NOW),))
 SOON = wire.NodeReport(certificates={"node.pem": int(NOW.timestamp()) + 86400})
 
@@ -183,6 +185,9 @@ CASES = {
     Kind.NO_HOST: Case(lambda s: s.host_job(HOURLY), "late"),
     Kind.ABANDONED: Case(lambda s: s.host_job(runs=(OnceRun(nominal=NOW, holder="x"),)), "lost"),
     Kind.FAILED: Case(lambda s: s.ends(Verdict.FAILED), "failed"),
+    Kind.SUBTASKS_FAILED: Case(
+        lambda s: (s.ends(Verdict.RAN), s.put(s.keys.failed_subtasks("digest"), FAILING)), "failed"
+    ),
     Kind.LOST: Case(lambda s: s.ends(Verdict.LOST, "attempt 1 on h pid 1 was lost: killed"), "lost"),
     Kind.LATE: Case(lambda s: s.ends(Verdict.LATE, recovery.NO_WORKER), "late"),
     Kind.NEVER_SENT: Case(lambda s: s.ends(Verdict.LATE, recovery.NOT_PUBLISHED), "late"),

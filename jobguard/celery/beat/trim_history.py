@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 
 import msgspec
@@ -11,17 +11,17 @@ import msgspec
 from jobguard.celery.beat.leader import Leader
 from jobguard.celery.beat.leader_transactions import LeadershipEnded
 from jobguard.client import Client
-from jobguard.etcd.txn import prefix_end
+from jobguard.etcd.txn import compare_mod, delete_op, prefix_end
 from jobguard.etcd.wire import KeyValue
 from jobguard.history.budget import Budget
 from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs, remove_finished
 from jobguard.jobs.times import CLOCK_LIMIT_S
-from jobguard.runs import checkpoints, history_transactions
+from jobguard.runs import checkpoints, history_transactions, subtasks
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.history_budget import needed
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done
-from jobguard.runs.transaction_parts import see
+from jobguard.runs.transaction_parts import only_if, see
 from jobguard.settings import Settings
 
 _ONE_OFFS_EVERY_S = 3600.0
@@ -75,7 +75,7 @@ class HistoryTrimmer:
     limits: HistoryLimits = HistoryLimits()
     _from: bytes = b""
     _calls_from: bytes = b""
-    _checkpoints_from: bytes = b""
+    _orphans_from: dict[str, bytes] = field(default_factory=dict)
     _others_next: float = 0.0
 
     def round(self) -> float:
@@ -88,7 +88,9 @@ class HistoryTrimmer:
             if time.monotonic() >= self._others_next:
                 has_deleted |= self._trim_audit()
                 self._trim_completed_calls()
-                self._trim_checkpoints()
+                self._trim_orphans("checkpoints")
+                self._trim_orphans("subtasks")
+                self._forget_failed_subtasks()
             if has_deleted:
                 return 0.0
         return min(max(_ALL_S / max(len(self.leader.jobs), 1), _PAUSE_MIN_S), _ROUND_S)
@@ -138,13 +140,25 @@ class HistoryTrimmer:
         self._others_next = 0.0 if len(gone) == _STEP else time.monotonic() + _ROUND_S
         return bool(gone)
 
-    def _trim_checkpoints(self) -> None:
-        """Delete the checkpoints of runs whose verdicts were trimmed, by this beat or by an older one."""
-        leader, prefix = self.leader, self.leader.keys.prefix("checkpoints")
-        start, end = self._checkpoints_from or prefix, prefix_end(prefix)
-        part = leader.client.range(start, end, limit=_STEP, keys_only=True).kvs
-        self._checkpoints_from = part[-1].key + b"\0" if len(part) == _STEP else b""
-        if runs := [leader.keys.occurrence(kv.key) for kv in part]:
+    def _forget_failed_subtasks(self) -> None:
+        """Let jobs be healthy again whose subtasks had failed, once a later run has wholly succeeded."""
+        leader, keys = self.leader, self.leader.keys
+        for kv in leader.client.prefix(keys.prefix("failed-subtasks")).kvs:
+            with suppress(msgspec.DecodeError):  # written by newer code
+                if leader.send(subtasks.is_cured(keys, kv, leader.clock())):
+                    leader.send(
+                        only_if(
+                            (leader.fence.holds(), compare_mod(kv.key, kv.mod_revision)), delete_op(kv.key)
+                        )
+                    )
+
+    def _trim_orphans(self, part: str) -> None:
+        """Delete these records of runs whose verdicts were trimmed, by this beat or by an older one."""
+        leader, prefix = self.leader, self.leader.keys.prefix(part)
+        start, end = self._orphans_from.get(part) or prefix, prefix_end(prefix)
+        some = leader.client.range(start, end, limit=_STEP, keys_only=True).kvs
+        self._orphans_from[part] = some[-1].key + b"\0" if len(some) == _STEP else b""
+        if runs := [leader.keys.occurrence(kv.key) for kv in some]:
             leader.send(checkpoints.forget_orphans(leader.keys, leader.fence, runs))
 
     def _trim_completed_calls(self) -> None:

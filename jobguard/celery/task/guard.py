@@ -25,7 +25,7 @@ from celery.worker.state import revoked
 
 from jobguard.celery import compat, current
 from jobguard.celery.protocols import Context, Task
-from jobguard.celery.task import body_end, body_stack, resend, saved_results
+from jobguard.celery.task import body_end, body_stack, resend, saved_results, subtasks
 from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.body_output import BodyOutput
 from jobguard.celery.task.claiming import Claim, claim
@@ -76,6 +76,9 @@ class Guard:
         delivery, notes = Delivery.read(task, request, header), notes_of(request)
         try:
             claimed = claim(process, delivery)
+            notes.parent = subtasks.as_parent(
+                delivery.header, process.policy(delivery.header.job), request.id
+            )
             if isinstance(claimed, Done):
                 return replay(claimed, delivery)
             if isinstance(claimed, UnguardedRun):
@@ -256,7 +259,9 @@ class ClaimedRun:
                 self._hand_over(notes.retry_at)
             case How.HANDED_OVER:
                 self._leave_to_next_attempt()
-            case How.RETURNED | How.IGNORED | How.RAISED if notes.told_to_leave and not notes.replaced:
+            case How.RETURNED | How.IGNORED | How.RAISED if notes.told_to_leave and not (
+                notes.replaced or notes.workflow
+            ):
                 self._leave_to_next_attempt()
             case How.RAISED if self.progress and self.progress.is_interrupted:
                 # Probably the LockLost of `checkpoint`. A verdict would leave the rest of the work undone.
@@ -269,7 +274,7 @@ class ClaimedRun:
                 self._finish(
                     Verdict.RAN, **saved_results.for_verdict(result, self.delivery.header.result_key)
                 )
-            case How.IGNORED if notes.replaced:
+            case How.IGNORED if notes.replaced or notes.workflow:
                 self._hand_over(datetime.now(UTC))
             case How.IGNORED if notes.failure:
                 self._finish(Verdict.FAILED, error=notes.failure)
@@ -382,8 +387,11 @@ class ClaimedRun:
             ended=msgspec.structs.replace(attempt, outcome=Outcome.RETRY, ended=datetime.now(UTC)),
             eta=eta,
             own_call=notes.own_call,
+            workflow=notes.workflow and not notes.retry_at,
         )
         match self._send(step):
+            case Written() if notes.workflow:
+                self._log_end(datetime.now(UTC), "replaced", "the run ends with its workflow")
             case Written():
                 self._log_end(datetime.now(UTC), "retry", f"attempt {attempt.n}.{attempt.r + 1} follows")
             case None:

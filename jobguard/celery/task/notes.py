@@ -8,6 +8,7 @@ from celery.app.task import Context
 
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
+from jobguard.runs.subtasks import Subtask
 
 
 @dataclass(slots=True)
@@ -24,6 +25,9 @@ class Notes:
     told_to_leave: bool = False  # `checkpoint` has raised HandedOver, so the body's work is not done
     failure: str = ""  # the error, if FAILURE is the last state that the body stored with `update_state`
     replaced: bool = False  # another task continues the run
+    parent: Subtask | None = None  # what the subtasks of this run inherit, unless they are ignored
+    replacing: bool = False  # the body has called `replace`
+    workflow: bool = False  # with a workflow, for which the run waits
     own_call: bool = False  # the retry or replacement is another call than the schedule has
     queue: str = ""  # to which the retry or replacement went, if that is known
     hand_over: Callable[[str], None] | None = None  # to call when Celery has stored the task's state

@@ -166,6 +166,7 @@ class WorkerDirectory:
     killed-<pid>           why jobguard has killed it
     unsent-<nonce>         a transaction that a pool process leaves to the main process to send
     stop-<nonce>           a claim that is gone, so its body shall stop
+    subtasks-<digest>      how many subtasks the worker has sent for a run
     leaving                the worker is shutting down, so resumable bodies end at their next checkpoint
     refusal-<slot>         a rejected delivery, for operators to see
     """
@@ -301,6 +302,12 @@ class WorkerDirectory:
 
     def forget_stop(self, nonce: str) -> None:
         (self.path / f"stop-{nonce}").unlink(missing_ok=True)
+
+    def subtask_counter(self, run: str) -> str:
+        return f"{self.path}/subtasks-{_digest(run)}"
+
+    def subtask_counters(self) -> list[str]:
+        return [f"{self.path}/subtasks-{digest}" for digest in self._with_prefix("subtasks-")]
 
     def announce_shutdown(self) -> None:
         with suppress(FileNotFoundError):  # the worker has stopped already

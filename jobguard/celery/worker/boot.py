@@ -99,6 +99,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         main.entry.report_routes_of(worker)
         remote_control.tell_serves(app, main.entry.serves)
         signals.task_revoked.connect(partial(on_revoked, main.shared), weak=False, dispatch_uid=__name__)
+        signals.task_unknown.connect(main.subtasks.on_unknown_task, weak=False, dispatch_uid=__name__)
 
         def shutting_down(**_: object) -> None:
             main.entry.takes_no_more()
@@ -131,6 +132,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def stop(self, worker: Any) -> None:
         signals.task_revoked.disconnect(dispatch_uid=__name__)
+        signals.task_unknown.disconnect(dispatch_uid=__name__)
         signals.worker_shutting_down.disconnect(dispatch_uid=__name__)
         getattr(worker, _MAIN).stop()
 

@@ -21,6 +21,7 @@ from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, Outbox
 from jobguard.celery.worker.reaper import Reaper
 from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.subtasks import REPORT_S, SubtaskReports
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
 from jobguard.host.background import LOOK_S, BackgroundWork
@@ -40,6 +41,7 @@ class MainProcess:
         self.keeper = LeaseKeeper(shared, self.entry)
         self.reaper = Reaper(shared, self.outbox, self.unclaimed_runs)
         self.broker_calls = BackgroundWork("broker")  # needed just when the calls to the store hang
+        self.subtasks = SubtaskReports(shared)
         self._stack_requests = StackRequests(shared.client, partial(stack_of, shared.directory))
 
     def start(self, in_loop: Callable[[Callable[[], None]], None] | None = None) -> None:
@@ -50,6 +52,7 @@ class MainProcess:
         background.add(self.entry.leave_broker, LOOK_S)
         background.add(self.outbox.send_unsent, LOOK_S)
         background.add(self.outbox.write_rejected, REJECTED_S)
+        background.add(self.subtasks.report, REPORT_S)
         other_beats.listen()
         background.add(other_beats.write, WRITE_S)
         background.add(self._audit, self.shared.settings.session_ttl / 3)
@@ -90,6 +93,7 @@ class MainProcess:
             self.outbox.send_unsent()
         except JobguardError as error:
             logger.error("jobguard: outcomes of this worker could not be recorded: %s", error)
+        self.subtasks.finish(_STOP_PATIENCE_S)
         if self.shared.session is not None:
             self.shared.session.close(_STOP_PATIENCE_S)
         self.shared.directory.remove()

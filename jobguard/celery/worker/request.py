@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from billiard.einfo import ExceptionWithTraceback
 from celery import signals
@@ -31,8 +31,10 @@ from jobguard.celery.task.saved_results import is_settled
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.reaper import Found
+from jobguard.celery.worker.subtasks import ReportsSubtask
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.subtasks import SUBTASK
 
 logger = get_logger(__name__)
 
@@ -45,13 +47,8 @@ _LATE_IN_A_ROW, _late_messages = 50, itertools.count(1)
 """After each message that is dropped so, Celery takes the next one by recursion. So some go to the pool."""
 _UNSTARTED = (Death.BEFORE_BODY, Death.NOT_NEEDED)
 
-if TYPE_CHECKING:
-    from jobguard.celery.protocols import Request
-else:
-    Request = object  # `guarded_request` supplies the real class
 
-
-class GuardedRequest(AsksBeforeRetry, Request):
+class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
     """Mixed into a task's Request class, to tell the main process how deliveries of scheduled runs end."""
 
     _main: MainProcess
@@ -265,6 +262,8 @@ def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
                 self._main.unclaimed_runs.ended(self, retried=isinstance(error, Retry))
                 # Its retry has the same id, so Celery's list of requests cannot show that this one has ended.
                 remote_control.requests_received.pop(id(self), None)
+        if SUBTASK in self.request_dict and isinstance(outcome, tuple):
+            self.note_body_end(_unwrapped(outcome[1].exception) if outcome[0] else None)
         return on_success(self, outcome, **kwargs)
 
     return notice_the_end

@@ -27,7 +27,7 @@ from celery.utils.saferepr import saferepr
 from jobguard.celery.ask_workers import route_of
 from jobguard.celery.message_header import header_kept, hide_from_subtasks, set_header
 from jobguard.celery.protocols import Context, Task
-from jobguard.celery.task import before_body, call_limit, celery_aio_pool, celery_batches
+from jobguard.celery.task import before_body, call_limit, celery_aio_pool, celery_batches, subtasks
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.notes import Notes, noted, notes_of
@@ -36,6 +36,7 @@ from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.runs.masking import error_text, kept_text
 from jobguard.runs.records.header import HEADER
+from jobguard.runs.subtasks import SUBTASK
 
 _MARK = "__jobguard__"
 _NOT_THE_BODY = ("jobguard.celery.", "celery.app.trace")  # modules between the tracer and a body
@@ -54,6 +55,7 @@ def wrap_tasks(app: celery.Celery, guard: Guard, main: MainProcess | None = None
     cannot see that.
     """
     app.finalize()
+    subtasks.follow_sent_tasks()
     for name, task in app.tasks.items():
         try:
             _wrap_class(type(task), guard, main)
@@ -103,7 +105,11 @@ def _wrapped_call(cls: type) -> Method:
         # Plain and eager calls pass, because no message was delivered. A message without our header, for a
         # task without our option, passes after three look-ups.
         if (header is None and option is None) or not request or request.called_directly or request.is_eager:
-            return previous(self, *args, **kwargs)
+            try:
+                return previous(self, *args, **kwargs)
+            except Ignore as ignored:
+                subtasks.explain(ignored, request)
+                raise
         guard: Guard = self._jobguard_guard
         notes = notes_of(request)
 
@@ -125,6 +131,7 @@ def _wrapped_call(cls: type) -> Method:
             return _with_paired_hooks(notes, partial(guard.run, self, request, header, in_turn))
         except Exception as error:
             error.__traceback__ = _traceback_of_body(error)
+            subtasks.explain(error, request)
             raise
 
     return __call__
@@ -169,7 +176,7 @@ def on_replace(self: Task, previous: Method, sig: Any) -> Any:
     that its message is not taken for a second delivery of the old one.
     """
     request = _as_delivered(self, self.request)
-    # If `sig` is a workflow, the run ends with this task, because no single task ends a workflow.
+    subtasks.note_replacement(request, is_workflow=type(sig) is not Signature)
     if (notes := _guarded(request)) and type(sig) is Signature:
         notes.own_call, notes.queue = True, route_of(self.app, sig.task, sig.options).queue or ""
         sig.set(retries=request.retries + 1)
@@ -241,7 +248,8 @@ def update_state(self: Task, previous: Method, /, *args: Any, **kwargs: Any) -> 
     """Note if a body stores FAILURE as its own state. It then raises Ignore, so that Celery keeps that."""
     request = _as_delivered(self, self.request)
     given = dict(zip(("task_id", "state", "meta"), args, strict=False)) | kwargs
-    if (notes := _guarded(request)) and given.get("task_id") in (None, request.id):
+    notes = notes_of(request) if hasattr(request, SUBTASK) else _guarded(request)
+    if notes and given.get("task_id") in (None, request.id):
         notes.failure = _failure_text(given.get("meta")) if given.get("state") == FAILURE else ""
     return previous(self, *args, **kwargs)
 

@@ -30,6 +30,7 @@ from jobguard.observe.consistent_reads import (
 from jobguard.observe.facts.due_runs import EARLIEST, DueRuns, in_reach, names_in_history
 from jobguard.observe.facts.locks import lock_id
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
+from jobguard.observe.facts.subtasks import RunSubtasks, subtasks_of
 from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.masking import masked
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
@@ -160,6 +161,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     retry_at: datetime | None = None
     abandoned: bool = False  # its host is gone, and only the job's next start will end it
     progress: RunProgress | None = None
+    subtasks: RunSubtasks | None = None
     history: list[RunAttempt] | msgspec.UnsetType = msgspec.UNSET
     refusals: list[Refusal] | msgspec.UnsetType = msgspec.UNSET
     hanging: str | msgspec.UnsetType = msgspec.UNSET
@@ -181,6 +183,16 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         if self.blocked_by:
             return occurrence_of(self.blocked_by).nominal
         return self.retry_at if self.verdict == Phase.RETRYING else None if self.ended else self.started_at
+
+    @property
+    def shown_as(self) -> str:
+        """The verdict, unless that would make the run look like a success, which its subtasks are not."""
+        its = self.subtasks
+        if self.verdict != Verdict.RAN or its is None or its.succeeded == its.sent:
+            return self.verdict
+        if its.too_many_failed:
+            return "subtasks failed"
+        return "subtasks outstanding" if its.outstanding else "ran with failures"
 
     @property
     def rejected(self) -> bool:
@@ -236,7 +248,7 @@ def runs(
         history = EndedRuns(client, keys, job, stale)
     ended, following = history.page(limit, cursor, verdicts)
     return Page(
-        items=[*going, *map(as_run, ended)],
+        items=with_subtasks(client, [*going, *map(as_run, ended)], stale=stale),
         next_cursor=following,
         revision=revision or history.revision,
         stale=stale,
@@ -270,7 +282,7 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
     if not known:
         raise NotFound(f"no run of {occurrence.job} is known for {occurrence.stamp}")
     return msgspec.structs.replace(
-        known[0],
+        with_subtasks(client, known, stale=stale)[0],
         progress=_progress(known[0], checkpoint),
         history=[read_attempt(kv, each) for kv in attempts for each in readable([kv], Attempt)],
         refusals=[each for each in read_refusals(refused) if each.run_id == known[0].id],
@@ -287,6 +299,7 @@ def runs_beside(client: Client, id: str, *, stale: bool = False) -> tuple[Run | 
         msgspec.structs.replace(every, key=keys.done(run) + b"\0"),
     ]
     near = [each for kvs in read(client, asked, stale=stale).ranges for each in ended_runs(kvs)]
+    near = with_subtasks(client, near, stale=stale)
     near.sort(key=lambda each: each.nominal_time)
     earlier = next((each for each in reversed(near) if each.nominal_time < run.nominal), None)
     return earlier, next((each for each in near if each.nominal_time > run.nominal), None)
@@ -347,6 +360,17 @@ def with_progress(client: Client, runs: Sequence[Run], *, stale: bool = False) -
         found |= {run.id: _progress(run, kvs) for run, kvs in zip(part, answers, strict=True)}
     return [
         msgspec.structs.replace(run, progress=found[run.id]) if found.get(run.id) else run for run in runs
+    ]
+
+
+def with_subtasks(client: Client, runs: Sequence[Run], *, stale: bool = False) -> list[Run]:
+    """Return the runs with their subtasks, which `why` then mentions."""
+    found = subtasks_of(client, (Occurrence(run.job, run.nominal_time) for run in runs), stale=stale)
+    return [
+        msgspec.structs.replace(run, subtasks=its, why=f"{run.why} {its.text}.")
+        if (its := found.get(Occurrence(run.job, run.nominal_time)))
+        else run
+        for run in runs
     ]
 
 
@@ -432,6 +456,8 @@ def standing(record: Open, phase: Phase, holder: Active | None) -> str:
         return f"{who(holder)} has been running {attempt} since {clock(holder.since)}."
     if phase is Phase.LAPSED and holder:
         return f"{who(holder)} lost its claim on {attempt}; the leading beat decides."
+    if record.workflow:
+        return "Its task has replaced itself with a workflow, whose end no worker has reported yet."
     if phase is Phase.RETRYING and record.retry_at:
         return f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
     if record.unguarded:

@@ -10,9 +10,9 @@ from datetime import datetime
 from jobguard.observe.facts.routes import Route
 from jobguard.observe.health.concern import Concern, digest
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.same_error import essence
 from jobguard.observe.problems import Kind
 from jobguard.runs.keys import stamp
+from jobguard.runs.same_error import essence
 
 _NAME_MAX = 60
 _AGAIN_ON_A_HOST = {
@@ -68,6 +68,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
         "jobs": f"{len(jobs)} jobs",
         "in_a_row": f" {first.failed_in_a_row} times in a row" if first.failed_in_a_row > 1 else "",
         "text": text,
+        "subtasks": first.subtasks,
     }
     return Concern(
         cause=cause,

@@ -14,8 +14,9 @@ from jobguard.observe.consistent_reads import Page, run_id, under
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.job_summaries import JobSummaries
 from jobguard.observe.facts.routes import Route, route
-from jobguard.observe.facts.runs import Run, ending, open_ranges, open_runs
+from jobguard.observe.facts.runs import Run, clock, ending, open_ranges, open_runs
 from jobguard.observe.facts.schedules import no_such_job
+from jobguard.observe.facts.subtasks import of_subtasks
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.observe.problems import KINDS, URGENT, Kind
 from jobguard.observe.records_by_job import RecordsByJob, read_again
@@ -24,6 +25,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
 from jobguard.runs.records.worker import Worker
+from jobguard.runs.subtasks import Failing
 
 KNOWN_MIN = 3
 """From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""
@@ -78,6 +80,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     by_hosts: bool = False
     started_by: str = ""
     printed: str = ""  # the last line of a command that has failed
+    subtasks: str = ""  # how many have failed, in a few words, if that is the problem
     route: Route | None = None
     disabled: bool = False  # in the project's own scheduler
     paused: bool = False
@@ -124,6 +127,7 @@ class HealthCheck:
         self._keys = Keys(client.namespace)
         self._lateness = Lateness(client)
         self._summaries = JobSummaries(self._keys)
+        self._failing = RecordsByJob(self._keys, "failed-subtasks", Failing)
         self._workers = RecordsByJob(self._keys, "workers", Worker)
         # Nothing changes for a job that does not run, until its summary, next time or definition does.
         self._idle: dict[str, tuple[JobSummary, datetime | None, StoredSchedule | None, JobHealth]] = {}
@@ -153,7 +157,7 @@ class HealthCheck:
     def look(self, *, stale: bool = False) -> Page[JobHealth]:
         """Return how all planned jobs stand: the urgent ones first, then other unhealthy ones, by name."""
         lateness, summaries = self._lateness, self._summaries
-        records: list[RecordsByJob[Any]] = [*lateness.known, summaries.written]
+        records: list[RecordsByJob[Any]] = [*lateness.known, summaries.written, self._failing]
         asked = [*open_ranges(self._keys), under(self._keys.prefix("elections"))]
         asked += summaries.asked(self._client, stale=stale)
         snapshot = read_again(self._client, records, asked, stale=stale)
@@ -171,7 +175,7 @@ class HealthCheck:
         for each in lateness.found(opened, running, elections, now):
             behind.setdefault(each.job, []).append(each)
         told = summaries.found(mark, ended)
-        busy = runs.keys() | behind.keys() | lateness.controls.revisions.keys()
+        busy = runs.keys() | behind.keys() | lateness.controls.revisions.keys() | self._failing.records.keys()
         before, self._idle = self._idle, {}
         workers = cache(lambda: self._read_workers(stale))  # only if a run needs one
         find = cache(lambda task, queue: route(task, queue, workers()))
@@ -272,6 +276,8 @@ class HealthCheck:
             return _ended_badly(facts, last, summary.bad_since, find)
         if summary.blocked and _is_blocked(summary.blocked) and not paused and not going:
             return _blocked(facts, summary.blocked)
+        if failing := self._failing.records.get(job):
+            return _subtasks_failed(facts, failing)
         if behind:
             return _late(facts, behind[0], Kind.WAITING, find)
         if summary.pace and is_slower(summary.pace) and not paused:
@@ -382,6 +388,21 @@ def _ended_badly(facts: JobHealth, last: Done, since: datetime | None, find: Fin
         detail=detail,
         printed=printed,
         route=found,
+    )
+
+
+def _subtasks_failed(facts: JobHealth, failing: Failing) -> JobHealth:
+    failed = f"{failing.failed:,} {of_subtasks(failing.sent)} failed"
+    return facts.having(
+        Kind.SUBTASKS_FAILED,
+        f"In the run due at {clock(failing.nominal)}, {failed}: {failing.error}",
+        Occurrence(facts.job, failing.nominal),
+        since=failing.since,
+        subtasks=failed,
+        error=failing.error,
+        detail=failing.error,
+        failed_in_a_row=failing.in_a_row,
+        last_succeeded=False,
     )
 
 

@@ -1,6 +1,7 @@
 """Show jobs with their schedule, the runs in progress, the last ones, and the next times."""
 
 from collections.abc import Collection, Iterable, Sequence
+from itertools import islice
 from statistics import median
 
 import msgspec
@@ -10,7 +11,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import int64
 from jobguard.jobs.preview import Fire
 from jobguard.observe.consistent_reads import Page, read, under
-from jobguard.observe.facts.runs import Run, clock, ended_runs, open_ranges, open_runs, unended
+from jobguard.observe.facts.runs import Run, clock, ended_runs, open_ranges, open_runs, unended, with_subtasks
 from jobguard.observe.facts.schedules import Schedule, schedule, schedules, upcoming_fires
 from jobguard.observe.views.job_days import LastDays, last_days
 from jobguard.runs.keys import Keys
@@ -130,4 +131,5 @@ def _runs(client: Client, names: list[str], stale: bool) -> list[tuple[list[Run]
         ours = [run for run in unended if run.job == name]
         both = sorted((*ended_runs(done), *ours), key=lambda run: run.nominal_time)
         runs.append((_started(ours), both[-LAST_RUNS:]))
-    return runs
+    full = iter(with_subtasks(client, [run for _, last in runs for run in last], stale=stale))
+    return [(going, list(islice(full, len(last)))) for going, last in runs]

@@ -10,7 +10,7 @@ from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.observe.consistent_reads import read, readable
-from jobguard.observe.facts.runs import Run, ended_runs
+from jobguard.observe.facts.runs import Run, ended_runs, with_subtasks
 from jobguard.observe.health.concern import Concern
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.operator import Audit
@@ -82,8 +82,11 @@ def last_hours(
     )
     asked = [_ended_since(keys, job, start - _DAY) for job in names]
     *ended, entries = read(client, [*asked, changed], stale=stale).ranges
-    runs = {job: list(ended_runs(kvs)) for job, kvs in zip(names, ended, strict=True)}
-    for run in going:
+    runs: dict[str, list[Run]] = {job: [] for job in names}
+    for run in (
+        *with_subtasks(client, [run for kvs in ended for run in ended_runs(kvs)], stale=stale),
+        *going,
+    ):
         if run.job in runs:
             runs[run.job].append(run)
     lanes = [

@@ -41,6 +41,7 @@ class Open(Record, frozen=True, kw_only=True):
     queue: str = ""  # to which its message went, if that is known
     requested_at: datetime | None = None  # when an operator asked for it, which may be long after `nominal`
     send_error: str = ""  # why the beat could not build or publish the message of attempt n, masked
+    workflow: bool = False  # its task has replaced itself with a workflow, whose end is the run's
     gave_way: bool = False  # at some retry or rerun; see `RunState.gave_way`
 
     @property

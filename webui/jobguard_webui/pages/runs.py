@@ -10,11 +10,11 @@ from werkzeug.exceptions import BadRequest
 
 from jobguard import observe
 from jobguard.jobs.time_zones import zone_called
-from jobguard.observe.health.same_error import essence
 from jobguard.observe.views.repeats import successful_repeats
 from jobguard.operate import ask_for_stack
 from jobguard.operate.release_holders import HolderChanged
 from jobguard.operate.stop_run import stop_waiting
+from jobguard.runs.same_error import essence
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.charts import steps
 from jobguard_webui.freshness import read, store

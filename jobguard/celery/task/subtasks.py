@@ -1,0 +1,143 @@
+"""Mark each task that a run or one of its subtasks sends, so that the worker that runs it can report.
+
+The processes of a worker share one counter for each run, in a file. It gives each subtask its number, and the
+main process reads from it how many were sent: see worker/subtasks.py.
+
+Invariant: nothing here talks to the store, and no fault here keeps a task from being sent.
+"""
+
+import fcntl
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+from celery import signals
+from celery.exceptions import Ignore
+from celery.utils.log import get_logger
+from msgspec.structs import replace
+
+from jobguard.celery import compat
+from jobguard.celery.protocols import Context
+from jobguard.celery.task.notes import Notes, noted, notes_of
+from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.jobs.policy import Policy
+from jobguard.runs.records.encoding import Record, decode, encode
+from jobguard.runs.records.header import HEADER, Header
+from jobguard.runs.subtasks import DEPTH_MAX, NUMBERS_MAX, SUBTASK, Origin, Subtask, read_subtask
+
+logger = get_logger(__name__)
+
+_COUNTER_BYTES_MAX = 1 << 16
+
+
+class Counter(Record, frozen=True, kw_only=True):
+    """How many subtasks a worker has sent for a run. Each new file has a new name of its `sender`."""
+
+    origin: Origin
+    sender: str
+    sent: int = 0
+    cut: bool = False
+
+
+def follow_sent_tasks() -> None:
+    signals.before_task_publish.connect(_mark, weak=False, dispatch_uid=__name__)
+
+
+def as_parent(header: Header, policy: Policy, task_id: str) -> Subtask | None:
+    """Return what the subtasks of a run inherit from it, or None if its policy ignores them."""
+    if policy.subtasks == "ignore":
+        return None
+    origin = Origin(ns=header.ns, job=header.job, nominal=header.nominal, tolerated=policy.subtasks_may_fail)
+    return Subtask(origin=origin, n=header.n, task_id=task_id, sender="", number=0, depth=0)
+
+
+def _mark(headers: dict[str, Any], **_: object) -> None:
+    request = compat.delivered_request()
+    if request is None or "id" not in headers:  # Celery's first message protocol has no id there
+        return
+    notes, task_id = noted(request) or Notes(), headers["id"]
+    parent = notes.parent or read_subtask(getattr(request, SUBTASK, None), request.id)
+    if parent is None or headers.get(HEADER) is not None:
+        return
+    if task_id == request.id and not (notes.workflow if notes.parent else notes.replacing):
+        if not notes.parent:  # a retry, perhaps with headers of its own
+            headers[SUBTASK] = encode(parent).decode()
+        return
+    headers.pop(SUBTASK, None)
+    # A task may send itself again forever. But the steps of a chain were all known at its start.
+    follows = parent.depth < DEPTH_MAX or leads_to(task_id, request.chain, request.chord)
+    try:
+        numbered = _next_number(parent.origin, follows=follows)
+    except (OSError, msgspec.DecodeError) as error:
+        logger.warning("jobguard: task %s is sent, but not counted as a subtask: %s", task_id, error)
+        return
+    if numbered:
+        workflow = request.id if notes.parent and notes.workflow else parent.workflow
+        place = {"sender": numbered[0], "number": numbered[1], "depth": parent.depth + 1}
+        headers[SUBTASK] = encode(replace(parent, task_id=task_id, workflow=workflow, **place)).decode()
+
+
+def leads_to(task_id: str, *following: object) -> bool:
+    """Whether the task with this id is among the signatures that follow a task, as its chain or its chord."""
+    left: list[Any] = list(following)
+    while left:
+        match left.pop():
+            case {"options": dict(options), **rest}:
+                if options.get("task_id") == task_id:
+                    return True
+                left += options.get("chord"), options.get("chain")
+                if rest.get("subtask_type"):  # a chain, a group or a chord
+                    left += rest["kwargs"].values()
+            case list(signatures) | tuple(signatures):
+                left += signatures
+    return False
+
+
+def _next_number(origin: Origin, *, follows: bool) -> tuple[str, int] | None:
+    """Count one more subtask, and return its sender and number. None if the run does not follow it."""
+    if (directory := WorkerDirectory.announced()) is None:
+        return None
+    path = directory.subtask_counter(encode(origin).decode())
+    while True:
+        with locked(path, os.O_CREAT) as file:
+            if not os.fstat(file).st_nlink:  # the main process has just removed it
+                continue
+            known = read_counter(file) or Counter(origin=origin, sender=secrets.token_hex(6))
+            follows = follows and known.sent < NUMBERS_MAX
+            counted = replace(known, sent=known.sent + 1) if follows else replace(known, cut=True)
+            os.pwrite(file, encode(counted), 0)  # it never gets shorter
+            return (known.sender, known.sent) if follows else None
+
+
+@contextmanager
+def locked(path: str, flags: int = 0, *, wait: bool = True) -> Iterator[int]:
+    """Open and lock a counter's file. Without `wait`, raises BlockingIOError if it is locked."""
+    file = os.open(path, os.O_RDWR | flags, 0o600)
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield file
+    finally:
+        fcntl.flock(file, fcntl.LOCK_UN)  # a process that was forked meanwhile would keep the lock
+        os.close(file)
+
+
+def read_counter(file: int) -> Counter | None:
+    content = os.pread(file, _COUNTER_BYTES_MAX, 0)
+    return decode(content, Counter) if content else None
+
+
+def note_replacement(request: Context, *, is_workflow: bool) -> None:
+    """Note a call of `replace`. A run with a claim then waits for a workflow, whose last task gets its id."""
+    if notes := notes_of(request) if hasattr(request, SUBTASK) else noted(request):
+        notes.replacing = True
+        # A thread without Celery's request, as in celery-aio-pool, sends the workflow unmarked.
+        notes.workflow = is_workflow and bool(notes.parent and notes.claimed and compat.delivered_request())
+
+
+def explain(error: Exception, request: Context | None) -> None:
+    """Tell the main process what a subtask's `Ignore` means. The error is all that Celery passes to it."""
+    if isinstance(error, Ignore) and (notes := noted(request)) and hasattr(request, SUBTASK):
+        error.jobguard_replaced, error.jobguard_failure = notes.replacing, notes.failure

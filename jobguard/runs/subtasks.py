@@ -1,0 +1,315 @@
+"""Count the tasks that a run has sent, and how they have ended.
+
+A worker numbers the subtasks that it sends for a run, and the number travels in the message. The run's tally
+has two bits for each number: ended, and failed. Workers report by setting bits.
+
+Invariant: adding a report twice, or reports in another order, gives the same counts. So no subtask counts
+twice, whether the broker repeats its message or a worker repeats its report.
+"""
+
+import zlib
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from fractions import Fraction
+from typing import Annotated, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from jobguard.etcd.txn import compare_mod, delete_op, get_op, prefix_end, put_op
+from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, TxnResponse, int64
+from jobguard.host.struct_types import build_decoders, structs_in
+from jobguard.runs.keys import Keys, Occurrence, moment
+from jobguard.runs.records.encoding import Record, decode, decode_known, encode
+from jobguard.runs.records.run import Attempt, Done, Open, Verdict
+from jobguard.runs.same_error import essence
+from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, put_verdict, see
+
+SUBTASK = "jobguard_subtask"
+"""The message header of a subtask: a `Subtask` as JSON text."""
+
+DEPTH_MAX = 100
+NUMBERS_MAX = 1_000_000  # of one sender
+SENDERS_MAX = 500
+ERRORS_MAX, FAILURES_MAX, ERROR_TEXT_MAX = 10, 25, 300
+_LATEST = 60  # runs of a job, among which one has to succeed after a failure
+REPORTED_WITHIN = timedelta(seconds=10)
+"""If a run has no tally so long after its end, it has sent no subtasks."""
+
+
+class Origin(Record, frozen=True, kw_only=True):
+    """The run that a subtask belongs to."""
+
+    ns: str
+    job: str
+    nominal: str
+    tolerated: Annotated[str, msgspec.Meta(pattern=r"^\d+(\.\d+)?%?$")] = "0"  # failures, as "3" or "0.5%"
+
+    @property
+    def occurrence(self) -> Occurrence:
+        return Occurrence(self.job, moment(self.nominal))
+
+
+class Subtask(Record, frozen=True, kw_only=True):
+    """What a subtask's message says about it. A retry has the same `sender` and `number`."""
+
+    origin: Origin
+    n: int  # the attempt of the run from which it descends
+    task_id: str  # another message that has only inherited this header is no subtask
+    sender: str
+    number: Annotated[int, msgspec.Meta(ge=0, lt=NUMBERS_MAX)]
+    depth: int = 1  # 1 if the run's body has sent it
+    workflow: str = ""  # the run's task id, if its task has replaced itself with a workflow
+
+
+def read_subtask(header: object, task_id: str) -> Subtask | None:
+    """Read a message's header. Return None if it is missing, unreadable, or that of another message."""
+    try:
+        found = decode(header.encode(), Subtask) if isinstance(header, str) else None
+        return found if found and found.origin.occurrence and found.task_id == task_id else None
+    except (msgspec.DecodeError, ValueError):
+        return None
+
+
+class Sender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The subtasks that one worker has numbered. Bit i is bit i % 8 of byte i // 8, compressed with zlib."""
+
+    sent: int = 0
+    ended: bytes = b""
+    failed: bytes = b""
+
+
+class SubtaskError(msgspec.Struct, frozen=True, kw_only=True):
+    """Failures of one task for one reason. `error` is that of the first, and `task_ids` name the first."""
+
+    task: str
+    error: str
+    count: int
+    task_ids: list[str]
+
+
+class Tally(Record, frozen=True, kw_only=True):
+    """How the subtasks of a run stand, stored under subtasks/<job>/<nominal>."""
+
+    sent: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    tolerated: str = "0"  # as in Origin
+    cut: bool = False  # more tasks were sent than a run follows
+    last_ended: datetime | None = None
+    errors: list[SubtaskError] = []
+    senders: dict[str, Sender] = {}
+
+    @property
+    def outstanding(self) -> int:
+        return self.sent - self.succeeded - self.failed
+
+    @property
+    def has_too_many_failed(self) -> bool:
+        number = Fraction(self.tolerated.removesuffix("%"))
+        return self.failed > (number * self.sent / 100 if self.tolerated.endswith("%") else number)
+
+
+class Failing(Record, frozen=True, kw_only=True):
+    """The latest run of a job of which too many subtasks have failed, stored under failed-subtasks/<job>.
+
+    It lets a health check find such jobs without reading tallies. It stays until a later run `is_cured`.
+    """
+
+    nominal: datetime
+    sent: int
+    failed: int
+    error: str  # the most frequent one
+    since: datetime
+    at: datetime  # of the last failure
+    in_a_row: int = 1  # runs
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """The final outcome of one delivery of a subtask."""
+
+    subtask: Subtask
+    task: str
+    at: datetime
+    error: str = ""  # empty if it has succeeded
+
+
+@dataclass(slots=True)
+class Report:
+    """What a worker knows about the subtasks of one run, and has not stored yet."""
+
+    sent: dict[str, int] = field(default_factory=dict)  # by sender
+    cut: bool = False
+    ended: list[Ended] = field(default_factory=list)
+    workflow: Ended | None = None  # the subtask that has ended the run's workflow
+
+
+# --- deciding ---
+
+
+def added(tally: Tally, report: Report) -> Tally:
+    """Return the tally with a report. If one delivery of a subtask fails and another succeeds, it failed."""
+    by_sender: dict[str, list[Ended]] = {name: [] for name in report.sent}
+    for each in report.ended:
+        by_sender.setdefault(each.subtask.sender, []).append(each)
+    senders, failures, cut = dict(tally.senders), list[Ended](), tally.cut or report.cut
+    sent, ended, news = tally.sent, tally.succeeded + tally.failed, list[Ended]()
+    for name, outcomes in by_sender.items():
+        if name not in senders and len(senders) >= SENDERS_MAX:
+            cut = True
+            continue
+        before = senders.get(name, Sender())
+        # Numbers have no gaps, so an outcome also counts sends that a killed sender has not reported.
+        count = max(before.sent, report.sent.get(name, 0), *(each.subtask.number + 1 for each in outcomes))
+        ended_bits, new = _with_bits(before.ended, count, outcomes)
+        failed_bits, failed = _with_bits(before.failed, count, [each for each in outcomes if each.error])
+        senders[name] = Sender(sent=count, ended=ended_bits, failed=failed_bits)
+        sent, ended = sent + count - before.sent, ended + len(new)
+        news += new
+        failures += failed
+    return replace(
+        tally,
+        sent=sent,
+        succeeded=ended - tally.failed - len(failures),
+        failed=tally.failed + len(failures),
+        cut=cut,
+        last_ended=max(filter(None, (tally.last_ended, *(each.at for each in news))), default=None),
+        errors=_grouped(tally.errors, failures),
+        senders=senders,
+    )
+
+
+def _with_bits(packed: bytes, size: int, outcomes: Iterable[Ended]) -> tuple[bytes, list[Ended]]:
+    """Set the bits of these outcomes. Also return the outcomes whose bits were not set before."""
+    bits, new = bytearray(zlib.decompress(packed) if packed else b"").ljust((size + 7) // 8, b"\0"), []
+    for each in outcomes:
+        byte, bit = divmod(each.subtask.number, 8)
+        if not bits[byte] >> bit & 1:
+            bits[byte] |= 1 << bit
+            new.append(each)
+    return zlib.compress(bits) if new else packed, new
+
+
+def _grouped(known: Sequence[SubtaskError], failures: Iterable[Ended]) -> list[SubtaskError]:
+    groups = {(each.task, essence(each.error)): each for each in known}
+    named = sum(len(each.task_ids) for each in known)
+    for each in failures:
+        key = each.task, essence(each.error)
+        if key not in groups and len(groups) >= ERRORS_MAX:
+            continue
+        group = groups.get(key) or SubtaskError(task=each.task, error=each.error, count=0, task_ids=[])
+        ids = [each.subtask.task_id] if named < FAILURES_MAX or not group.task_ids else []
+        groups[key] = replace(group, count=group.count + 1, task_ids=group.task_ids + ids)
+        named += len(ids)
+    return sorted(groups.values(), key=lambda each: -each.count)
+
+
+def _failing(
+    was: Failing | None, run: Occurrence, tally: Tally, failed_at: datetime | None
+) -> Failing | None:
+    """Return the job's record after a report. `failed_at` is set if the report had new failures."""
+    is_ours = was is not None and was.nominal == run.nominal
+    if not tally.has_too_many_failed:
+        return None if is_ours else was  # a share is tolerated again once more subtasks are sent
+    counts: dict[str, Any] = {"sent": tally.sent, "failed": tally.failed, "error": tally.errors[0].error}
+    if failed_at is None:
+        return replace(was, **counts) if was and is_ours else was
+    since, in_a_row = (was.since, was.in_a_row + (run.nominal > was.nominal)) if was else (failed_at, 1)
+    return Failing(nominal=run.nominal, since=since, at=failed_at, in_a_row=in_a_row, **counts)
+
+
+# --- transactions ---
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """What a worker reads before it stores a report."""
+
+    open: Seen[Open] | None
+    done_revision: int
+    tally: Seen[Tally] | None
+    failing: Seen[Failing] | None
+
+
+def look(keys: Keys, run: Occurrence) -> Transaction[Stored]:
+    def read(answer: TxnResponse) -> Stored:
+        opened, done, tally, failing = (first(answer, position) for position in range(4))
+        revision = done.mod_revision if done else 0
+        return Stored(see(opened, Open), revision, see(tally, Tally), see(failing, Failing))
+
+    asked = keys.open(run), keys.done(run), keys.subtasks(run), keys.failed_subtasks(run.job)
+    return Transaction((), tuple(map(get_op, asked)), (), read)
+
+
+def store(keys: Keys, origin: Origin, seen: Stored, report: Report) -> Transaction[bool]:
+    """Add a report to the run's tally, unless another worker has changed it, or the run was trimmed."""
+    run = origin.occurrence
+    before = seen.tally.record if seen.tally else Tally(tolerated=origin.tolerated)
+    tally = added(before, report)
+    key = keys.subtasks(run)
+    compare = [compare_mod(key, _revision(seen.tally)), compare_mod(keys.done(run), seen.done_revision)]
+    writes = [put_op(key, encode(tally))]
+    # A workflow's failure becomes the run's verdict, which raises the alarm.
+    is_news = tally.failed > before.failed and not (report.workflow and report.workflow.error)
+    failed_at = max(each.at for each in report.ended if each.error) if is_news else None
+    was = seen.failing.record if seen.failing else None
+    if (failing := _failing(was, run, tally, failed_at)) != was:
+        key = keys.failed_subtasks(run.job)
+        compare.append(compare_mod(key, _revision(seen.failing)))
+        writes.append(put_op(key, encode(failing)) if failing else delete_op(key))
+    return only_if(compare, *writes)
+
+
+def _revision(seen: Seen[Tally] | Seen[Failing] | None) -> int:
+    return seen.mod_revision if seen else 0
+
+
+def end_workflow(keys: Keys, opened: Seen[Open], replaced: Seen[Attempt], end: Ended) -> Transaction[bool]:
+    """Give its verdict to a run that waits for the workflow with which the attempt `replaced` has ended."""
+    run, since = opened.record.occurrence, replaced.record.since
+    how = f"in which {end.task} failed" if end.error else "which has ended"
+    who = {name: getattr(replaced.record, name) for name in ("host", "pid", "worker", "nonce")}
+    done = opened.record.ended(
+        Verdict.FAILED if end.error else Verdict.RAN,
+        token=replaced.create_revision,
+        started=since,
+        finished=max(end.at, since),
+        reason=f"it was replaced by a workflow, {how}",
+        error=end.error,
+        **who,
+    )
+    unneeded = () if end.error else (delete_op(keys.checkpoint(run)),)
+    return only_if(
+        (compare_mod(keys.open(run), opened.mod_revision),), *put_verdict(keys, run, done), *unneeded
+    )
+
+
+def is_cured(keys: Keys, record: KeyValue, now: datetime) -> Transaction[bool]:
+    """Ask whether a job's `Failing` can go: a later run has wholly succeeded, or the job is gone."""
+    job, failing = keys.parts(record.key)[1], decode(record.value, Failing)
+
+    def latest(part: str, limit: int) -> RequestOp:
+        prefix = keys.prefix(part, job)
+        every = RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=int64(limit))
+        return RequestOp(request_range=replace(every, sort_target="KEY", sort_order="DESCEND"))
+
+    def read(answer: TxnResponse) -> bool:
+        tallies = {keys.occurrence(kv.key): decode(kv.value, Tally) for kv in kvs(answer, 2)}
+        for done in decode_known((kv.value for kv in kvs(answer, 1)), Done):
+            tally = tallies.get(done.occurrence, Tally())
+            is_later = done.nominal != failing.nominal and failing.at < done.finished < now - REPORTED_WITHIN
+            if (
+                is_later
+                and done.verdict is Verdict.RAN
+                and not (tally.outstanding or tally.has_too_many_failed)
+            ):
+                return True
+        return first(answer, 0) is None
+
+    asked = get_op(keys.schedule(job)), latest("done", _LATEST), latest("subtasks", 2 * _LATEST)
+    return Transaction((), asked, (), read)
+
+
+build_decoders(*structs_in(globals()))

@@ -1,0 +1,79 @@
+"""Scheduled tasks that send other tasks, in each way that Celery has, added to the app of the worker tests."""
+
+import os
+import signal
+import time
+from pathlib import Path
+from typing import Any
+
+from celery import chain, chord, group
+from celery.exceptions import Ignore, Reject
+
+from tests.celery.worker_app import JOURNAL, app
+
+
+@app.task(name="step", bind=True)
+def step(self: Any, how: str = "works") -> object:
+    match how.split():
+        case ["fails", *words]:
+            raise ValueError(" ".join(words))
+        case ["retries", then] if self.request.retries < 2:
+            raise self.retry(countdown=0, headers={"own": "headers"})
+        case ["retries", then]:
+            return step(then)
+        case ["dies"]:
+            os.kill(os.getpid(), signal.SIGKILL)
+        case ["waits", gate]:
+            while not Path(gate).exists():
+                time.sleep(0.02)
+        case ["rejects"]:
+            raise Reject("no", requeue=False)
+        case ["gives", "up"]:
+            self.update_state(state="FAILURE", meta=ValueError("stored"))
+            raise Ignore
+        case ["sends", *then]:
+            step.delay(" ".join(then))
+        case ["repeats"]:
+            step.delay(how)
+        case ["becomes", *then]:
+            return self.replace(step.si(" ".join(then)))
+    return how
+
+
+@app.task(name="survivor", acks_late=True, reject_on_worker_lost=True)
+def survivor() -> None:
+    if not (died := JOURNAL.with_name("died")).exists():
+        died.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task(name="fan_out")
+def fan_out(*hows: str) -> None:
+    for how in hows:
+        step.delay(how)
+
+
+@app.task(name="in_every_way")
+def in_every_way() -> None:
+    step.delay()
+    app.send_task("step")
+    fan_out("works")
+    fan_out.apply(("works",))
+    step.apply_async(link=step.si())
+    group(step.si(), step.si()).delay()
+    chain(step.si(), step.si()).delay()
+    chord([step.si(), step.si()], step.si()).delay()
+
+
+@app.task(name="mishaps")
+def mishaps(gate: str) -> None:
+    step.apply_async(expires=-1)
+    step.apply_async((f"waits {gate}",), time_limit=0.2)
+    app.send_task("misspelt")
+    survivor.delay()
+
+
+@app.task(name="workflow", bind=True)
+def workflow(self: Any, shape: str, *hows: str) -> None:
+    *first, last = (step.si(how) for how in hows)
+    self.replace(chord(first, last) if shape == "chord" else chain(*first, last))
