@@ -1,4 +1,4 @@
-"""Scheduled tasks that send other tasks, in each way that Celery has, added to the app of the worker tests."""
+"""Scheduled tasks that send other tasks, in each way that Celery has. They join the worker tests' app."""
 
 import os
 import signal

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from jobguard import observe
+from jobguard import Client, observe
 from jobguard.observe.facts.subtasks import RunSubtasks
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
@@ -22,7 +22,8 @@ def start(bench: Bench, job: str, task: str, *args: Any) -> Occurrence:
 
 
 def shown(bench: Bench, run: Occurrence) -> observe.Run:
-    return observe.run(bench.client, observe.run_id(run))
+    with Client([bench.store.url], namespace=bench.namespace) as client:
+        return observe.run(client, observe.run_id(run))
 
 
 def counted(

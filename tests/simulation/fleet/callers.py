@@ -98,6 +98,7 @@ class Callers:
             if header and sender and sender.name.startswith("beat"):
                 self.world.ledger.note_beat(header.occurrence, sender, without_store=header.without_store)
             self.messages[headers["id"]] = headers
+            self.world.subtasks.note_message(headers)
             self.on_its_way[headers["id"]] = None
         if headers.get("task") == LINK:
             linked = Linked(self.world.system.running, self.world.kernel.now)

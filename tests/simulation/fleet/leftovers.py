@@ -55,7 +55,7 @@ def _threads(world: "World") -> Iterator[str]:
 def _files(world: "World") -> Iterator[str]:
     for path in Path(tempfile.gettempdir()).glob("jobguard-[0-9]*"):
         worker = world.system.processes[int(path.name.split("-")[1])]
-        names = sorted(each.name for each in path.iterdir())
+        names = sorted(each.name for each in path.iterdir() if not world.subtasks.is_recent_counter(each))
         living = [
             str(each.pid) for each in world.system.processes.values() if each.parent is worker and each.alive
         ]

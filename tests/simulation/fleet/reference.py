@@ -60,6 +60,7 @@ class PlannedRun:
     done: Done | None = None
     decided: float = float("inf")  # when a beat or worker knew the verdict, which it then wrote
     ended: float = float("inf")
+    replaced: float = float("inf")  # by a workflow, which holds up no other run
 
     def __str__(self) -> str:
         how = f", {self.done.verdict}: {self.done.reason or self.done.error}" if self.done else ""
@@ -216,7 +217,7 @@ def _wrong_start(run: PlannedRun, others: Sequence[PlannedRun], clocks_ahead: fl
         yield f"it started before it was due, at {run.began:.3f}"
     for other in others:
         # A run also goes on while it waits for a retry, or for its next attempt.
-        goes_on = other.began < run.began < other.ended and not other.restored
+        goes_on = other.began < run.began < min(other.ended, other.replaced) and not other.restored
         if goes_on and run.job.policy.get("overlap") != "allow":
             yield f"it started while another went on: {other}"
 
@@ -229,6 +230,8 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
     unstarted = run.began == float("inf")
     # A body that handed its message back needs the key again.
     has_no_key = _has_no_key(run, slack) and (not is_last or how == "handed back")
+    if run.open and run.open.workflow and done.verdict in ("ran", "failed"):  # see also subtasks.py
+        return last is not None and (last.run.attempt, last.retry + 1, how) == (done.n, done.r, "Ignore")
     match str(done.verdict):
         case "ran":
             return (

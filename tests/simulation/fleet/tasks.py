@@ -33,6 +33,7 @@ from tests.simulation.fleet.records import KEYS
 CUSTOMERS = ("ann", "bob")
 NOTE = "note"  # a plain task, as for the body of a chord
 LINK = "link"  # a plain task, which is only called as a link
+BAD_PART = "bad part"  # a plain task that fails
 RETRIES_MAX = 3
 STEPS_OF_RUN = 6
 
@@ -124,6 +125,7 @@ class Tasks:
         def note(*_: Any) -> str:
             return NOTE
 
+        app.task(self._fails, name=BAD_PART, shared=False, acks_late=True)
         for name in (NOTE, LINK):
             app.task(note, name=name, shared=False)
         for planned in self.planned:
@@ -281,11 +283,15 @@ class Tasks:
             again, note = task.app.signature(name, immutable=True), task.app.signature(NOTE)
             task.replace(again if self.random.random() < 0.7 else chain(note, note))
 
+    def _sends_subtasks(self, task: Any) -> None:
+        if getattr(task.request, HEADER, None):
+            task.app.send_task(BAD_PART, (None,))
+
     def _only_works(self, _task: Any) -> None: ...
 
 
 _HABITS: dict[str, Callable[[Tasks, Any], Any]] = {
-    "returns": Tasks._only_works,
+    "returns": Tasks._sends_subtasks,
     "hangs": Tasks._only_works,  # only if a temper asks for it, because it leaves no process for other work
     "fails": Tasks._fails,
     "retries": Tasks._retries,

@@ -23,6 +23,7 @@ from tests.simulation.fleet.operators import check_acts
 from tests.simulation.fleet.partings import ALIKE, family, part
 from tests.simulation.fleet.processes import SimProcess
 from tests.simulation.fleet.project import Project
+from tests.simulation.fleet.subtasks import Subtasks
 from tests.simulation.fleet.summaries import check_summaries
 from tests.simulation.fleet.temper import ANY, Temper
 
@@ -54,6 +55,7 @@ class World:
         self.deploys = Deploys(self)
         self.history = History(self)
         self.callers = Callers(self, until=TROUBLE_S)
+        self.subtasks = Subtasks(self)
         self.observer = Observer(self)
         self.log = Log()
 
@@ -78,6 +80,7 @@ class World:
         check_schedule(self)
         check_clock_changes(self)
         self.callers.check()
+        self.subtasks.check()
         check_leftovers(self)
         check_summaries(self)
 

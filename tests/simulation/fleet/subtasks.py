@@ -1,0 +1,63 @@
+"""Compare the tallies of subtasks with the messages that the broker has seen."""
+
+from collections import defaultdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from jobguard.celery.task.subtasks import Counter
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.header import HEADER, read_header
+from jobguard.runs.subtasks import SUBTASK, Tally, read_subtask
+from tests.simulation.fleet.ending import CALM
+from tests.simulation.fleet.ledger import Broken
+from tests.simulation.fleet.records import KEYS
+from tests.simulation.fleet.tasks import BAD_PART
+
+if TYPE_CHECKING:
+    from tests.simulation.fleet.world import World
+
+_REPORTED_S = 8.0  # a subtask may have to wait for a pool process
+_COUNTER_S = 65.0
+
+
+class Subtasks:
+    def __init__(self, world: "World") -> None:
+        self._world = world
+        self._runs: dict[str, Occurrence] = {}  # by task id
+        self._sent: dict[Occurrence, dict[str, str]] = defaultdict(dict)  # task names by id; not by our header
+        self._numbers: dict[Occurrence, set[tuple[str, int]]] = defaultdict(set)
+        self._last_sent: dict[Occurrence, float] = {}
+
+    def note_message(self, headers: dict[str, Any]) -> None:
+        if header := read_header(headers.get(HEADER)):
+            self._runs[headers["id"]] = header.occurrence
+        elif run := self._runs.get(headers["root_id"]):
+            self._sent[run][headers["id"]] = headers["task"]
+        if subtask := read_subtask(headers.get(SUBTASK), headers["id"]):
+            self._numbers[subtask.origin.occurrence].add((subtask.sender, subtask.number))
+            self._last_sent[subtask.origin.occurrence] = self._world.kernel.now
+
+    def check(self) -> None:
+        """No subtask counts twice, whatever the faults. Without faults, the counts are exact."""
+        world = self._world
+        for occurrence, run in world.history.runs.items():
+            stored = world.store.machine.keys.get(KEYS.subtasks(occurrence))
+            tally = decode(stored.value, Tally) if stored else Tally()
+            sent = list(self._sent[occurrence].values())
+            if tally.succeeded + tally.failed > len(self._numbers[occurrence]):
+                raise Broken(f"more subtasks have ended than were sent, {tally}: {run}")
+            last = max(run.ended, self._last_sent.get(occurrence, 0.0))
+            if run.nominal > CALM[0] and last < world.kernel.now - _REPORTED_S:
+                if tally.sent != len(sent) or tally.failed > sent.count(BAD_PART):
+                    raise Broken(f"it has sent {sent}, and its tally is {tally}: {run}")
+                has_result = [world.callers.stored[task_id] for task_id in self._sent[occurrence]]
+                is_over = all(each and each[-1].at < world.kernel.now - 3 for each in has_result)
+                if is_over and (tally.outstanding, tally.failed) != (0, sent.count(BAD_PART)):
+                    raise Broken(f"all of {sent} have ended, and its tally is {tally}: {run}")
+
+    def is_recent_counter(self, path: Path) -> bool:
+        if not path.name.startswith("subtasks-"):
+            return False
+        run = decode(path.read_bytes(), Counter).origin.occurrence
+        return self._last_sent.get(run, 0.0) > self._world.kernel.now - _COUNTER_S
