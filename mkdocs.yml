@@ -24,6 +24,7 @@ nav:
   - How to:
       - docs/schedules.md
       - docs/checkpoints.md
+      - docs/subtasks.md
       - docs/alarms.md
       - docs/task-options.md
       - docs/testing.md

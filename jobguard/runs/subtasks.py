@@ -34,8 +34,10 @@ NUMBERS_MAX = 1_000_000  # of one sender
 SENDERS_MAX = 500
 ERRORS_MAX, FAILURES_MAX, ERROR_TEXT_MAX = 10, 25, 300
 _LATEST = 60  # runs of a job, among which one has to succeed after a failure
-REPORTED_WITHIN = timedelta(seconds=10)
+_REPORTED_WITHIN = timedelta(seconds=10)
 """If a run has no tally so long after its end, it has sent no subtasks."""
+_OUTSTANDING_FOR = timedelta(hours=1)
+"""Then subtasks that have not reported no longer keep a job from recovering. Some never report."""
 
 
 class Origin(Record, frozen=True, kw_only=True):
@@ -297,14 +299,11 @@ def is_cured(keys: Keys, record: KeyValue, now: datetime) -> Transaction[bool]:
 
     def read(answer: TxnResponse) -> bool:
         tallies = {keys.occurrence(kv.key): decode(kv.value, Tally) for kv in kvs(answer, 2)}
-        for done in decode_known((kv.value for kv in kvs(answer, 1)), Done):
+        for age, done in enumerate(decode_known((kv.value for kv in kvs(answer, 1)), Done), 1):
             tally = tallies.get(done.occurrence, Tally())
-            is_later = done.nominal != failing.nominal and failing.at < done.finished < now - REPORTED_WITHIN
-            if (
-                is_later
-                and done.verdict is Verdict.RAN
-                and not (tally.outstanding or tally.has_too_many_failed)
-            ):
+            patience = _OUTSTANDING_FOR if tally.outstanding and age < _LATEST else _REPORTED_WITHIN
+            is_later = done.nominal != failing.nominal and failing.at < done.finished < now - patience
+            if is_later and done.verdict is Verdict.RAN and not tally.has_too_many_failed:
                 return True
         return first(answer, 0) is None
 

@@ -25,7 +25,9 @@ class Subtasks:
     def __init__(self, world: "World") -> None:
         self._world = world
         self._runs: dict[str, Occurrence] = {}  # by task id
-        self._sent: dict[Occurrence, dict[str, str]] = defaultdict(dict)  # task names by id; not by our header
+        self._sent: dict[Occurrence, dict[str, str]] = defaultdict(
+            dict
+        )  # task names by id; not by our header
         self._numbers: dict[Occurrence, set[tuple[str, int]]] = defaultdict(set)
         self._last_sent: dict[Occurrence, float] = {}
 

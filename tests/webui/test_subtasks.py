@@ -1,0 +1,163 @@
+"""Reports of subtasks add up exactly, show on every page, and make a job unhealthy until it recovers."""
+
+import random
+from datetime import timedelta
+from html import unescape
+
+import pytest
+from flask.testing import FlaskClient
+
+from jobguard import Client, observe
+from jobguard.alarms.incidents import is_alarming
+from jobguard.errors import ConfigurationError
+from jobguard.jobs.about import About
+from jobguard.jobs.policy import policy_of
+from jobguard.runs import history_transactions, recovery, subtasks
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.run import Verdict
+from jobguard.runs.state import RunState
+from jobguard.runs.subtasks import Ended, Origin, Report, Subtask, Tally, added, read_subtask
+from jobguard.runs.transaction_parts import Seen
+from tests.harness.sample_records import NOW, done, ended
+from tests.webui.test_problems import Scene, kind, scene  # noqa: F401 - fixtures
+
+# ruff: noqa: F811 - the fixtures' names
+
+ORIGIN = Origin(ns="default", job="digest", nominal="2026-01-01T00:00:00Z")
+
+
+def outcome(number: int, error: str = "", sender: str = "a", seconds_ago: float = 0) -> Ended:
+    subtask = Subtask(origin=ORIGIN, n=1, task_id=f"id-{sender}{number}", sender=sender, number=number)
+    return Ended(subtask, "send_mail", NOW - timedelta(seconds=seconds_ago), error)
+
+
+def fan_out(
+    scene: Scene, seconds_ago: float, *, good: int, bad: int = 0, silent: int = 0, tolerated: str = "0"
+) -> Occurrence:
+    """Store a run that ran, and a worker's report about its subtasks."""
+    ended(scene.client, verdict := done("digest", seconds_ago))
+    run, error = verdict.occurrence, "SMTPError: <b>mailbox {} is full</b>"
+    outcomes = [outcome(n, error.format(n) * (n < bad), "a", seconds_ago - 3) for n in range(good + bad)]
+    origin = Origin(ns=scene.keys.namespace, job=run.job, nominal=run.stamp, tolerated=tolerated)
+    seen = subtasks.look(scene.keys, run).send(scene.client)
+    report = Report({"a": good + bad + silent}, ended=outcomes)
+    assert subtasks.store(scene.keys, origin, seen, report).send(scene.client)
+    assert not subtasks.store(scene.keys, origin, seen, report).send(scene.client), "the tally has changed"
+    return run
+
+
+def test_repeated_and_shuffled_reports_of_100000_subtasks_add_up_within_100_kb() -> None:
+    draw = random.Random(1)
+    fates = {(f"{n % 200:012x}", n // 200): draw.choice(("", "boom", None)) for n in range(100_000)}
+    outcomes = [outcome(n, error, sender) for (sender, n), error in fates.items() if error is not None]
+    outcomes += draw.sample(outcomes, 5000)
+    draw.shuffle(outcomes)
+    tally = added(Tally(), Report({sender: 500 for sender, _ in fates}))
+    for start in (0, 40_000, 20_000, 0):
+        tally = added(tally, Report(ended=outcomes[start : start + 40_000]))
+    expected = [list(fates.values()).count(each) for each in ("", "boom", None)]
+    assert [tally.succeeded, tally.failed, tally.outstanding] == expected
+    assert [each.count for each in tally.errors] == [tally.failed]
+    assert len(encode(tally)) < 100_000
+
+
+@pytest.mark.parametrize("errors", [("", "boom"), ("boom", "")])
+def test_a_failure_outranks_a_success_and_counts_the_sends_before_it(errors: tuple[str, str]) -> None:
+    tally = Tally()
+    for error in errors:
+        tally = added(tally, Report(ended=[outcome(9, error)]))
+    assert (tally.sent, tally.succeeded, tally.failed) == (10, 0, 1)
+
+
+def test_a_tally_stops_growing() -> None:
+    outcomes = [outcome(0, "".join(chr(97 + int(c)) for c in str(n)), str(n)) for n in range(600)]
+    tally = added(Tally(), Report(ended=outcomes))
+    assert (tally.failed, len(tally.errors), tally.cut) == (subtasks.SENDERS_MAX, subtasks.ERRORS_MAX, True)
+
+
+def test_only_a_readable_header_of_the_message_itself_counts() -> None:
+    header = encode(outcome(1).subtask).decode()
+    assert read_subtask(header, "id-a1")
+    assert not read_subtask(header, "another")
+    for old, new in (('"number":1', '"number":-1'), ('"v":1', '"v":2'), ("2026-", ""), ("{", "")):
+        assert not read_subtask(header.replace(old, new), "id-a1")
+
+
+def test_no_page_shows_a_run_with_failed_subtasks_as_a_success(
+    scene: Scene, client: Client, pages: FlaskClient, api: FlaskClient
+) -> None:
+    id = observe.run_id(fan_out(scene, 60, good=400, bad=3, silent=9))
+    assert [each.headline for each in observe.status(client).attention] == [
+        "digest: 3 of 412 subtasks failed"
+    ]
+    for path in (
+        "/",
+        "/runs",
+        "/schedules",
+        f"/schedules/{observe.schedule(client, 'digest').id}",
+        f"/runs/{id}",
+    ):
+        page = pages.get(path, follow_redirects=True).text
+        assert "subtasks failed" in page
+        assert not any(each in page for each in ("</svg>ran<", ">ran<", ": ran", "1 ran", "<b>"))
+    printed = scene.paste("jobguard runs show digest").stdout
+    for text in (unescape(page), printed):
+        assert all(each in text for each in ("400 succeeded, 3 failed, 9 outstanding", "mailbox 0", "id-a2"))
+    found = api.get(f"/api/v1/runs/{id}").get_json()
+    assert (found["verdict"], found["subtasks"]["errors"][0]["count"]) == ("ran", 3)
+    assert found["why"].endswith("3 of 412 subtasks failed, and 9 have not reported.")
+
+
+@pytest.mark.covers("subtasks_may_fail")
+@pytest.mark.parametrize(("allowed", "is_well"), [(2, False), (3, True), ("2.9%", False), ("3 %", True)])
+def test_a_job_may_allow_failures(scene: Scene, allowed: object, is_well: bool) -> None:
+    policy = policy_of({"digest": {"subtasks_may_fail": allowed}}, "digest")
+    run = fan_out(scene, 60, good=97, bad=3, tolerated=policy.subtasks_may_fail)
+    assert (not observe.status(scene.client).attention) is is_well
+    shown = observe.run(scene.client, observe.run_id(run)).shown_as
+    assert shown == ("ran with failures" if is_well else "subtasks failed")
+
+
+@pytest.mark.parametrize("wrong", [0.01, -1, True, "101%", "some", None])
+def test_a_tolerance_must_be_a_number_or_a_share(wrong: object) -> None:
+    with pytest.raises(ConfigurationError, match="a whole number is needed, or a share"):
+        policy_of({"digest": {"subtasks_may_fail": wrong}}, "digest")
+
+
+def test_a_job_recovers_only_when_the_subtasks_of_a_later_run_are_known(scene: Scene) -> None:
+    def is_cured(after_s: float = 0) -> bool:
+        record = scene.client.get(scene.keys.failed_subtasks("digest"))
+        assert record
+        return subtasks.is_cured(scene.keys, record, NOW + timedelta(seconds=after_s)).send(scene.client)
+
+    scene.job(about=About(alert_after=2))
+    alarming = []
+    for seconds_ago in (900, 600):
+        fan_out(scene, seconds_ago, good=1, bad=1)
+        alarming.append(is_alarming(observe.job_health(scene.client).items[0]))
+    assert alarming == [False, True]
+    fan_out(scene, 300, good=1, silent=1)
+    ended(scene.client, done("digest", 200, Verdict.SKIPPED))
+    assert (is_cured(), is_cured(3600)) == (False, True)
+    ended(scene.client, done("digest", 3))
+    assert (is_cured(), is_cured(15)) == (False, True)
+
+
+def test_a_tally_ends_with_its_runs_history(scene: Scene) -> None:
+    run = fan_out(scene, 60, good=1)
+    history_transactions.trim(scene.keys, None, [run]).send(scene.client)
+    assert scene.client.get(scene.keys.subtasks(run)) is None
+
+
+def test_a_run_that_waits_for_its_workflow_is_not_late_and_is_lost_after_a_day(scene: Scene) -> None:
+    record = scene.waits(7200, r=1, retry_at=NOW - timedelta(hours=2), workflow=True, published=1)
+    assert observe.status(scene.client).attention == []
+    facts = {"from_backup": False, "busy": False, "maybe_sent": True}
+    waits, ends = (
+        recovery.decide(RunState(Seen(record, 1)), workers=recovery.Workers.GUARDED, now=now, **facts)  # type: ignore[arg-type]
+        for now in (NOW, NOW + timedelta(days=1))
+    )
+    assert isinstance(waits, recovery.Wait)
+    assert isinstance(ends, recovery.End)
+    assert ends.verdict is Verdict.LOST
