@@ -19,6 +19,7 @@ from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Attempt, Done, Verdict
+from jobguard.runs.subtasks import Failing, Tally
 from tests.celery.stage import START, Stage, job, operators
 
 ANN = Actor(by="ann", via="test", reason="why not")
@@ -115,6 +116,21 @@ def test_a_checkpoint_goes_when_the_verdict_has_gone(stage: Stage) -> None:
     stage.client.delete(stage.keys.done(RUN))
     HistoryTrimmer(leader).round()
     assert not stage.client.get(key)
+
+
+def test_the_leader_deletes_records_of_subtasks_whose_run_or_job_has_gone(stage: Stage) -> None:
+    leader, keys, gone = begin(stage), stage.keys, Occurrence("gone", START)
+    failing = encode(Failing(nominal=START, sent=1, failed=1, error="boom", since=START, at=START))
+    for run in (RUN, gone):
+        stage.client.put(keys.subtasks(run), encode(Tally()))
+        stage.client.put(keys.failed_subtasks(run.job), failing)
+    HistoryTrimmer(leader).round()
+    left = [
+        kv.key
+        for part in ("subtasks", "failed-subtasks")
+        for kv in stage.client.prefix(keys.prefix(part)).kvs
+    ]
+    assert left == [keys.subtasks(RUN), keys.failed_subtasks(RUN.job)]
 
 
 def verdict_at(minutes: float, verdict: Verdict, microseconds: int = 0) -> Done:

@@ -542,5 +542,17 @@ _BUGS = [
             every_s=5,
         ),
     ),
+    Bug(
+        "counts_a_subtask_twice",
+        "A worker repeats a report whose answer was lost, and its subtasks are counted again.",
+        "",
+        "jobguard.runs.subtasks",
+        "_with_bits",
+        r"""
+-        if not bits[byte] >> bit & 1:
++        if True:
+""",
+        Temper(faults=("lose_answers",), pause_s=4, habits=("returns",), every_s=5),
+    ),
 ]
 BUGS = {bug.name: bug for bug in _BUGS}

@@ -1,0 +1,21 @@
+"""The page of a run with subtasks, on a desk and on a phone."""
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from jobguard import Client, observe
+from tests.harness.browser import overflow, violations
+from tests.webui.test_problems import Scene
+from tests.webui.test_subtasks import fan_out
+
+
+def test_the_failed_subtasks_of_a_run_can_be_read(
+    client: Client, tab: Page, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = fan_out(Scene(client, monkeypatch), 60, good=9000, bad=20, silent=980)
+    tab.goto(f"/runs/{observe.run_id(run)}")
+    tab.get_by_text("Task ids").click()
+    expect(tab.get_by_text("id-a19")).to_be_visible()
+    for width in (1280, 360):
+        tab.set_viewport_size({"width": width, "height": 800})
+        assert (overflow(tab), violations(tab)) == ([], [])
