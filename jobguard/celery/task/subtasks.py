@@ -133,8 +133,10 @@ def note_replacement(request: Context, *, is_workflow: bool) -> None:
     """Note a call of `replace`. A run with a claim then waits for a workflow, whose last task gets its id."""
     if notes := notes_of(request) if hasattr(request, SUBTASK) else noted(request):
         notes.replacing = True
+        # A beat before 0.3.0, which does not set `asks`, would take the waiting run for a lost retry.
+        may_wait = notes.parent and notes.claimed and getattr(request, HEADER).get("asks")
         # A thread without Celery's request, as in celery-aio-pool, sends the workflow unmarked.
-        notes.workflow = is_workflow and bool(notes.parent and notes.claimed and compat.delivered_request())
+        notes.workflow = is_workflow and bool(may_wait and compat.delivered_request())
 
 
 def explain(error: Exception, request: Context | None) -> None:

@@ -367,7 +367,7 @@ def with_subtasks(client: Client, runs: Sequence[Run], *, stale: bool = False) -
     """Return the runs with their subtasks, which `why` then mentions."""
     found = subtasks_of(client, (Occurrence(run.job, run.nominal_time) for run in runs), stale=stale)
     return [
-        msgspec.structs.replace(run, subtasks=its, why=f"{run.why} {its.text}.")
+        msgspec.structs.replace(run, subtasks=its, why=f"{run.why.removesuffix('.')}; {its.text}.")
         if (its := found.get(Occurrence(run.job, run.nominal_time)))
         else run
         for run in runs

@@ -4,10 +4,12 @@ import json
 from typing import Any
 
 import pytest
+from celery import Celery
 
 from jobguard import Client, observe
 from jobguard.observe.facts.subtasks import RunSubtasks
-from jobguard.runs.keys import Occurrence
+from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.subtasks import DEPTH_MAX
 from tests.harness.workers import Bench, until
@@ -17,7 +19,9 @@ APP = "tests.celery.subtasks_app"
 
 def start(bench: Bench, job: str, task: str, *args: Any) -> Occurrence:
     run = bench.plan(job, task)
-    bench.send(run, task, 1, *args)
+    ours, its_id = header(bench.namespace, run, 1, asks=True), task_id(bench.namespace, run, 1)
+    with Celery(broker=bench.broker, set_as_current=False) as app:
+        app.send_task(task, args, task_id=its_id, headers={HEADER: ours})
     return run
 
 
