@@ -275,7 +275,7 @@ def end_workflow(keys: Keys, opened: Seen[Open], replaced: Seen[Attempt], end: E
     who = {name: getattr(replaced.record, name) for name in ("host", "pid", "worker", "nonce")}
     done = opened.record.ended(
         Verdict.FAILED if end.error else Verdict.RAN,
-        token=replaced.create_revision,
+        token=int(replaced.create_revision),
         started=since,
         finished=max(end.at, since),
         reason=f"it was replaced by a workflow, {how}",
