@@ -144,7 +144,7 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
             # delivery would be dropped as a second one.
             return reap(Verdict.LOST, reason, lambda _: proceed())
         # After a time limit or a revoke, Celery need not wait, because the run has failed in any case.
-        if isinstance(exc, TimeLimitExceeded) and not self._repeats_after_limit():
+        if isinstance(exc, TimeLimitExceeded) and not self.repeats_after_limit():
             reap(Verdict.FAILED, f"hard time limit: {exc}", late=self._found_late)
             return proceed()
         # Terminated alone is no proof of a revoke. Billiard raises it for any death of a process that was
@@ -168,7 +168,7 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
             how = {"terminated": False, "signum": None, "expired": False, "by_jobguard": True}
             signals.task_revoked.send(self.task, request=context_of(self), **how)
 
-    def _repeats_after_limit(self) -> bool:
+    def repeats_after_limit(self) -> bool:
         """Whether Celery alone would deliver the task again and again after a hard time limit.
 
         With jobguard, such a run counts as lost, so the policy `on_lost` says how often it is repeated.

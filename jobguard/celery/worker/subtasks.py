@@ -159,6 +159,7 @@ class ReportsSubtask(Request):
 
     _main: Any  # the MainProcess
     _is_noted = False
+    _death = "its process was lost"  # the error, if Celery gives the task up for it
 
     def note_body_end(self, error: BaseException | None) -> None:
         """Note what the pool has returned: the error of the body, or None."""
@@ -177,15 +178,20 @@ class ReportsSubtask(Request):
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         if not soft and SUBTASK in self.request_dict:
-            self._is_noted |= self._repeats_after_limit()  # type: ignore[attr-defined]
+            self._is_noted |= self.repeats_after_limit()  # type: ignore[attr-defined]
             self._note(error_text(TimeLimitExceeded(timeout)))
         super().on_timeout(soft, timeout)  # type: ignore[misc]
+
+    def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
+        if SUBTASK in self.request_dict and not self._is_noted:
+            self._death = error_text(getattr(exc_info.exception, "exc", None) or exc_info.exception)
+        return super().on_failure(exc_info, *args, **kwargs)  # type: ignore[misc]
 
     def send_event(self, type: str, **fields: Any) -> None:
         """Notice that Celery gives up a task whose body has not ended. It calls this even without events."""
         if SUBTASK in self.request_dict:
             if type == "task-failed":
-                self._note(kept_text(str(fields.get("exception"))))
+                self._note(self._death)
             elif type == "task-revoked" and fields.get("expired"):
                 self._note("its message expired before a worker started it")
             elif type == "task-revoked" and self.id in revoked:
