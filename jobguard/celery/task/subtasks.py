@@ -11,7 +11,7 @@ import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from celery import signals
@@ -90,7 +90,7 @@ def leads_to(task_id: str, *following: object) -> bool:
                     return True
                 left += options.get("chord"), options.get("chain")
                 if rest.get("subtask_type"):  # a chain, a group or a chord
-                    left += rest["kwargs"].values()
+                    left += cast("dict[str, Any]", rest["kwargs"]).values()
             case list(signatures) | tuple(signatures):
                 left += signatures
     return False

@@ -124,7 +124,7 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
     def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> Any:
         """If the pool process died, free its claim, and only then let Celery handle the failure."""
         exc = _unwrapped(exc_info.exception)
-        proceed = partial(super().on_failure, exc_info, send_failed_event, return_ok)  # type: ignore[misc]
+        proceed = partial(super().on_failure, exc_info, send_failed_event, return_ok)
         if isinstance(exc, Dropped):
             self._announce(exc)
         if return_ok or not isinstance(exc, _PROCESS_IS_GONE):
