@@ -472,7 +472,7 @@ _BUGS = [
 -    return first_sent if waited and first_sent else record.nominal
 +    return record.published_at or record.nominal
 """,
-        replace(_HANGING, faults=("lose_messages",), pause_s=2),
+        replace(_HANGING, faults=("lose_messages",), pause_s=0.3),
     ),
     Bug(
         "overlooks_a_hanging_run",
