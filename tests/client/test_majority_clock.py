@@ -4,6 +4,7 @@ import time
 from dataclasses import dataclass, field
 from email.utils import formatdate
 from itertools import count
+from typing import Any
 
 import pytest
 
@@ -43,8 +44,14 @@ class Store:
 
 @pytest.fixture
 def store(monkeypatch: pytest.MonkeyPatch) -> Store:
-    store = Store()
-    monkeypatch.setattr(Node, "exchange", lambda node, *_: store.answer(node.endpoint.url))
+    store, real = Store(), Node.exchange
+
+    def exchange(node: Node, *request: Any) -> HttpAnswer:
+        # The process's shared client may still renew a lease at a real store, in a thread.
+        url = node.endpoint.url
+        return store.answer(url) if url in (*URLS, BALANCER) else real(node, *request)
+
+    monkeypatch.setattr(Node, "exchange", exchange)
     return store
 
 
@@ -135,13 +142,13 @@ def test_other_threads_do_not_join_a_vote(store: Store, monkeypatch: pytest.Monk
     hours_ahead(client)
     store.ahead[0] = HOUR
     client.ping()
-    before = store.asked
+    before, usual = store.asked, store.answer
 
-    def exchange(node: Node, *_: object) -> HttpAnswer:
-        answer = store.answer(node.endpoint.url)
+    def interrupted(url: str) -> HttpAnswer:
+        answer = usual(url)
         if store.asked == before + 1:
             meanwhile.append(client.clock_offset())
         return answer
 
-    monkeypatch.setattr(Node, "exchange", exchange)
+    monkeypatch.setattr(store, "answer", interrupted)
     assert (client.clock_offset(), meanwhile, store.asked) == (0, [0], before + 3)
