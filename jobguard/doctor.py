@@ -24,7 +24,6 @@ from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Member
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times
-from jobguard.observe.consistent_reads import first_readable, readable
 from jobguard.observe.duration_text import duration
 from jobguard.observe.duration_text import named as named
 from jobguard.observe.facts import real_etcd
@@ -35,6 +34,7 @@ from jobguard.observe.health.store import store_concerns
 from jobguard.observe.problems import RENEW, STORE, STORE_FIRST, Kind
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Delivery
+from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Active, Done
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import Worker

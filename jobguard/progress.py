@@ -17,7 +17,7 @@ from jobguard.runs import checkpoints
 from jobguard.runs.checkpoints import Position, Refused
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import REPEATS, Keys, Occurrence
-from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Checkpoint, Done, Verdict
 
 _ASK_S = 1.0  # then look at the lease again
@@ -123,7 +123,7 @@ def last_success(client: EtcdClient, keys: Keys, run: Occurrence) -> datetime | 
     prefix, limit = keys.prefix("done", run.job), _PAGE_FIRST
     found: list[datetime] = []
     while page := client.range(prefix, end, limit=limit, sort_order="DESCEND").kvs:
-        verdicts = decode_known((kv.value for kv in page), Done)
+        verdicts = readable(page, Done)
         found += (done.nominal for done in verdicts if done.verdict is Verdict.RAN and done.nominal < before)
         end = page[-1].key
         if len(page) < limit or (found and keys.occurrence(end).nominal < max(found).replace(microsecond=0)):
@@ -133,5 +133,5 @@ def last_success(client: EtcdClient, keys: Keys, run: Occurrence) -> datetime | 
         return max(found)
     # The verdict may have been trimmed, if the job has been failing for long.
     kv = client.get(keys.summary(run.job))
-    summary = next(decode_known([kv.value] if kv else [], JobSummary), JobSummary())
+    summary = first_readable([kv], JobSummary) or JobSummary()
     return summary.succeeded_for if summary.succeeded_for and summary.succeeded_for < before else None

@@ -10,8 +10,6 @@ from contextlib import contextmanager, suppress
 from itertools import dropwhile
 from types import FrameType
 
-import msgspec
-
 from jobguard.errors import JobguardError, LeaseNotFound
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.wire import KeyValue
@@ -19,7 +17,7 @@ from jobguard.host.stacks import Call, calls_from, current_greenlet
 from jobguard.host.threads import native_thread, write_log
 from jobguard.runs.keys import Keys
 from jobguard.runs.masking import kept_text
-from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.stack import StackAnswer, StackFrame, StackRequest
 from jobguard.watch import Watch
 
@@ -75,10 +73,9 @@ class StackRequests:
                     self._answer(client, event.kv)
 
     def _answer(self, client: EtcdClient, request: KeyValue) -> None:
+        asked = first_readable([request], StackRequest)
         try:
-            calls = self._stack_of(decode(request.value, StackRequest).nonce)
-        except msgspec.DecodeError:  # newer code wrote it
-            return
+            calls = self._stack_of(asked.nonce) if asked else None
         except OSError as error:
             write_log(log.warning, "jobguard: the stack of a body could not be read: %s", error)
             calls = []

@@ -9,10 +9,9 @@ from datetime import datetime
 from jobguard.client import Client
 from jobguard.errors import Compacted
 from jobguard.etcd.txn import compare_absent, put_op
-from jobguard.observe.consistent_reads import readable
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.alarm import Emptied
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.schedule import Identity
 from jobguard.runs.restore import is_from_backup
 

@@ -22,7 +22,7 @@ from jobguard.history.summarise import catch_up, has_beat
 from jobguard.history.weigh import weigh_audit, weigh_jobs
 from jobguard.runs.history_budget import SHARE, HistoryUse, budget, look_every
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode_known, encode
+from jobguard.runs.records.encoding import encode, first_readable
 
 log = logging.getLogger("jobguard.history")
 
@@ -49,9 +49,7 @@ class Budget:
         if not space.quota or space.used < SHARE * space.quota:
             return
         stored = client.range(Keys(client.namespace).history())
-        last = self._unwritten or next(
-            decode_known((kv.value for kv in stored.kvs), HistoryUse), HistoryUse()
-        )
+        last = self._unwritten or first_readable(stored.kvs, HistoryUse) or HistoryUse()
         now = client.store_time()
         if abs(now - last.at) < pause * self._pauses_after(last, client):
             return

@@ -10,7 +10,7 @@ from jobguard.etcd.txn import compare_mod, compare_none, delete_op, delete_prefi
 from jobguard.jobs.times import At, times_of
 from jobguard.runs.keys import RUN_RECORDS, Keys
 from jobguard.runs.once import OnceJob
-from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import FINE, Done
 from jobguard.runs.records.schedule import Cursor, StoredSchedule
 from jobguard.runs.transaction_parts import Seen
@@ -64,12 +64,12 @@ def _only_time(record: StoredSchedule) -> datetime | None:
 def _last_verdict(client: EtcdClient, job: str, moment: datetime) -> Done | None:
     """Return the verdict that was written last, if the run at `moment` has been planned."""
     keys = Keys(client.namespace)
-    cursor = client.get(keys.cursor(job))
-    if cursor is None or not any(each.nominal >= moment for each in decode_known([cursor.value], Cursor)):
+    cursor = first_readable([client.get(keys.cursor(job))], Cursor)
+    if cursor is None or cursor.nominal < moment:
         return None
     prefix = keys.prefix("done", job)
     latest = client.range(prefix, prefix_end(prefix), limit=_LATEST, sort_order="DESCEND").kvs
-    return max(decode_known((kv.value for kv in latest), Done), key=lambda done: done.finished, default=None)
+    return max(readable(latest, Done), key=lambda done: done.finished, default=None)
 
 
 def forget_ended_jobs(client: EtcdClient, now: datetime) -> None:
@@ -90,5 +90,5 @@ def has_ended(job: OnceJob) -> bool:
 def _records(client: EtcdClient, prefix: bytes, kind: type[S]) -> Iterator[Seen[S]]:
     start = prefix
     while page := client.range(start, prefix_end(prefix), limit=_PAGE).kvs:
-        yield from (Seen(record, kv.mod_revision) for kv in page for record in decode_known([kv.value], kind))
+        yield from (Seen(record, kv.mod_revision) for kv in page for record in readable([kv], kind))
         start = page[-1].key + b"\0"

@@ -20,7 +20,7 @@ from jobguard.history.weigh import JobHistory, weigh_audit
 from jobguard.runs import history_transactions
 from jobguard.runs.history_budget import is_routine, needed
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import TOGETHER
 
@@ -142,7 +142,7 @@ class Shrink:
             part = [
                 (done.occurrence, kv.mod_revision > need.summarised)
                 for kv in page.kvs
-                for done in decode_known([kv.value], Done)
+                for done in readable([kv], Done)
                 if may_go(kv, done, not page.more and kv is page.kvs[-1])
             ]
             if part:

@@ -12,15 +12,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import TypeVar
 
-import msgspec
-
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue, RequestOp
 from jobguard.runs import history_transactions
 from jobguard.runs.job_summary import JobDays, JobSummary, Summarised, ended_after, summed_up, with_pace
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import Record, decode
+from jobguard.runs.records.encoding import Record, decode, first_readable
 from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import TOGETHER, Seen, first, kvs, see
 
@@ -75,7 +73,7 @@ def summed(
     client: EtcdClient, keys: Keys, verdicts: Sequence[KeyValue]
 ) -> tuple[dict[str, JobSummary], dict[str, JobDays]]:
     """Return the summaries and days that change by one of the `parts`. Unreadable records are left out."""
-    ended = _by_job(keys, verdicts)
+    ended = _by_job(verdicts)
     answer = client.txn(success=[get_op(key(job)) for job in ended for key in (keys.summary, keys.days)])
     summaries, days = {}, {}
     for position, (job, dones) in enumerate(ended.items()):
@@ -91,15 +89,13 @@ def summed(
     return summaries, days
 
 
-def _by_job(keys: Keys, verdicts: Iterable[KeyValue]) -> dict[str, list[Done]]:
+def _by_job(verdicts: Iterable[KeyValue]) -> dict[str, list[Done]]:
     ended: dict[str, list[Done]] = {}
     for kv in verdicts:
-        try:
-            job, done = keys.parts(kv.key)[1], decode(kv.value, Done)
-        except (ValueError, msgspec.DecodeError) as error:
-            log.warning("jobguard: no summary counts %s: %s", kv.key.decode(errors="replace"), error)
+        if done := first_readable([kv], Done):
+            ended.setdefault(done.job, []).append(done)
         else:
-            ended.setdefault(job, []).append(done)
+            log.warning("jobguard: no summary counts %s: it cannot be read", kv.key.decode(errors="replace"))
     return ended
 
 

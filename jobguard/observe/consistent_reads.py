@@ -2,7 +2,7 @@
 
 import base64
 import binascii
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -13,7 +13,7 @@ from jobguard.errors import JobguardError
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.encoding import R, decode_known
+from jobguard.runs.records.encoding import R, readable
 
 T = TypeVar("T")
 
@@ -70,18 +70,9 @@ def under(prefix: bytes) -> RangeRequest:
     return RangeRequest(key=prefix, range_end=prefix_end(prefix))
 
 
-def readable(kvs: Iterable[KeyValue], kind: type[R]) -> Iterator[R]:
-    """Yield the records that this version can read, so that one newer or damaged record hides no other."""
-    return decode_known((kv.value for kv in kvs), kind)
-
-
 def readable_by_name(keys: Keys, kvs: Iterable[KeyValue], kind: type[R]) -> dict[str, R]:
     """Return the readable records of keys such as schedules/<name>."""
     return {keys.parts(kv.key)[1]: each for kv in kvs for each in readable([kv], kind)}
-
-
-def first_readable(kvs: Iterable[KeyValue | None], kind: type[R]) -> R | None:
-    return next(readable((kv for kv in kvs if kv), kind), None)
 
 
 def to_json(value: object) -> bytes:

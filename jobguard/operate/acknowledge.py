@@ -16,7 +16,7 @@ from jobguard.observe.problems import Kind
 from jobguard.operate.audited import Actor, commit
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import JOBS_KEPT, Acknowledgement
-from jobguard.runs.records.encoding import decode_known, encode
+from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.transaction_parts import TOGETHER, nested
 
 _NOTE_MAX = 500
@@ -68,6 +68,6 @@ def _sweep(client: Client, concerns: Sequence[observe.Concern], now: datetime) -
     return [
         nested((compare_mod(kv.key, kv.mod_revision),), (delete_op(kv.key),))
         for kv in client.prefix(keys.prefix("acknowledged")).kvs
-        for said in decode_known([kv.value], Acknowledgement)
+        for said in readable([kv], Acknowledgement)
         if kv.key not in current and now - said.at > LASTS
     ][:TOGETHER]

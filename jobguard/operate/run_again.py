@@ -31,7 +31,7 @@ from jobguard.operate.manual_run import started_by_hand
 from jobguard.operate.requests_once import Once
 from jobguard.operate.schedules import record_at
 from jobguard.runs.keys import Keys, Occurrence, stamp
-from jobguard.runs.records.encoding import decode_known, encode
+from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.run import Checkpoint, Done, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.transaction_parts import TOGETHER
@@ -236,11 +236,11 @@ def _checkpoints(
     for position in range(0, len(runs), TOGETHER):
         part = runs[position : position + TOGETHER]
         asked = [RangeRequest(key=of(run)) for run in part for of in (keys.done, keys.checkpoint)]
-        values = [[kv.value for kv in kvs] for kvs in read(client, asked, stale=stale).ranges]
+        values = read(client, asked, stale=stale).ranges
         for verdicts, checkpoints in zip(values[::2], values[1::2], strict=True):
-            undone = any(done.verdict is not Verdict.RAN for done in decode_known(verdicts, Done))
+            undone = any(done.verdict is not Verdict.RAN for done in readable(verdicts, Done))
             yield next(
-                (last for last in decode_known(checkpoints, Checkpoint) if undone and last.resumable), None
+                (last for last in readable(checkpoints, Checkpoint) if undone and last.resumable), None
             )
 
 

@@ -18,7 +18,7 @@ from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, TxnRequest, in
 from jobguard.jobs.policy import STORED_POLICIES, as_chosen
 from jobguard.jobs.times import At, Cron, Every, FromMidnight, times_of, upcoming
 from jobguard.jobs.window import split_window, utc_text
-from jobguard.observe.consistent_reads import first_readable, read, under
+from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.schedules import defined
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.definition import Definition
@@ -26,7 +26,7 @@ from jobguard.runs.deploy_transactions import keep_for_open_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.masking import masked, restored
 from jobguard.runs.once import OnceJob
-from jobguard.runs.records.encoding import decode, decode_known, encode
+from jobguard.runs.records.encoding import decode, decode_if_readable, encode, first_readable, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import (
@@ -163,14 +163,14 @@ def record_at(client: Client, keys: Keys, job: str, revision: int) -> StoredSche
     # No copy is kept for runs that have ended, or by releases before 0.3.0.
     found = found or _before_next_change(client, keys, job, revision)
     found = found or [kv.value for kv in removed if kv.mod_revision > revision]
-    return next(decode_known(found, StoredSchedule), None)
+    return next(filter(None, (decode_if_readable(each, StoredSchedule) for each in found)), None)
 
 
 def _before_next_change(client: Client, keys: Keys, job: str, revision: int) -> list[bytes]:
     """Return the job's record before its first change after `revision`, if the audit log has that change."""
     later = msgspec.structs.replace(under(keys.prefix("audit")), min_mod_revision=int64(revision + 1))
     in_order = sorted(read(client, [later]).ranges[0], key=lambda kv: kv.mod_revision)
-    for entry in decode_known((kv.value for kv in in_order), Audit):
+    for entry in readable(in_order, Audit):
         if entry.action in _CHANGES and entry.target == f"schedule {job}":
             return [entry.before.encode()] if entry.before else []
     return []

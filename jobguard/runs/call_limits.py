@@ -29,7 +29,7 @@ from jobguard.etcd.txn import (
 from jobguard.etcd.wire import Compare, TxnResponse
 from jobguard.host.struct_types import build_decoders
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import Record, decode_known, encode
+from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
 
 KEY_OF_RUN = "-key"
@@ -189,9 +189,6 @@ def complete(keys: Keys, place: bytes, token: int, completed: Completed, *, leas
 
 def _read_queue(answer: TxnResponse, place: bytes) -> TurnQueue:
     found = sorted(kvs(answer, -2), key=lambda kv: kv.create_revision)
-    turns = tuple(
-        QueuedTurn(kv.key, int(kv.create_revision), next(decode_known([kv.value], Turn), None))
-        for kv in found
-    )
+    turns = tuple(QueuedTurn(kv.key, int(kv.create_revision), first_readable([kv], Turn)) for kv in found)
     ours = next((each for each in turns if each.key == place), None)
     return TurnQueue(int(answer.revision), turns, ours, see(first(answer, -1), Completed))

@@ -21,7 +21,7 @@ from jobguard.etcd.txn import compare_mod, delete_op, get_op, prefix_end, put_op
 from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, TxnResponse, int64
 from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Keys, Occurrence, moment
-from jobguard.runs.records.encoding import Record, decode, decode_known, encode
+from jobguard.runs.records.encoding import Record, decode, encode, readable
 from jobguard.runs.records.run import Attempt, Done, Open, Verdict
 from jobguard.runs.same_error import essence
 from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, put_verdict, see
@@ -299,7 +299,7 @@ def is_cured(keys: Keys, record: KeyValue, now: datetime) -> Transaction[bool]:
 
     def read(answer: TxnResponse) -> bool:
         tallies = {keys.occurrence(kv.key): decode(kv.value, Tally) for kv in kvs(answer, 2)}
-        for age, done in enumerate(decode_known((kv.value for kv in kvs(answer, 1)), Done), 1):
+        for age, done in enumerate(readable(kvs(answer, 1), Done), 1):
             tally = tallies.get(done.occurrence, Tally())
             patience = _OUTSTANDING_FOR if tally.outstanding and age < _LATEST else _REPORTED_WITHIN
             is_later = done.nominal != failing.nominal and failing.at < done.finished < now - patience

@@ -11,9 +11,10 @@ from threading import Lock
 
 from jobguard import Client
 from jobguard.errors import OutcomeUnknown, Unavailable
-from jobguard.observe.consistent_reads import read, readable, under
+from jobguard.observe.consistent_reads import read, under
 from jobguard.operate.people import digest
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Person
 
 log = logging.getLogger(__name__)

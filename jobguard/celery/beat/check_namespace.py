@@ -18,7 +18,6 @@ from datetime import timedelta
 from threading import Thread
 from typing import Any
 
-import msgspec
 from celery import Celery
 from celery.utils.log import get_logger
 
@@ -29,7 +28,7 @@ from jobguard.client import Client
 from jobguard.etcd.txn import compare_absent, get_op, put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs.keys import Keys, cluster_name
-from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import first, see
@@ -78,16 +77,10 @@ def replaces_all(job_names: Collection[str], in_force: Iterable[KeyValue]) -> bo
 
     Jobs that operators made at run time do not count.
     """
-    found = (_decoded_if_readable(kv) for kv in in_force)
-    theirs = {each.job for each in found if each and not each.made_at_run_time} - {CLEAN_UP}
+    theirs = {each.job for each in readable(in_force, StoredSchedule) if not each.made_at_run_time} - {
+        CLEAN_UP
+    }
     return bool(theirs) and theirs.isdisjoint(job_names)
-
-
-def _decoded_if_readable(kv: KeyValue) -> StoredSchedule | None:
-    try:
-        return decode(kv.value, StoredSchedule)
-    except msgspec.DecodeError:
-        return None  # written by newer code
 
 
 def _is_older(theirs: Identity, ours: Identity | None) -> bool:

@@ -24,7 +24,7 @@ from jobguard.etcd import wire
 from jobguard.etcd.txn import compare_absent, delete_op
 from jobguard.runs import claim_endings
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Active
 from jobguard.runs.transaction_parts import Fence
 
@@ -59,7 +59,7 @@ class CutOffWorkers:
 
     def ask(self, stops: Iterable[wire.KeyValue]) -> None:
         """End a round. `stops` are the keys of released attempts."""
-        for claim in decode_known((kv.value for kv in stops), Active):
+        for claim in readable(stops, Active):
             if not self.may_still_run(None, claim):
                 self._client.txn(success=(delete_op(self._keys.stop(claim.nonce)),))
         self._asked, self._wanted = self._wanted, {}

@@ -32,7 +32,7 @@ from jobguard.observe.consistent_reads import read, under
 from jobguard.operate.audited import store_time
 from jobguard.runs import deploy_transactions
 from jobguard.runs.keys import Keys, cluster_name
-from jobguard.runs.records.encoding import decode_known, encode
+from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, Identity, StoredSchedule
@@ -122,8 +122,8 @@ class Definitions:
             )
         names = [*self.code, *sorted(schedules.keys() - self.code.keys())]
         if self.source != CODE:
-            planned = (kv.value for name, kv in schedules.items() if name in parts[1])
-            rows = [each for each in decode_known(planned, StoredSchedule) if each.source == self.source]
+            planned = (kv for name, kv in schedules.items() if name in parts[1])
+            rows = [each for each in readable(planned, StoredSchedule) if each.source == self.source]
             self._has_planned_rows = bool(rows)
             self._row_names = {each.row: each.job for each in rows if each.row and not each.finished}
         self._stored = {name: tuple(part.get(name) for part in parts) for name in names}

@@ -17,7 +17,6 @@ from functools import cached_property, partial
 from typing import Any
 
 import celery.beat
-import msgspec
 from celery.signals import before_task_publish
 from celery.utils.log import get_logger
 
@@ -34,7 +33,7 @@ from jobguard.host.background import BackgroundWork
 from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.locks import election_leaders
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.encoding import decode, readable
 from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
 from jobguard.settings import Settings
 
@@ -201,13 +200,7 @@ def leading_schedule(client: Client) -> LeadingSchedule | None:
     leader = next((each for each in election_leaders(keys, elections) if each.election == "beat"), None)
     if leader is None:
         return None
-    tasks = {}
-    for kv in schedules:
-        try:
-            record = decode(kv.value, StoredSchedule)
-        except msgspec.DecodeError:
-            continue  # written by newer code, so it may be another job
-        tasks[record.job] = record.task
+    tasks = {each.job: each.task for each in readable(schedules, StoredSchedule)}
     return LeadingSchedule(
         leader.where, tasks, decode(identity[0].value, Identity).broker if identity else ""
     )

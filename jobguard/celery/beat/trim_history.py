@@ -19,7 +19,7 @@ from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.runs import checkpoints, history_transactions, subtasks
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.history_budget import needed
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import only_if, see
 from jobguard.settings import Settings
@@ -123,10 +123,8 @@ class HistoryTrimmer:
         return bool(gone)
 
     def _is_past(self, kv: KeyValue) -> bool:
-        try:
-            return decode(kv.value, Done).finished < self.leader.clock() - self.limits.age
-        except msgspec.DecodeError:
-            return False  # written by newer code
+        done = first_readable([kv], Done)
+        return done is not None and done.finished < self.leader.clock() - self.limits.age
 
     def _trim_audit(self) -> bool:
         leader, prefix = self.leader, self.leader.keys.prefix("audit")

@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from threading import Thread
 
-import msgspec
 from celery import Celery
 from celery.utils.log import get_logger
 
@@ -39,7 +38,7 @@ from jobguard.errors import JobguardError
 from jobguard.etcd.txn import put_op
 from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.lost_messages import Look, Trail, Workers, follow, whereabouts
-from jobguard.runs.records.encoding import decode, decode_known, encode
+from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.worker import Deliveries, UnguardedWorkers, Worker, has_digest, task_digests
 from jobguard.runs.transaction_parts import Fence
@@ -278,7 +277,7 @@ class Fleet:
     def _recall_unguarded(self) -> UnguardedWorkers:
         """Remember the unguarded workers of the last leading beat, as if this beat had just met them."""
         kv, now = self._client.get(self._keys.unguarded()), time.monotonic()
-        recorded = next(decode_known([kv.value] if kv else [], UnguardedWorkers), UnguardedWorkers())
+        recorded = first_readable([kv], UnguardedWorkers) or UnguardedWorkers()
         for name, queues in recorded.queues.items():
             _, node = self._unguarded.get(name, (now, WorkerNode(name, frozenset(queues))))
             self._unguarded[name] = now, node
@@ -294,13 +293,9 @@ class Fleet:
             self._recorded = fence, now
 
     def _list_guarded_workers(self) -> dict[str, Worker | None]:
-        listed: dict[str, Worker | None] = {}
-        for kv in self._client.prefix(self._keys.prefix("workers")).kvs:
-            try:
-                worker = decode(kv.value, Worker)
-            except msgspec.DecodeError:
-                worker = None  # written by newer code: all we know is that the worker guards
-            listed[self._keys.parts(kv.key)[1]] = worker
+        """Map each worker's name to its record. If that cannot be read, the worker still guards."""
+        kvs = self._client.prefix(self._keys.prefix("workers")).kvs
+        listed = {self._keys.parts(kv.key)[1]: first_readable([kv], Worker) for kv in kvs}
         self._listed |= listed  # leases expire while the store is unreachable
         return listed
 

@@ -12,7 +12,7 @@ from jobguard.jobs.policy import DEFAULTS, Policy
 from jobguard.jobs.times import At
 from jobguard.observe.facts.deploys import Deploy, find_deploy
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode, decode_known
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule
 
@@ -29,13 +29,8 @@ def in_force(client: Client, planned: Mapping[str, Job], version: int) -> Iterat
     deploy = find_deploy(client)
     if deploy is None:
         return  # no beat has led yet, and another check says so
-    stored = {}
-    for kv in client.prefix(Keys(client.namespace).prefix("schedules")).kvs:
-        try:
-            record = decode(kv.value, StoredSchedule)
-        except msgspec.DecodeError:
-            continue  # written by newer code
-        stored[record.job] = record
+    kvs = client.prefix(Keys(client.namespace).prefix("schedules")).kvs
+    stored = {each.job: each for each in readable(kvs, StoredSchedule)}
     yield compared(planned, stored, deploy, version)
 
 
@@ -88,7 +83,7 @@ def jobs_of_scheduler(client: Client, scheduler: str) -> dict[str, Job]:
     found = client.prefix(Keys(client.namespace).prefix("schedules")).kvs
     return {
         each.job: Job(each.job, each.task, At(each.since), Policy(), reruns=0, options=each.options)
-        for each in decode_known((kv.value for kv in found), StoredSchedule)
+        for each in readable(found, StoredSchedule)
         if each.source == scheduler
     }
 

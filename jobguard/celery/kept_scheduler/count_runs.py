@@ -19,7 +19,7 @@ from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.consistent_reads import read, under
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done, Open, Verdict
 
 _SCHEDULED = ("schedule", "catch-up")
@@ -76,8 +76,8 @@ def _uncounted(leader: Leader, job: Job) -> Iterator[Occurrence]:
     asked = [ended, under(keys.prefix("open", job.name)), under(keys.prefix("running", job.name))]
     dones, opens, claims = read(leader.client, asked).ranges
     claimed = {keys.occurrence(kv.key) for kv in claims}
-    sent: list[Open | Done] = [*filter(_was_sent, decode_known((kv.value for kv in dones), Done))]
-    for each in decode_known((kv.value for kv in opens), Open):
+    sent: list[Open | Done] = [*filter(_was_sent, readable(dones, Done))]
+    for each in readable(opens, Open):
         if each.published or each.occurrence in claimed:
             sent.append(each)
     yield from (each.occurrence for each in sent if each.trigger in _SCHEDULED and each.nominal > counted)

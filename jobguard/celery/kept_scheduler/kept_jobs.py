@@ -29,7 +29,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.host.boot_clock import boottime
 from jobguard.observe.consistent_reads import read, under
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.encoding import decode_known, encode
+from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule, digest_of
 from jobguard.runs.transaction_parts import TOGETHER, Transaction, only_if
@@ -180,10 +180,9 @@ def _take_over(
     keys, job = leader.keys, leader.keys.parts(note.key)[2]
     copy, pause = stored.get(keys.schedule(job)), stored.get(keys.control(job))
     seen, writes = [leader.fence.holds()], [delete_op(note.key)]
-    for record in decode_known([copy.value] if copy else [], StoredSchedule):
-        if copy and record.made_at_run_time:
-            seen.append(compare_mod(copy.key, copy.mod_revision))
-            writes.append(put_op(copy.key, encode(msgspec.structs.replace(record, source=source))))
+    if copy and (record := first_readable([copy], StoredSchedule)) and record.made_at_run_time:
+        seen.append(compare_mod(copy.key, copy.mod_revision))
+        writes.append(put_op(copy.key, encode(msgspec.structs.replace(record, source=source))))
     if pause and pause.mod_revision == note.mod_revision:  # the import wrote it, because the row was disabled
         seen.append(compare_mod(pause.key, pause.mod_revision))
         writes.append(delete_op(pause.key))

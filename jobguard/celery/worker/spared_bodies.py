@@ -24,7 +24,7 @@ from jobguard.host.background import LOOK_S, Work
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings
 from jobguard.runs.keys import cluster_name
-from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Active, Open
 from jobguard.runs.restore import is_from_backup
 
@@ -60,12 +60,12 @@ def regain_claims(shared: Shared, lease: int) -> None:
         return
     client, keys = shared.client, shared.keys
     for kv in client.prefix(keys.prefix("running")).kvs:
-        claim = next(decode_known([kv.value], Active), None)
+        claim = first_readable([kv], Active)
         if claim is None or claim.nonce not in nonces:
             continue
         run = keys.occurrence(kv.key)
         opened = client.get(keys.open(run))
-        record = next(decode_known([opened.value] if opened else [], Open), None)
+        record = first_readable([opened], Open)
         is_ours = record and not is_from_backup(record, cluster_name(client.cluster_id()))
         if is_ours and shared.send(claim_endings.regain(keys, run, claim, lease)):
             logger.info("jobguard: %s %s kept running without the store", run.job, run.stamp)

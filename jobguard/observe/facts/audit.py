@@ -9,7 +9,7 @@ from jobguard.config import editable_text, operators_value
 from jobguard.observe.consistent_reads import Page
 from jobguard.observe.facts.schedule_changes import latest, what
 from jobguard.runs.masking import masked
-from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.encoding import decode_if_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control
 
@@ -53,7 +53,7 @@ def audit(
 
 
 def _entry(record: Audit, revision: int) -> Entry:
-    pause = next(decode_known([record.after.encode()], Control), None) if record.action == "pause" else None
+    pause = decode_if_readable(record.after.encode(), Control) if record.action == "pause" else None
     return Entry(
         at=record.at,
         by=record.by,

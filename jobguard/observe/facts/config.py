@@ -9,11 +9,11 @@ import msgspec
 from jobguard.client import Client
 from jobguard.config import operators_value
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import NotFound, Page, cut, read, readable, to_json, under
+from jobguard.observe.consistent_reads import NotFound, Page, cut, read, to_json, under
 from jobguard.observe.facts.audit import shown_value
 from jobguard.observe.facts.schedule_changes import latest
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit, RefusedConfig
 
 
@@ -62,7 +62,7 @@ def config(
 def config_entry(keys: Keys, kv: KeyValue, refused: Iterable[KeyValue] = ()) -> ConfigEntry:
     key = "/".join(keys.parts(kv.key)[1:])
     above = key.rpartition("/")[0]
-    records = decode_known((each.value for each in refused), RefusedConfig)
+    records = readable(refused, RefusedConfig)
     return ConfigEntry(
         key=key,
         value=operators_value(kv.value),
@@ -163,7 +163,8 @@ def config_since(client: Client, key: str, revision: int | None) -> list[Differe
     changes = msgspec.structs.replace(under(keys.prefix("audit")), min_mod_revision=int64(revision + 1))
     changed, values = read(client, [changes, under(keys.prefix("config"))]).ranges
     then: dict[str, str] = {}
-    for record in readable(sorted(changed, key=lambda kv: kv.mod_revision), Audit):
+    in_order = sorted(changed, key=lambda kv: kv.mod_revision)
+    for record in readable(in_order, Audit):
         if is_change_of(key, record):
             then.setdefault(record.target, record.before)  # the oldest change says what was there before
     now = {"/".join(keys.parts(kv.key)[1:]): kv for kv in values}

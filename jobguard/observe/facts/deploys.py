@@ -7,10 +7,10 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import NotFound, first_readable, read
+from jobguard.observe.consistent_reads import NotFound, read
 from jobguard.observe.facts.schedule_changes import latest
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode_known
+from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Deploy as StoredDeploy
 from jobguard.runs.records.schedule import StoredSchedule
@@ -68,7 +68,7 @@ def installed_versions(client: Client, *, limit: int = 10, stale: bool = False) 
     def installed(audit: Audit, revision: int) -> Installed | None:
         if audit.action != "install":
             return None
-        schedule = next(decode_known([audit.after.encode()], StoredSchedule), None)
+        schedule = decode_if_readable(audit.after.encode(), StoredSchedule)
         return Installed(version=schedule.version, at=audit.at, by=audit.by) if schedule else None
 
     found: dict[int, Installed] = {}

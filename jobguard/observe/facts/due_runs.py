@@ -12,16 +12,9 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest, int64
-from jobguard.observe.consistent_reads import (
-    BadCursor,
-    ConsistentRead,
-    opaque,
-    read,
-    readable,
-    transparent,
-    under,
-)
+from jobguard.observe.consistent_reads import BadCursor, ConsistentRead, opaque, read, transparent, under
 from jobguard.runs.keys import Keys, moment, stamp
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done
 
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)

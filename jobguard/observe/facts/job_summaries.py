@@ -8,10 +8,11 @@ from collections.abc import Iterable
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest
-from jobguard.observe.consistent_reads import first_readable, read, readable
+from jobguard.observe.consistent_reads import read
 from jobguard.observe.records_by_job import RecordsByJob
 from jobguard.runs.job_summary import JobSummary, Summarised, add, ended_after
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Done
 
 NEWER_MAX = 1000

@@ -18,21 +18,11 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.lock_queue import Contender
-from jobguard.observe.consistent_reads import (
-    NotFound,
-    Page,
-    cut,
-    opaque,
-    read,
-    readable,
-    run_id,
-    transparent,
-    under,
-)
+from jobguard.observe.consistent_reads import NotFound, Page, cut, opaque, read, run_id, transparent, under
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceHolder
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Active
 from jobguard.runs.records.schedule import HOSTS
 
@@ -337,10 +327,8 @@ def holder(kv: KeyValue) -> Holder:
 
 
 def contender(kv: KeyValue) -> Contender:
-    try:
-        return decode(kv.value, Contender)
-    except msgspec.DecodeError:
-        return Contender()  # an unknown process, which holds or waits like the others
+    """Read a place in a queue. An unknown process holds or waits like the others."""
+    return first_readable([kv], Contender) or Contender()
 
 
 def with_leases(client: Client, held: Sequence[H], stale: bool) -> list[H]:

@@ -11,9 +11,10 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.jobs.times import DAY, Every
-from jobguard.observe.consistent_reads import read, readable, under
+from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.duration_text import named
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 

@@ -11,9 +11,10 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import Page, cut, read, readable, run_id, under
+from jobguard.observe.consistent_reads import Page, cut, read, run_id, under
 from jobguard.observe.facts.locks import Holder
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.worker import RejectedDelivery
 
 LATEST_MAX = 2000  # records read for one answer: the last ones of at least 125 workers

@@ -10,9 +10,9 @@ from typing import Literal
 import msgspec
 
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import readable
 from jobguard.observe.duration_text import named
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.worker import Worker
 
 Problem = Literal["no worker", "no consumer", "unknown task", ""]

@@ -19,10 +19,8 @@ from jobguard.observe.consistent_reads import (
     BadCursor,
     NotFound,
     Page,
-    first_readable,
     opaque,
     read,
-    readable,
     run_id,
     transparent,
     under,
@@ -34,6 +32,7 @@ from jobguard.observe.facts.subtasks import RunSubtasks, subtasks_of
 from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.masking import masked
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
+from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import (
     FINE,
     NOT_STARTED,

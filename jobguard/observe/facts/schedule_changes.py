@@ -9,9 +9,9 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest, int64
-from jobguard.observe.consistent_reads import Page, cursor_text, first_readable, opaque, read
+from jobguard.observe.consistent_reads import Page, cursor_text, opaque, read
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.encoding import decode, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done
 from jobguard.runs.records.schedule import Control, StoredSchedule

@@ -4,9 +4,10 @@ from dataclasses import dataclass
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import read, readable, under
+from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.locks import contender
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.schedule import CODE, NoBroker, Unsent
 
 

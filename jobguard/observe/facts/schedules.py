@@ -15,22 +15,12 @@ from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import Cron, Every, times_of
 from jobguard.jobs.window import ALWAYS, split_window
-from jobguard.observe.consistent_reads import (
-    NotFound,
-    Page,
-    cut,
-    first_readable,
-    opaque,
-    read,
-    readable,
-    transparent,
-    under,
-)
+from jobguard.observe.consistent_reads import NotFound, Page, cut, opaque, read, transparent, under
 from jobguard.runs.keys import Keys
 from jobguard.runs.masking import masked
-from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.encoding import decode, first_readable, readable
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
-from jobguard.runs.transaction_parts import TOGETHER, Seen, see
+from jobguard.runs.transaction_parts import TOGETHER, Seen
 
 _JUST_BEFORE = timedelta(microseconds=1)  # a run that is due at the very end of a pause is planned
 
@@ -102,24 +92,22 @@ def _stored(client: Client, job: str, stale: bool) -> tuple[KeyValue, KeyValue |
     planned, once, said = read(client, asked, stale=stale).ranges
     if not planned and not once:
         raise no_such_job(client, job, stale=stale)
-    if first_readable(planned or once, StoredSchedule) is None:
-        raise _unreadable(job)
+    _definition(job, (planned or once)[0])
     return (planned or once)[0], said[0] if said else None
 
 
 def defined(client: Client, job: str, *, stale: bool = False) -> Seen[StoredSchedule]:
     """Return what the beats know of a job, with its revision. Raises NotFound, also if its hosts start it."""
-    try:
-        found = see(client.get(Keys(client.namespace).schedule(job), serializable=stale), StoredSchedule)
-    except msgspec.DecodeError:
-        raise _unreadable(job) from None
-    if found is None:
+    kv = client.get(Keys(client.namespace).schedule(job), serializable=stale)
+    if kv is None:
         raise no_such_job(client, job, stale=stale)
-    return found
+    return Seen(_definition(job, kv), kv.mod_revision)
 
 
-def _unreadable(job: str) -> NotFound:
-    return NotFound(f"the schedule of {job!r} cannot be read: a newer version wrote it, or it is damaged")
+def _definition(job: str, kv: KeyValue) -> StoredSchedule:
+    if found := first_readable([kv], StoredSchedule):
+        return found
+    raise NotFound(f"the schedule of {job!r} cannot be read: a newer version wrote it, or it is damaged")
 
 
 def no_such_job(client: Client, job: str, *, stale: bool = False) -> NotFound:

@@ -9,11 +9,11 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.expiry import expiries
 from jobguard.etcd.wire import BackupStatus, KeyValue, StatusResponse
-from jobguard.observe.consistent_reads import readable
 from jobguard.observe.duration_text import duration
 from jobguard.observe.problems import URGENT, Kind
 from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.alarm import Emptied
+from jobguard.runs.records.encoding import readable
 
 WARN_BEFORE = timedelta(days=30)
 URGENT_BEFORE = timedelta(days=7)

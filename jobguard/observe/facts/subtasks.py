@@ -7,8 +7,9 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import read, readable
+from jobguard.observe.consistent_reads import read
 from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.subtasks import SubtaskError, Tally
 from jobguard.runs.transaction_parts import TOGETHER
 

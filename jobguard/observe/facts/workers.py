@@ -5,9 +5,10 @@ from datetime import datetime
 import msgspec
 
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import Page, read, readable, under
+from jobguard.observe.consistent_reads import Page, read, under
 from jobguard.observe.facts.locks import Lock, held_locks
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.worker import Worker
 
 

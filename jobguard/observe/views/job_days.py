@@ -7,10 +7,11 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import first_readable, read
+from jobguard.observe.consistent_reads import read
 from jobguard.observe.health.job_health import is_slower
 from jobguard.runs.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import first_readable
 
 
 class LastDays(msgspec.Struct, frozen=True, kw_only=True):

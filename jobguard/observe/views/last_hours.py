@@ -9,10 +9,11 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import read, readable
+from jobguard.observe.consistent_reads import read
 from jobguard.observe.facts.runs import Run, ended_runs, with_subtasks
 from jobguard.observe.health.concern import Concern
 from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
 
 BEFORE, AFTER = timedelta(hours=12), timedelta(hours=3)

@@ -8,9 +8,10 @@ from datetime import timedelta
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import read, readable
+from jobguard.observe.consistent_reads import read
 from jobguard.observe.facts.runs import WENT_WRONG, Run, as_run, unended
 from jobguard.runs.keys import REPEATS, Keys, Occurrence
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.transaction_parts import TOGETHER
 

@@ -8,13 +8,14 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import Page, read, readable, under
+from jobguard.observe.consistent_reads import Page, read, under
 from jobguard.observe.facts.runs import Run, occurrence_of, run
 from jobguard.observe.health.job_health import SHORTEST_HANG, JobHealth, job_health
 from jobguard.observe.problems import Kind
 from jobguard.observe.views.repeats import latest_repeat
 from jobguard.runs.keys import Keys, Occurrence, moment, stamp
 from jobguard.runs.masking import arguments_text
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt
 from jobguard.runs.records.schedule import StoredSchedule

@@ -6,8 +6,9 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import int64
-from jobguard.observe.consistent_reads import read, readable, run_id, under
+from jobguard.observe.consistent_reads import read, run_id, under
 from jobguard.runs.keys import Keys, task_id
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
 

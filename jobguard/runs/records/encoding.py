@@ -2,13 +2,17 @@
 
 Invariant: older and newer code read the same records. So a record begins with its version, and a field is
 only ever added, with a default.
+
+Invariant: a record that cannot be read hides no other. Code that only looks at records uses `readable`. Code
+that would overwrite one uses `decode`, which raises, because an unreadable record is not a missing one.
 """
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
+
+from jobguard.etcd.wire import KeyValue
 
 R = TypeVar("R", bound=msgspec.Struct)
 
@@ -29,8 +33,18 @@ def decode(value: bytes, kind: type[R]) -> R:
         raise msgspec.DecodeError(str(error)) from None
 
 
-def decode_known(values: Iterable[bytes], kind: type[R]) -> Iterator[R]:
-    """Read records, and leave out those that newer code has written."""
-    for value in values:
-        with suppress(msgspec.DecodeError):
-            yield decode(value, kind)
+def decode_if_readable(value: bytes, kind: type[R]) -> R | None:
+    """Read a record. Return None if it is damaged, or if newer code has written it."""
+    try:
+        return decode(value, kind)
+    except msgspec.DecodeError:
+        return None
+
+
+def readable(kvs: Iterable[KeyValue | None], kind: type[R]) -> Iterator[R]:
+    """Yield the records of these keys, except those that are missing or cannot be read."""
+    return (record for kv in kvs if kv and (record := decode_if_readable(kv.value, kind)) is not None)
+
+
+def first_readable(kvs: Iterable[KeyValue | None], kind: type[R]) -> R | None:
+    return next(readable(kvs, kind), None)

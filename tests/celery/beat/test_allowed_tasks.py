@@ -16,7 +16,7 @@ from jobguard.celery.beat.entries import Job, PlainMessage, stored_job
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.observe.health.status import status
-from jobguard.runs.records.encoding import decode_known, encode
+from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import CODE
 from jobguard.schedules import Actor, Definition
@@ -130,7 +130,7 @@ def test_a_beat_refuses_every_kind_of_run_and_status_says_so(
         client.put(keys.open(rerun.occurrence), encode(rerun))
 
         def refused() -> set[tuple[str, str]]:
-            dones = decode_known((kv.value for kv in client.prefix(keys.prefix("done")).kvs), Done)
+            dones = readable(client.prefix(keys.prefix("done")).kvs, Done)
             return {
                 (each.job, each.trigger) for each in dones if "not allow the task 'db.drop'" in each.error
             }
