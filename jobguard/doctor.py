@@ -4,6 +4,8 @@
 No check changes anything, and a failed check does not stop the others.
 """
 
+import math
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,21 +18,21 @@ import msgspec
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.error_codes import kind_of
-from jobguard.errors import Compacted, JobguardError, Unavailable
+from jobguard.errors import Compacted, JobguardError, ServerError, Unavailable
 from jobguard.etcd.clocks import AGREE_S, offset_text
 from jobguard.etcd.http import NotConnected
+from jobguard.etcd.loopback import is_loopback
 from jobguard.etcd.space import read_space
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Member
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times
+from jobguard.observe.consistent_reads import read_records
 from jobguard.observe.duration_text import duration
 from jobguard.observe.duration_text import named as named
-from jobguard.observe.facts import real_etcd
 from jobguard.observe.facts.alarms import alarms
-from jobguard.observe.facts.cluster import make_room
-from jobguard.observe.facts.open_store import open_ports
-from jobguard.observe.health.store import store_concerns
+from jobguard.observe.facts.cluster import PATIENCE_S, make_room
+from jobguard.observe.health.attention import store_concerns
 from jobguard.observe.problems import RENEW, STORE, STORE_FIRST, Kind
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Delivery
@@ -51,6 +53,9 @@ _TAKEN_WITHIN_S = 60.0
 _HEARTBEAT_KEPT_S = 300.0
 _EVENT_KEPT_S = 86400.0
 _CHANGES_MAX = 10_000  # about 2,000 runs
+
+_FIXED = {(3, 4): 42, (3, 5): 32, (3, 6): 12}
+"""The first patch of each series without known faults in leases and revisions, by etcd's changelog."""
 
 Status = Literal["pass", "warn", "fail"]
 
@@ -210,34 +215,76 @@ def _check_quorum(client: Client) -> Iterator[Finding]:
 
 
 def _check_access(client: Client, cluster: observe.Cluster) -> Iterator[Finding]:
-    found = open_ports(client, cluster.members)
-    if found.clients:
+    clients, peers = _open_ports(client, cluster.members)
+    if clients:
         yield warned(
             "access",
-            f"the store needs no password and no certificate at {named(found.clients)}: anyone who reaches "
+            f"the store needs no password and no certificate at {named(clients)}: anyone who reaches "
             "it can read all data, and run any task on the workers",
             "turn on users and TLS (docs/security.md), or set up a secure cluster: jobguard cluster init",
         )
-    if found.peers:
+    if peers:
         yield warned(
             "access",
-            f"users need passwords, but peers need no certificate at {named(found.peers)}: anyone who "
+            f"users need passwords, but peers need no certificate at {named(peers)}: anyone who "
             "reaches that port can act as a member",
             "use https peer URLs, with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
         )
+
+
+def _open_ports(client: Client, members: Sequence[observe.Member]) -> tuple[set[str], set[str]]:
+    """Return the URLs that let strangers in as clients, and those that let them in as peers.
+
+    An etcd or an older build reports neither, so it is judged by the URLs that it announces.
+    """
+    clients = {url for each in members for url in each.open_urls or ()}
+    peers = {url for each in members for url in each.open_peer_urls or ()}
+    others = [each for each in members if each.open_urls is None and each.state != "unreachable"]
+    if others and _needs_a_user(client):
+        peers.update(url for each in others for url in each.peer_urls if url.startswith("http:"))
+    else:
+        ours = client.endpoints.certificates
+        may_need_certificate = ours is not None and ours.cert is not None
+        announced = (url for each in others for url in each.client_urls if not is_loopback(url))
+        clients.update(url for url in announced if url.startswith("http:") or not may_need_certificate)
+    return clients, peers
+
+
+def _needs_a_user(client: Client) -> bool:
+    with client.at(client.urls, timeout=PATIENCE_S) as stranger:
+        for node in stranger.endpoints.nodes:
+            node.login = None
+        try:
+            stranger.range(client.key(""), serializable=True, count_only=True)
+        except ServerError:
+            return True
+    return False
 
 
 def _check_versions(cluster: observe.Cluster) -> Finding:
     builds = {member.build for member in cluster.members if member.build} or {f"etcd {cluster.etcd}"}
     if len(builds) > 1:
         return warned("versions", f"the store's nodes run {named(builds)}", "finish the upgrade")
-    if cluster.etcd and (better := real_etcd.mended_in(cluster.etcd)):
+    if cluster.etcd and (better := fixed_in(cluster.etcd)):
         return warned(
             "versions",
             f"etcd {cluster.etcd} has known bugs that may let two clients hold the same lock",
             f"upgrade etcd to {better} or later",
         )
     return passed("versions", f"jobguard {version('jobguard')} here, {named(builds)} on the store's nodes")
+
+
+def fixed_in(version: str) -> str:
+    """Return the release to upgrade an etcd to, or "" if its `version` has no known faults."""
+    numbers = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
+    if numbers is None:
+        return ""
+    major, minor, patch = map(int, numbers.groups())
+    series, newest = (major, minor), max(_FIXED)
+    if series > newest or patch >= _FIXED.get(series, math.inf):
+        return ""
+    major, minor = series if series in _FIXED else newest
+    return f"{major}.{minor}.{_FIXED[major, minor]}"
 
 
 def _check_space(client: Client, cluster: observe.Cluster) -> Iterator[Finding]:
@@ -320,8 +367,7 @@ def _check_heartbeat(client: Client) -> Finding:
 def _check_webhook(client: Client) -> Iterator[Finding]:
     """Warn if events about jobs wait for the webhook's receiver."""
     now = datetime.now(UTC)
-    events = client.prefix(Keys(client.namespace).prefix("events")).kvs
-    ages = [(now - each.at).total_seconds() for each in readable(events, JobEvent)]
+    ages = [(now - each.at).total_seconds() for each in read_records(client, "events", JobEvent)]
     # Older ones are left from a webhook that was turned off.
     waiting = [age for age in ages if _TAKEN_WITHIN_S < age < _EVENT_KEPT_S]
     if waiting:
@@ -404,12 +450,9 @@ def tasks_of_made(client: Client) -> dict[str, str]:
 
 
 def _made_at_run_time(client: Client) -> Iterator[StoredSchedule]:
-    found = readable(client.prefix(Keys(client.namespace).prefix("schedules")).kvs, StoredSchedule)
-    return (each for each in found if each.made_at_run_time)
+    return (each for each in read_records(client, "schedules", StoredSchedule) if each.made_at_run_time)
 
 
 def guarding_workers(client: Client) -> dict[str, Worker]:
     """Return the records of the workers that run jobguard, by Celery's node name."""
-    keys = Keys(client.namespace)
-    found = readable(client.prefix(keys.prefix("workers")).kvs, Worker)
-    return {worker.worker: worker for worker in found}
+    return {worker.worker: worker for worker in read_records(client, "workers", Worker)}

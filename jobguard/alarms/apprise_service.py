@@ -9,10 +9,9 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from jobguard.alarms.call_url import NotTaken
+from jobguard.alarms.call_url import NotTaken, libraries_silenced
 from jobguard.alarms.message_text import fitted
 from jobguard.alarms.on_call import ON_CALL
-from jobguard.alarms.secret_logs import libraries_silenced
 from jobguard.errors import ConfigurationError
 from jobguard.runs.records.alarm import Message
 

@@ -1,17 +1,21 @@
-"""Call the URLs in `jobguard_webhook` and `jobguard_heartbeat`.
+"""Call the URLs in `jobguard_webhook` and `jobguard_heartbeat`, and keep all secret URLs out of the logs.
+
+At the level DEBUG, urllib3 logs the path of each request, and Apprise logs URLs and payloads. Their records
+are dropped while jobguard calls them. The application's own use of these libraries is logged as usual.
 
 Invariant: no redirect is followed. So a request goes only to the address in the settings.
 """
 
+import logging
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from importlib.metadata import version
 from urllib.parse import unquote_to_bytes, urlsplit
 
 import urllib3
 from urllib3.exceptions import HTTPError
-
-from jobguard.alarms.secret_logs import libraries_silenced
 
 TIMEOUT_S = 10.0
 
@@ -61,3 +65,31 @@ def _retry_after(answer: urllib3.BaseHTTPResponse) -> float:
 def _reason(error: Exception) -> str:
     cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
     return getattr(cause, "strerror", None) or type(error).__name__
+
+
+# --- secret URLs in the logs of libraries ---------------------------------------------------------
+
+_OURS = "jobguard"
+_dropped: ContextVar[list[logging.LogRecord] | None] = ContextVar("dropped log records", default=None)
+
+
+@contextmanager
+def libraries_silenced() -> Iterator[list[logging.LogRecord]]:
+    """Drop what libraries log in this thread, and yield the list that collects those records."""
+    # A filter does not apply to a logger's children. And Apprise's plugins use many other libraries.
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if isinstance(logger, logging.Logger) and name.partition(".")[0] != _OURS:
+            logger.addFilter(_unless_silenced)
+    dropped: list[logging.LogRecord] = []
+    token = _dropped.set(dropped)
+    try:
+        yield dropped
+    finally:
+        _dropped.reset(token)
+
+
+def _unless_silenced(record: logging.LogRecord) -> bool:
+    dropped = _dropped.get()
+    if dropped is not None:
+        dropped.append(record)
+    return dropped is None

@@ -11,9 +11,8 @@ from collections.abc import Callable, Mapping
 from hashlib import sha256
 from typing import Any
 
-from jobguard.alarms.call_url import NotTaken
+from jobguard.alarms.call_url import NotTaken, libraries_silenced
 from jobguard.alarms.message_text import fitted
-from jobguard.alarms.secret_logs import libraries_silenced
 from jobguard.runs.records.alarm import Message
 
 ThroughApprise = Callable[[str], None]

@@ -23,7 +23,7 @@ COMMANDS = {
     "doctor": ("jobguard.cli.doctor", "Diagnose current and upcoming problems, and suggest fixes."),
     "health": ("jobguard.cli.health", "Check this host's beat, for a liveness probe."),
     "jobs": ("jobguard.cli.jobs", "List jobs with their state, last run and next time, or show one job."),
-    "leaders": ("jobguard.cli.leaders", "Show who leads each election, since when, and who is on standby."),
+    "leaders": ("jobguard.cli.locks", "Show who leads each election, since when, and who is on standby."),
     "locks": ("jobguard.cli.locks", "List who holds each lock, and release a stuck one."),
     "notify": ("jobguard.cli.notify", "Send a test alarm, and show whether alarms get through."),
     "pause": ("jobguard.cli.schedules", "Pause a job: short for schedules pause."),

@@ -1,4 +1,4 @@
-"""`jobguard locks`: list who holds each lock, and release a lock by hand."""
+"""`jobguard locks` and `jobguard leaders`: list who holds each lock or leads, and release a lock by hand."""
 
 import click
 
@@ -113,3 +113,22 @@ def _confirm_release(lock: observe.Lock, then: str) -> None:
             err=True,
         )
     click.confirm(f"Take it from this holder{follows}?", abort=True, err=True)
+
+
+@command(epilog="Example: jobguard leaders -o json")
+def leaders(call: Invocation) -> None:
+    """Show the leader and the standbys of each election. The beats' election is called `beat`."""
+    page = observe.leaders(call.client, stale=call.stale)
+    rows = [
+        (
+            leader.election,
+            leader.where,
+            utc(leader.since),
+            lease_left(leader.seconds_left),
+            leader.fencing_token,
+            ", ".join(other.where for other in leader.standing_by) or "none",
+        )
+        for leader in page.items
+    ]
+    heads = ("ELECTION", "LEADER", "SINCE", "LEASE LEFT", "TOKEN", "STANDING BY")
+    call.answer(page, lambda: print_table(heads, rows, "No leaders."))

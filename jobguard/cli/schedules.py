@@ -24,8 +24,8 @@ from jobguard.cli.jobs import delay_text, jobs, pause_text
 from jobguard.cli.schedule_options import definition_command, read_end, read_moment
 from jobguard.jobs.preview import Fire
 from jobguard.jobs.time_zones import zone_name
-from jobguard.observe.facts.routes import is_unknown
 from jobguard.observe.facts.runs import UNENDED
+from jobguard.observe.facts.workers import is_unknown
 from jobguard.operate.definition import Definition, likely_slips
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks

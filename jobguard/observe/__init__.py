@@ -4,25 +4,21 @@ The commands and the pages show these values. REST answers and `-o json` have th
 a single node answers from what it remembers. That needs no leader, but the answer may be out of date.
 """
 
-from jobguard.client import Client
-from jobguard.observe.consistent_reads import BadCursor, NotFound, Page, run_id, to_json
-from jobguard.observe.facts.audit import Entry, audit
+from jobguard.observe.consistent_reads import BadCursor, NotFound, Page, confirm, run_id, to_json
+from jobguard.observe.facts.audit import Change, Entry, audit, schedule_changes
 from jobguard.observe.facts.cluster import Cluster, Member, cluster
 from jobguard.observe.facts.config import (
-    ConfigChange,
     ConfigEntry,
-    ConfigRefusal,
     Difference,
     config,
     config_history,
     config_since,
     config_value,
 )
-from jobguard.observe.facts.deploys import Deploy, Installed, deploy, find_deploy, installed_versions
+from jobguard.observe.facts.deploys import Deploy, deploy, find_deploy, installed_versions
 from jobguard.observe.facts.due_runs import job_names
-from jobguard.observe.facts.locks import Holder, Leader, LeaseHolder, Lock, leaders, lock, locks
-from jobguard.observe.facts.other_beats import OtherBeat, other_beats
-from jobguard.observe.facts.people import KnownPerson, people
+from jobguard.observe.facts.locks import Holder, Leader, Lock, leaders, lock, locks
+from jobguard.observe.facts.people import people
 from jobguard.observe.facts.rejected_deliveries import Refusal, refusals
 from jobguard.observe.facts.runs import (
     VERDICTS,
@@ -34,15 +30,13 @@ from jobguard.observe.facts.runs import (
     runs,
     runs_beside,
 )
-from jobguard.observe.facts.schedule_changes import Change, schedule_changes
 from jobguard.observe.facts.schedules import Schedule, job_id, job_of, schedule, schedules, upcoming_fires
 from jobguard.observe.facts.workers import WorkerAtWork, workers
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth, health_of
 from jobguard.observe.health.overdue import Late, late
-from jobguard.observe.health.status import Status, Trouble, status, status_of
 from jobguard.observe.views.jobs import JobOverview, job, jobs, overlap
-from jobguard.observe.views.overview import FirstPage, Overview, overview
+from jobguard.observe.views.overview import FirstPage, Overview, Status, Trouble, overview, status, status_of
 from jobguard.observe.views.run_in_full import run_in_full
 
 __all__ = [
@@ -52,25 +46,19 @@ __all__ = [
     "Change",
     "Cluster",
     "Concern",
-    "ConfigChange",
     "ConfigEntry",
-    "ConfigRefusal",
     "Deploy",
     "Difference",
     "Entry",
     "FirstPage",
     "Holder",
-    "Installed",
     "JobHealth",
     "JobOverview",
-    "KnownPerson",
     "Late",
     "Leader",
-    "LeaseHolder",
     "Lock",
     "Member",
     "NotFound",
-    "OtherBeat",
     "Overview",
     "Page",
     "Refusal",
@@ -101,7 +89,6 @@ __all__ = [
     "leaders",
     "lock",
     "locks",
-    "other_beats",
     "overlap",
     "overview",
     "people",
@@ -120,8 +107,3 @@ __all__ = [
     "upcoming_fires",
     "workers",
 ]
-
-
-def confirm(client: Client) -> None:
-    """Read something, which raises Unavailable if the store has no leader."""
-    client.get(client.key("nothing"))

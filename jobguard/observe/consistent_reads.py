@@ -2,18 +2,19 @@
 
 import base64
 import binascii
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import prefix_end
-from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp
+from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, int64
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import R, readable
+from jobguard.runs.transaction_parts import TOGETHER
 
 T = TypeVar("T")
 
@@ -66,8 +67,42 @@ def read(client: Client, asked: Sequence[RangeRequest], *, stale: bool = False) 
     )
 
 
-def under(prefix: bytes) -> RangeRequest:
-    return RangeRequest(key=prefix, range_end=prefix_end(prefix))
+def read_parts(client: Client, *parts: str, stale: bool = False) -> ConsistentRead:
+    """Read all keys of some parts of the namespace, such as "workers"."""
+    return read(client, [under(Keys(client.namespace).prefix(part)) for part in parts], stale=stale)
+
+
+def read_records(client: Client, part: str, kind: type[R], *, stale: bool = False) -> list[R]:
+    return list(readable(read_parts(client, part, stale=stale).ranges[0], kind))
+
+
+def read_each(
+    client: Client, asked: Sequence[RangeRequest], *, stale: bool = False
+) -> Iterator[tuple[KeyValue, ...]]:
+    """Yield the keys of any number of ranges. They may come from several revisions."""
+    for position in range(0, len(asked), TOGETHER):
+        yield from read(client, asked[position : position + TOGETHER], stale=stale).ranges
+
+
+def confirm(client: Client) -> None:
+    """Read something, which raises Unavailable if the store has no leader."""
+    client.get(client.key("nothing"))
+
+
+def under(prefix: bytes, **options: Any) -> RangeRequest:
+    return RangeRequest(key=prefix, range_end=prefix_end(prefix), **options)
+
+
+def last_written(prefix: bytes, limit: int, **options: Any) -> RangeRequest:
+    """Ask for the keys under a prefix that were written last, the newest first."""
+    return under(prefix, limit=int64(limit), sort_target="MOD", sort_order="DESCEND", **options)
+
+
+def last_keys(prefix: bytes, limit: int, *, start: bytes = b"", end: bytes = b"") -> RangeRequest:
+    """Ask for the highest keys under a prefix, the highest first. `start` and `end` narrow the range."""
+    return RangeRequest(
+        key=start or prefix, range_end=end or prefix_end(prefix), limit=int64(limit), sort_order="DESCEND"
+    )
 
 
 def readable_by_name(keys: Keys, kvs: Iterable[KeyValue], kind: type[R]) -> dict[str, R]:

@@ -10,8 +10,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.etcd.wire import RequestOp
-from jobguard.observe.health.acknowledged import LASTS
-from jobguard.observe.health.concern import Acknowledged
+from jobguard.observe.health.concern import LASTS, Acknowledged
 from jobguard.observe.problems import Kind
 from jobguard.operate.audited import Actor, commit
 from jobguard.runs.keys import Keys

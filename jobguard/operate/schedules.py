@@ -14,7 +14,7 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, prefix_end, put_op
-from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, TxnRequest, int64
+from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, TxnRequest
 from jobguard.jobs.policy import STORED_POLICIES, as_chosen
 from jobguard.jobs.times import At, Cron, Every, FromMidnight, times_of, upcoming
 from jobguard.jobs.window import split_window, utc_text
@@ -168,7 +168,7 @@ def record_at(client: Client, keys: Keys, job: str, revision: int) -> StoredSche
 
 def _before_next_change(client: Client, keys: Keys, job: str, revision: int) -> list[bytes]:
     """Return the job's record before its first change after `revision`, if the audit log has that change."""
-    later = msgspec.structs.replace(under(keys.prefix("audit")), min_mod_revision=int64(revision + 1))
+    later = under(keys.prefix("audit"), min_mod_revision=revision + 1)
     in_order = sorted(read(client, [later]).ranges[0], key=lambda kv: kv.mod_revision)
     for entry in readable(in_order, Audit):
         if entry.action in _CHANGES and entry.target == f"schedule {job}":

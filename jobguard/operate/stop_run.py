@@ -44,7 +44,7 @@ def stop_run(client: Client, run: observe.Run, *, actor: Actor, then: Then = The
         raise ConfigurationError(f"no process has this run of {run.job}, so it can only be ended")
     if not actor.reason.strip():
         raise ConfigurationError("stopping a run needs a reason")
-    occurrence = Occurrence(run.job, run.nominal_time)
+    occurrence = run.occurrence
     audit = actor.audit("release", f"run {run.job} due {occurrence.stamp}", after=then)
     end = _end_for_hosts if run.trigger == "host" else _end_for_workers
     while not end(client, occurrence, audit):  # again, if only its record has changed

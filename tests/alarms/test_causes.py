@@ -9,8 +9,8 @@ from jobguard.alarms.causes import Causes, Problem, Recovery
 from jobguard.jobs.about import About
 from jobguard.observe import run_id
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.status import Trouble
 from jobguard.observe.problems import KINDS
+from jobguard.observe.views.overview import Trouble
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm
 from tests.harness.sample_records import health

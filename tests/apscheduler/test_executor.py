@@ -25,7 +25,7 @@ from jobguard.history.one_offs import forget_ended_jobs
 from jobguard.observe.facts import schedules as stored
 from jobguard.observe.facts.runs import runs
 from jobguard.observe.health import overdue
-from jobguard.observe.health.status import status
+from jobguard.observe.views.overview import status
 from jobguard.operate.ask_for_stack import stack
 from jobguard.runs.keys import Keys
 from jobguard_webui import create_app

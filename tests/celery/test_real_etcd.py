@@ -8,8 +8,7 @@ import pytest
 
 from jobguard import observe
 from jobguard.client import Client
-from jobguard.doctor import Finding, check_store
-from jobguard.observe.facts.real_etcd import mended_in
+from jobguard.doctor import Finding, check_store, fixed_in
 from tests.client.test_keys_and_transactions import compact
 from tests.harness.accounts import PASSWORD, add_user, enable
 from tests.harness.beats import PATIENT, beats
@@ -75,7 +74,7 @@ def test_with_authentication_on_its_members_are_restarted_one_by_one(tmp_path: P
     ],
 )
 def test_releases_with_known_faults_are_named(version: str, better: str) -> None:
-    assert mended_in(version) == better
+    assert fixed_in(version) == better
 
 
 def test_a_user_who_may_not_read_its_status_finds_it_well(tmp_path: Path) -> None:

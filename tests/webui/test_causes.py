@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
 from jobguard.observe import Cluster
-from jobguard.observe.facts.routes import route
+from jobguard.observe.facts.workers import route
 from jobguard.observe.health.attention import attention
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate.audited import Actor

@@ -5,7 +5,7 @@ from datetime import UTC, date, datetime, timedelta
 from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
-from jobguard.observe.views.job_days import compared
+from jobguard.observe.views.jobs import compared
 from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import Day, JobDays, Pace
 from jobguard.runs.keys import Keys

@@ -31,7 +31,7 @@ from jobguard.etcd import wire
 from jobguard.etcd.client import NodeStatus
 from jobguard.jobs.about import About
 from jobguard.jobs.times import Every
-from jobguard.observe.facts import routes
+from jobguard.observe.facts import workers
 from jobguard.observe.facts.cluster import State
 from jobguard.observe.problems import KINDS, Kind, Part
 from jobguard.runs import recovery
@@ -517,7 +517,7 @@ def test_the_reasons_that_beats_write_are_understood() -> None:
 # --- rewording ----------------------------------------------------------------------------------
 
 JUDGES = ("jobguard.observe.", "jobguard.doctor", "jobguard.cli.doctor", "jobguard.alarms.")
-NAMES = {*KINDS, *Part, *get_args(State), *get_args(routes.Problem)}
+NAMES = {*KINDS, *Part, *get_args(State), *get_args(workers.Problem)}
 """Values of JSON fields that have a blank. They are released, and so are never reworded."""
 
 
@@ -529,7 +529,7 @@ def scramble(patch: pytest.MonkeyPatch) -> None:
             each, "row", replace(each.row, **{name: garbled(text, name) for name, text in texts.items()})
         )
     for name, module in list(sys.modules.items()):
-        if name.startswith(JUDGES) and not name.endswith("real_etcd"):  # which reads the metrics of etcd
+        if name.startswith(JUDGES):
             for label, value in list(vars(module).items()):
                 if isinstance(value, str) and not label.startswith("__"):
                     patch.setattr(module, label, garbled(value, name + label))

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from celery.utils.log import get_logger
 
 from jobguard.client import Client
-from jobguard.observe.facts.other_beats import other_beats
+from jobguard.observe.facts.beats import other_beats
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.settings import Settings
 

@@ -29,10 +29,7 @@ from jobguard.celery.beat.ignored_settings import without_effect
 from jobguard.celery.doctor.broker import broker, explained, messages, remedy
 from jobguard.celery.doctor.other_schedulers import Facts, kept_scheduler, other_schedulers
 from jobguard.celery.doctor.schedule import in_force, jobs_of_scheduler, of_scheduler, often_skipped
-from jobguard.celery.doctor.workers_of_other_projects import (
-    strangers,
-    unserved_queues,
-)
+from jobguard.celery.doctor.workers_of_other_projects import strangers, unserved_queues
 from jobguard.celery.install import STEPS
 from jobguard.celery.old_schedules import SCHEDULERS, old_schedules
 from jobguard.celery.task.call_limit_option import OPTION
@@ -58,7 +55,7 @@ from jobguard.doctor import (
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.jobs.policy import DEFAULTS
 from jobguard.observe import confirm
-from jobguard.observe.facts.schedulers import Schedulers, schedulers
+from jobguard.observe.facts.beats import Schedulers, schedulers
 from jobguard.operate.import_schedules import imported
 from jobguard.runs.records.schedule import RUN_TIME
 from jobguard.runs.records.worker import Worker

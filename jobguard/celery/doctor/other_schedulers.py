@@ -21,7 +21,7 @@ from jobguard.celery.kept_scheduler.any_scheduler import name_of
 from jobguard.celery.kept_scheduler.choose import is_kept, scheduler_class
 from jobguard.celery.scheduler_tables import PeriodicTaskRow, enabled_django_rows, has_django_table
 from jobguard.doctor import Finding, failed, named, passed, warned
-from jobguard.observe.facts.schedulers import Schedulers
+from jobguard.observe.facts.beats import Schedulers
 from jobguard.runs.records.schedule import CLEAN_UP
 from jobguard.settings import is_enabled
 

@@ -10,9 +10,8 @@ from jobguard.client import Client
 from jobguard.doctor import Finding, named, passed, warned
 from jobguard.jobs.policy import DEFAULTS, Policy
 from jobguard.jobs.times import At
+from jobguard.observe.consistent_reads import read_records
 from jobguard.observe.facts.deploys import Deploy, find_deploy
-from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule
 
@@ -29,8 +28,7 @@ def in_force(client: Client, planned: Mapping[str, Job], version: int) -> Iterat
     deploy = find_deploy(client)
     if deploy is None:
         return  # no beat has led yet, and another check says so
-    kvs = client.prefix(Keys(client.namespace).prefix("schedules")).kvs
-    stored = {each.job: each for each in readable(kvs, StoredSchedule)}
+    stored = {each.job: each for each in read_records(client, "schedules", StoredSchedule)}
     yield compared(planned, stored, deploy, version)
 
 
@@ -80,10 +78,9 @@ def _difference(record: StoredSchedule, job: Job) -> str:
 
 def jobs_of_scheduler(client: Client, scheduler: str) -> dict[str, Job]:
     """Return the stored jobs of one source, such as a project's own scheduler, without their times."""
-    found = client.prefix(Keys(client.namespace).prefix("schedules")).kvs
     return {
         each.job: Job(each.job, each.task, At(each.since), Policy(), reruns=0, options=each.options)
-        for each in readable(found, StoredSchedule)
+        for each in read_records(client, "schedules", StoredSchedule)
         if each.source == scheduler
     }
 

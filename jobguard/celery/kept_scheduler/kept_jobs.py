@@ -27,7 +27,7 @@ from jobguard.celery.kept_scheduler.own_messages import send_through
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.host.boot_clock import boottime
-from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.consistent_reads import read_parts
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.run import Open
@@ -165,7 +165,7 @@ def _take_over_copies(leader: Leader, source: str) -> None:
     notes = client.prefix(keys.prefix("imported", source)).kvs
     if not notes:
         return
-    ranges = read(client, [under(keys.prefix(part)) for part in ("schedules", "controls")]).ranges
+    ranges = read_parts(client, "schedules", "controls").ranges
     stored = {kv.key: kv for kvs in ranges for kv in kvs}
     steps = [_take_over(leader, source, note, stored) for note in notes]
     for position in range(0, len(steps), TOGETHER):

@@ -15,16 +15,18 @@ import msgspec
 from msgspec.structs import replace
 
 from jobguard.client import Client
-from jobguard.errors import JobguardError, NotPermitted, WrongCluster
+from jobguard.errors import JobguardError, NotPermitted, Unavailable, WrongCluster
 from jobguard.etcd.client import MEMBERS, NodeStatus
 from jobguard.etcd.clocks import majority_offset, offset_text
 from jobguard.etcd.wire import BackupStatus, MemberListResponse, NodeReport, StatusResponse, decode
 from jobguard.etcd.wire import Member as WireMember
-from jobguard.observe.facts import real_etcd
 from jobguard.observe.facts.store_notices import Notice, notices
 
 PATIENCE_S = 1.0
 _CLOCK_ERROR_S = 4.0  # two offsets may differ by less because answers have whole seconds, and take time
+
+_OURS = "3.5.1"
+"""The release that our own store claims to be. Only our store has /livez there; the real 3.5.1 has not."""
 
 State = Literal["leader", "follower", "learner", "no leader", "unreachable", "unknown"]
 """Unknown means that the member answers, but shows its status only to root."""
@@ -101,7 +103,7 @@ def cluster(client: Client) -> Cluster:
     answers, strays = _of_one_cluster(listed, answers, at_endpoints)
     heard = [answer for answer in answers if isinstance(answer, StatusResponse)]
     leader_id = agreed_leader([a for each, a in zip(listed, answers, strict=True) if not each.isLearner])
-    release = real_etcd.release(client)
+    release = _etcd_release(client)
     serves = False
     led = [answer for answer in heard if answer.leader]
     if not leader_id and (led or not heard):
@@ -145,6 +147,23 @@ def cluster(client: Client) -> Cluster:
         strays=strays,
         notices=list(notices(client, statuses, datetime.now(UTC))),
     )
+
+
+class _Version(msgspec.Struct):
+    etcdserver: str = ""
+
+
+def _etcd_release(client: Client) -> str:
+    """Return the release of a real etcd. It is empty for our own store, or if there is no answer.
+
+    The page /version needs no login, whereas some releases answer a status request only for the user root.
+    """
+    try:
+        version = decode(client.endpoints.page("/version", PATIENCE_S).body, _Version).etcdserver
+        ours = version == _OURS and client.endpoints.page("/livez", PATIENCE_S).status != 404
+    except (Unavailable, msgspec.DecodeError):
+        return ""
+    return "" if ours else version
 
 
 def _members(client: Client) -> Sequence[WireMember]:

@@ -8,10 +8,9 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.config import operators_value
-from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import NotFound, Page, cut, read, to_json, under
-from jobguard.observe.facts.audit import shown_value
-from jobguard.observe.facts.schedule_changes import latest
+from jobguard.etcd.wire import KeyValue, RangeRequest
+from jobguard.observe.consistent_reads import NotFound, Page, cut, read, read_parts, to_json, under
+from jobguard.observe.facts.audit import latest, shown_value
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit, RefusedConfig
@@ -51,7 +50,7 @@ def config(
 ) -> Page[ConfigEntry]:
     """Return a page of configuration values, sorted by key. Without a `limit`, it has all."""
     keys = Keys(client.namespace)
-    snapshot = read(client, [under(keys.prefix("config")), _refusals(keys)], stale=stale)
+    snapshot = read_parts(client, "config", "refused-config", stale=stale)
     values, refused = snapshot.ranges
     entries = sorted((config_entry(keys, kv, refused) for kv in values), key=lambda entry: entry.key)
     found = [entry for entry in entries if (containing or "").casefold() in entry.key.casefold()]
@@ -75,7 +74,7 @@ def config_entry(keys: Keys, kv: KeyValue, refused: Iterable[KeyValue] = ()) -> 
 
 def config_value(client: Client, key: str, *, stale: bool = False) -> ConfigEntry:
     keys = Keys(client.namespace)
-    asked = [RangeRequest(key=config_key(keys, key)), _refusals(keys)]
+    asked = [RangeRequest(key=config_key(keys, key)), under(keys.prefix("refused-config"))]
     found, refused = read(client, asked, stale=stale).ranges
     if not found:
         below = client.prefix(config_key(keys, f"{key}/"), keys_only=True).kvs
@@ -89,10 +88,6 @@ def config_value(client: Client, key: str, *, stale: bool = False) -> ConfigEntr
 
 def config_key(keys: Keys, key: str) -> bytes:
     return keys.key("config", *key.split("/"))
-
-
-def _refusals(keys: Keys) -> RangeRequest:
-    return under(keys.prefix("refused-config"))
 
 
 # --- the past -----------------------------------------------------------------------------------
@@ -160,7 +155,7 @@ def config_since(client: Client, key: str, revision: int | None) -> list[Differe
         if not newest:
             raise NotFound(f"no change of {key} is recorded")
         revision = newest[0].revision - 1
-    changes = msgspec.structs.replace(under(keys.prefix("audit")), min_mod_revision=int64(revision + 1))
+    changes = under(keys.prefix("audit"), min_mod_revision=revision + 1)
     changed, values = read(client, [changes, under(keys.prefix("config"))]).ranges
     then: dict[str, str] = {}
     in_order = sorted(changed, key=lambda kv: kv.mod_revision)

@@ -8,7 +8,7 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.consistent_reads import NotFound, read
-from jobguard.observe.facts.schedule_changes import latest
+from jobguard.observe.facts.audit import latest
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit

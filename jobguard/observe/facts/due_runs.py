@@ -46,10 +46,7 @@ def names_in_history(client: Client, *, stale: bool = False) -> list[str]:
 
 def _names_under(client: Client, kinds: Sequence[str], limit: int, stale: bool) -> list[set[str]]:
     keys = Keys(client.namespace)
-    asked = [
-        msgspec.structs.replace(under(keys.prefix(kind)), keys_only=True, limit=int64(limit))
-        for kind in kinds
-    ]
+    asked = [under(keys.prefix(kind), keys_only=True, limit=limit) for kind in kinds]
     return [{keys.parts(kv.key)[1] for kv in kvs} for kvs in read(client, asked, stale=stale).ranges]
 
 

@@ -18,7 +18,17 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.lock_queue import Contender
-from jobguard.observe.consistent_reads import NotFound, Page, cut, opaque, read, run_id, transparent, under
+from jobguard.observe.consistent_reads import (
+    NotFound,
+    Page,
+    cut,
+    opaque,
+    read,
+    read_parts,
+    run_id,
+    transparent,
+    under,
+)
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceHolder
@@ -113,8 +123,7 @@ def locks(
 ) -> Page[Lock]:
     """Return a page of the locks and runs that are held now, sorted by name."""
     keys = Keys(client.namespace)
-    asked = [under(keys.prefix(each)) for each in ("workers", "locks", "active", "running", "once-hosts")]
-    snapshot = read(client, asked, stale=stale)
+    snapshot = read_parts(client, "workers", "locks", "active", "running", "once-hosts", stale=stale)
     workers, *held = snapshot.ranges
     found = [
         lock
@@ -148,7 +157,7 @@ def lock(client: Client, id: str, *, stale: bool = False) -> Lock:
 
 def leaders(client: Client, *, stale: bool = False) -> Page[Leader]:
     keys = Keys(client.namespace)
-    snapshot = read(client, [under(keys.prefix("elections"))], stale=stale)
+    snapshot = read_parts(client, "elections", stale=stale)
     found = election_leaders(keys, snapshot.ranges[0])
     return Page(items=with_leases(client, found, stale), revision=snapshot.revision, stale=stale)
 

@@ -5,8 +5,7 @@ from datetime import datetime
 import msgspec
 
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import Page, read, under
-from jobguard.runs.keys import Keys
+from jobguard.observe.consistent_reads import Page, read_parts
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Person, Role
 
@@ -22,7 +21,7 @@ class KnownPerson(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def people(client: Client, *, stale: bool = False) -> Page[KnownPerson]:
-    snapshot = read(client, [under(Keys(client.namespace).prefix("people"))], stale=stale)
+    snapshot = read_parts(client, "people", stale=stale)
     found = readable(snapshot.ranges[0], Person)
     items = [
         KnownPerson(name=each.name, role=each.role, has_token=bool(each.digest), since=each.since, by=each.by)

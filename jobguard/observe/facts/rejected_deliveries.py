@@ -10,8 +10,8 @@ from datetime import datetime
 import msgspec
 
 from jobguard.client import Client
-from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import Page, cut, read, run_id, under
+from jobguard.etcd.wire import KeyValue, RangeRequest
+from jobguard.observe.consistent_reads import Page, cut, last_written, read, run_id
 from jobguard.observe.facts.locks import Holder
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
@@ -60,9 +60,7 @@ def refusals(
 
 
 def latest_refusals(keys: Keys, limit: int = LATEST_MAX) -> RangeRequest:
-    return msgspec.structs.replace(
-        under(keys.prefix("refusals")), sort_target="MOD", sort_order="DESCEND", limit=int64(limit)
-    )
+    return last_written(keys.prefix("refusals"), limit)
 
 
 def read_refusals(kvs: Iterable[KeyValue]) -> list[Refusal]:

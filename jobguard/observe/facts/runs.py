@@ -13,14 +13,18 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 
 from jobguard.client import Client
+from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.nested_json import TooDeep, read_json
 from jobguard.observe.consistent_reads import (
     BadCursor,
     NotFound,
     Page,
+    last_keys,
+    last_written,
     opaque,
     read,
+    read_each,
     run_id,
     transparent,
     under,
@@ -46,7 +50,6 @@ from jobguard.runs.records.run import (
 )
 from jobguard.runs.recovery import with_send_error
 from jobguard.runs.state import Phase, RunState, states_of
-from jobguard.runs.transaction_parts import TOGETHER
 
 UNENDED = tuple(str(phase) for phase in Phase)
 VERDICTS = (*UNENDED, *(str(verdict) for verdict in Verdict))
@@ -173,6 +176,10 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     log: str | msgspec.UnsetType | None = msgspec.UNSET
 
     @property
+    def occurrence(self) -> Occurrence:
+        return Occurrence(self.job, self.nominal_time)
+
+    @property
     def where(self) -> str:
         return f"{self.host} pid {self.pid}" if self.host else ""
 
@@ -270,14 +277,8 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
         RangeRequest(key=keys.checkpoint(occurrence)),
     ]
     *unended, done, attempts, refused, checkpoint = read(client, asked, stale=stale).ranges
-    known = [
-        *(
-            each
-            for each in open_runs(client, keys, unended, stale)
-            if each.nominal_time == occurrence.nominal
-        ),
-        *ended_runs(done),
-    ]
+    known = [each for each in open_runs(client, keys, unended, stale) if each.occurrence == occurrence]
+    known += ended_runs(done)
     if not known:
         raise NotFound(f"no run of {occurrence.job} is known for {occurrence.stamp}")
     return msgspec.structs.replace(
@@ -292,11 +293,9 @@ def runs_beside(client: Client, id: str, *, stale: bool = False) -> tuple[Run | 
     """Return the ended runs of the same job that were due just before and just after this one."""
     keys, run = Keys(client.namespace), occurrence_of(id)
     # Read several, because keys are not quite in the order of their times: "00Z" follows "00.000001Z".
-    every = msgspec.structs.replace(under(keys.prefix("done", run.job)), limit=int64(_NEAR))
-    asked = [
-        msgspec.structs.replace(every, range_end=keys.done(run), sort_target="KEY", sort_order="DESCEND"),
-        msgspec.structs.replace(every, key=keys.done(run) + b"\0"),
-    ]
+    prefix, own = keys.prefix("done", run.job), keys.done(run)
+    later = RangeRequest(key=own + b"\0", range_end=prefix_end(prefix), limit=int64(_NEAR))
+    asked = [last_keys(prefix, _NEAR, end=own), later]
     near = [each for kvs in read(client, asked, stale=stale).ranges for each in ended_runs(kvs)]
     near = with_subtasks(client, near, stale=stale)
     near.sort(key=lambda each: each.nominal_time)
@@ -333,12 +332,10 @@ def open_runs(client: Client, keys: Keys, ranges: Sequence[Iterable[KeyValue]], 
     opened, running, active, hosts, once = ranges
     states = states_of(keys, opened, running, active, unreadable=lambda *_: None)
     unclear = [(run, key) for run, state in states.items() if (key := state.missing_attempt(keys))]
-    for position in range(0, len(unclear), TOGETHER):
-        part = unclear[position : position + TOGETHER]
-        attempts = read(client, [RangeRequest(key=key) for _, key in part], stale=stale).ranges
-        for (run, _), kvs in zip(part, attempts, strict=True):
-            with suppress(msgspec.DecodeError):
-                states[run] = states[run].with_attempt(next(iter(kvs), None))
+    attempts = read_each(client, [RangeRequest(key=key) for _, key in unclear], stale=stale)
+    for (run, _), kvs in zip(unclear, attempts, strict=True):
+        with suppress(msgspec.DecodeError):
+            states[run] = states[run].with_attempt(next(iter(kvs), None))
     found = [
         *(open_run(keys, state, state.open.record) for state in states.values() if state.open),
         *_runs_of_hosts(keys, hosts, once),
@@ -351,12 +348,9 @@ def with_progress(client: Client, runs: Sequence[Run], *, stale: bool = False) -
     """Return the runs with their last checkpoints. The store is asked only about those that may have one."""
     keys = Keys(client.namespace)
     begun = [run for run in runs if run.started_at or run.attempts > 1 or run.trigger == "manual"]
-    found: dict[str, RunProgress | None] = {}
-    for position in range(0, len(begun), TOGETHER):
-        part = begun[position : position + TOGETHER]
-        asked = [RangeRequest(key=keys.checkpoint(Occurrence(run.job, run.nominal_time))) for run in part]
-        answers = read(client, asked, stale=stale).ranges
-        found |= {run.id: _progress(run, kvs) for run, kvs in zip(part, answers, strict=True)}
+    asked = [RangeRequest(key=keys.checkpoint(run.occurrence)) for run in begun]
+    answers = zip(begun, read_each(client, asked, stale=stale), strict=True)
+    found = {run.id: _progress(run, kvs) for run, kvs in answers}
     return [
         msgspec.structs.replace(run, progress=found[run.id]) if found.get(run.id) else run for run in runs
     ]
@@ -364,10 +358,10 @@ def with_progress(client: Client, runs: Sequence[Run], *, stale: bool = False) -
 
 def with_subtasks(client: Client, runs: Sequence[Run], *, stale: bool = False) -> list[Run]:
     """Return the runs with their subtasks, which `why` then mentions."""
-    found = subtasks_of(client, (Occurrence(run.job, run.nominal_time) for run in runs), stale=stale)
+    found = subtasks_of(client, (run.occurrence for run in runs), stale=stale)
     return [
         msgspec.structs.replace(run, subtasks=its, why=f"{run.why.removesuffix('.')}; {its.text}.")
-        if (its := found.get(Occurrence(run.job, run.nominal_time)))
+        if (its := found.get(run.occurrence))
         else run
         for run in runs
     ]
@@ -479,8 +473,8 @@ class EndedRuns:
     """Reads the ended runs of one job or of all jobs in parts, the newest first."""
 
     def __init__(self, client: Client, keys: Keys, job: str | None, stale: bool) -> None:
-        self.client, self.keys, self.stale = client, keys, stale
-        self.range = under(keys.prefix("done", *((job,) if job else ())))
+        self.client, self.stale = client, stale
+        self.prefix = keys.prefix("done", *((job,) if job else ()))
         self.revision = 0
 
     def page(
@@ -517,14 +511,7 @@ class EndedRuns:
 
     def ask(self, oldest: int, newest: int, limit: int = 0) -> tuple[KeyValue, ...]:
         """Return the verdicts from revision `oldest` to `newest`, the newest first. 0 sets no limit."""
-        asked = msgspec.structs.replace(
-            self.range,
-            limit=int64(limit),
-            sort_target="MOD",
-            sort_order="DESCEND",
-            min_mod_revision=int64(oldest),
-            max_mod_revision=int64(newest),
-        )
+        asked = last_written(self.prefix, limit, min_mod_revision=oldest, max_mod_revision=newest)
         snapshot = read(self.client, [asked], stale=self.stale)
         self.revision = self.revision or snapshot.revision
         return snapshot.ranges[0]

@@ -15,12 +15,22 @@ from jobguard.etcd.wire import KeyValue, RangeRequest
 from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import Cron, Every, times_of
 from jobguard.jobs.window import ALWAYS, split_window
-from jobguard.observe.consistent_reads import NotFound, Page, cut, opaque, read, transparent, under
+from jobguard.observe.consistent_reads import (
+    NotFound,
+    Page,
+    cut,
+    opaque,
+    read,
+    read_each,
+    read_parts,
+    transparent,
+    under,
+)
 from jobguard.runs.keys import Keys
 from jobguard.runs.masking import masked
 from jobguard.runs.records.encoding import decode, first_readable, readable
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
-from jobguard.runs.transaction_parts import TOGETHER, Seen
+from jobguard.runs.transaction_parts import Seen
 
 _JUST_BEFORE = timedelta(microseconds=1)  # a run that is due at the very end of a pause is planned
 
@@ -112,7 +122,7 @@ def _definition(job: str, kv: KeyValue) -> StoredSchedule:
 
 def no_such_job(client: Client, job: str, *, stale: bool = False) -> NotFound:
     keys = Keys(client.namespace)
-    asked = msgspec.structs.replace(under(keys.prefix("schedules")), keys_only=True)
+    asked = under(keys.prefix("schedules"), keys_only=True)
     found, once = read(client, [asked, RangeRequest(key=keys.once(job))], stale=stale).ranges
     if once:
         there = "so change or start it there, a command with --again"
@@ -146,8 +156,7 @@ def schedules(
 ) -> Page[Schedule]:
     """Return a page of schedules, sorted by the names of their jobs. With `among`, only of those jobs."""
     keys = Keys(client.namespace)
-    asked = [under(keys.prefix(each)) for each in ("once", "schedules", "controls")]
-    snapshot = read(client, asked, stale=stale)
+    snapshot = read_parts(client, "once", "schedules", "controls", stale=stale)
     once, planned, controls = snapshot.ranges
     said = {keys.parts(kv.key)[1]: kv for kv in controls}
     named = {keys.parts(kv.key)[1]: kv for kv in (*once, *planned)}
@@ -181,13 +190,10 @@ def _schedules(client: Client, stored: list[tuple[KeyValue, KeyValue | None]], s
     found = [(record, kv, said) for kv, said in stored if (record := first_readable([kv], StoredSchedule))]
     # Only its cursor tells whether a job's last run is still held back, because its delay may have changed.
     keys, delayed = Keys(client.namespace), [record.job for record, *_ in found if record.spread]
-    planned: dict[str, datetime] = {}
-    for position in range(0, len(delayed), TOGETHER):
-        part = delayed[position : position + TOGETHER]
-        ranges = read(client, [RangeRequest(key=keys.cursor(job)) for job in part], stale=stale).ranges
-        planned |= {
-            job: each.nominal for job, kvs in zip(part, ranges, strict=True) for each in readable(kvs, Cursor)
-        }
+    cursors = read_each(client, [RangeRequest(key=keys.cursor(job)) for job in delayed], stale=stale)
+    planned = {
+        job: at.nominal for job, kvs in zip(delayed, cursors, strict=True) for at in readable(kvs, Cursor)
+    }
     return [_schedule(record, kv, said, planned.get(record.job, record.since)) for record, kv, said in found]
 
 

@@ -7,11 +7,10 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import read
+from jobguard.observe.consistent_reads import read_each
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.subtasks import SubtaskError, Tally
-from jobguard.runs.transaction_parts import TOGETHER
 
 
 class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,14 +59,11 @@ def subtasks_of(
 ) -> dict[Occurrence, RunSubtasks]:
     """Return the subtasks of those runs that have any. It reads one range for each job."""
     keys, by_job = Keys(client.namespace), dict[str, list[bytes]]()
-    found: dict[Occurrence, RunSubtasks] = {}
     for run in runs:
         by_job.setdefault(run.job, []).append(keys.subtasks(run))
     asked = [RangeRequest(key=min(each), range_end=max(each) + b"\0") for each in by_job.values()]
-    for position in range(0, len(asked), TOGETHER):
-        for kvs in read(client, asked[position : position + TOGETHER], stale=stale).ranges:
-            found |= {keys.occurrence(kv.key): _shown(each) for kv in kvs for each in readable([kv], Tally)}
-    return found
+    found = (kv for kvs in read_each(client, asked, stale=stale) for kv in kvs)
+    return {keys.occurrence(kv.key): _shown(each) for kv in found for each in readable([kv], Tally)}
 
 
 def _shown(tally: Tally) -> RunSubtasks:

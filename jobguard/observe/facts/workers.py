@@ -1,11 +1,18 @@
-"""List the workers, and what each is running."""
+"""List the workers and what each is running, and find out which of them can start a run.
 
+The leading beat notes the queue when it publishes a run. Each worker lists its queues and tasks in its entry.
+Release 0.1.0 does neither, so each of these facts may be unknown.
+"""
+
+from collections.abc import Collection
 from datetime import datetime
+from typing import Literal
 
 import msgspec
 
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import Page, read, under
+from jobguard.observe.consistent_reads import Page, read_parts, read_records
+from jobguard.observe.duration_text import named
 from jobguard.observe.facts.locks import Lock, held_locks
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
@@ -37,13 +44,11 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
 def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
     """Return all workers that guard their tasks, sorted by name. A dead one stays until its lease ends."""
     keys = Keys(client.namespace)
-    asked = [under(keys.prefix(each)) for each in ("workers", "locks", "active")]
-    snapshot = read(client, asked, stale=stale)
+    snapshot = read_parts(client, "workers", "locks", "active", stale=stale)
     found, contended, active = snapshot.ranges
     held: dict[str, list[Lock]] = {}
     for lock in held_locks(keys, contended, active):
         held.setdefault(lock.worker, []).append(lock)
-    known = readable(found, Worker)
     items = [
         WorkerAtWork(
             worker=each.worker,
@@ -58,6 +63,68 @@ def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
             escaping=list(each.escaping),
             holds=held.get(each.worker, []),
         )
-        for each in known
+        for each in readable(found, Worker)
     ]
     return Page(items=items, revision=snapshot.revision, stale=stale)
+
+
+# --- which of them can start a run ----------------------------------------------------------------
+
+Problem = Literal["no worker", "no consumer", "unknown task", ""]
+
+
+class Route(msgspec.Struct, frozen=True, kw_only=True):
+    """Where the message of a run went, and which workers can start it. Only workers with jobguard count.
+
+    `queue` is empty if it is not known. `consumers` take messages from it. `knowing` are all workers that
+    know the task, whatever their queues. `silent` are older workers, which report neither. `problem` is empty
+    unless it is certain. `text` says all this in a sentence.
+    """
+
+    task: str
+    queue: str = ""
+    consumers: list[str] = []
+    knowing: list[str] = []
+    silent: list[str] = []
+    problem: Problem = ""
+    text: str = ""
+
+    @property
+    def is_served(self) -> bool:
+        """Whether a worker consumes the queue and knows the task."""
+        return not {*self.consumers}.isdisjoint(self.knowing)
+
+
+def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
+    found = Route(
+        task=task,
+        queue=queue,
+        consumers=sorted(each.worker for each in workers if queue in (each.queues or ())),
+        knowing=sorted(each.worker for each in workers if each.knows(task)),
+        silent=sorted(each.worker for each in workers if each.queues is None),
+    )
+    problem, text = _explained(found, len(workers))
+    return msgspec.structs.replace(found, problem=problem, text=text)
+
+
+def is_unknown(client: Client, task: str) -> bool:
+    """Whether workers are connected, and it is certain that none of them knows the task."""
+    return route(task, "", read_records(client, "workers", Worker)).problem == "unknown task"
+
+
+def _explained(found: Route, workers: int) -> tuple[Problem, str]:
+    queue, task = f"queue {found.queue!r}" if found.queue else "its queue", f"task {found.task!r}"
+    if not workers:
+        return "no worker", f"No worker with jobguard is connected to consume {queue}."
+    if able := sorted({*found.consumers} & {*found.knowing}):
+        return "", f"The {queue} is consumed by {named(able)}, which may be busy."
+    if found.silent:
+        older = f"jobguard on {named(found.silent)} is too old to report that"
+        return "", f"It is unknown whether a worker consumes {queue} and knows {task}: {older}."
+    if not found.knowing:
+        return "unknown task", f"No worker knows {task}."
+    if not found.queue:
+        return "", f"The {task} is known to {named(found.knowing)}, but its queue was not recorded."
+    if not found.consumers:
+        return "no consumer", f"No worker consumes {queue}."
+    return "unknown task", f"The {task} is unknown to each worker of {queue}: {named(found.consumers)}."

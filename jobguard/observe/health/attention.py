@@ -4,24 +4,25 @@ A concern disappears as soon as its cause is gone.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
 from shlex import quote
+from typing import Any
 
 from msgspec.structs import replace
 
+from jobguard.client import Client
+from jobguard.errors import JobguardError
 from jobguard.observe.duration_text import named
-from jobguard.observe.facts.cluster import Cluster
+from jobguard.observe.facts.beats import OtherBeat, Schedulers
+from jobguard.observe.facts.cluster import PATIENCE_S, Cluster, Member, name_or_id, spare_voters
+from jobguard.observe.facts.cluster import cluster as ask_cluster
 from jobguard.observe.facts.locks import Leader
-from jobguard.observe.facts.other_beats import OtherBeat
 from jobguard.observe.facts.runs import ending
-from jobguard.observe.facts.schedulers import Schedulers
 from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.health.job_concerns import began, job_concerns, shortened
-from jobguard.observe.health.job_health import JobHealth, need_beat
-from jobguard.observe.health.overdue import Late
-from jobguard.observe.health.store import store_concerns
-from jobguard.observe.problems import BEATS, STORE_FIRST, WORST, Kind
+from jobguard.observe.health.job_health import JobHealth, LooseEnds, need_beat
+from jobguard.observe.problems import BEATS, KINDS, STORE, STORE_FIRST, WORST, Kind
 from jobguard.runs.keys import stamp
-from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 
 
@@ -31,18 +32,13 @@ def attention(
     jobs: Sequence[JobHealth],
     others: Iterable[OtherBeat] = (),
     schedulers: Schedulers | None = None,
-    unreadable: Sequence[str] = (),
+    loose_ends: LooseEnds | None = None,
     *,
-    unguarded: Sequence[Open] = (),
-    without_job: Sequence[Late] = (),
-    ended_without_job: Sequence[Done] = (),
-    unknown_times: Sequence[str] = (),
     has_workers: bool = True,
 ) -> list[Concern]:
     """Return what is wrong: the worst first, then the store's problems, what is urgent, and what can wait.
 
-    `others` has the beats without jobguard. `unreadable`, `unguarded`, `without_job` and `unknown_times` are
-    as in HealthCheck.
+    `others` has the beats without jobguard.
     """
     sources = schedulers or Schedulers()
     beat = next((each for each in leaders if each.election == "beat"), None)
@@ -55,12 +51,9 @@ def attention(
     found = [
         *(_beats(beat, held_up, store_is_down=cluster.health == "down") if beat or need_beat(jobs) else ()),
         *(() if has_workers else _no_workers(jobs)),
-        *_unguarded(unguarded),
-        *_without_job(without_job),
-        *_ended_without_job(ended_without_job),
+        *_loose_ends(loose_ends or LooseEnds()),
         *map(_sent_twice, others),
-        *_schedulers(sources, jobs, held_up),
-        *_schedule(jobs, unreadable, unknown_times),
+        *_schedule(sources, jobs, held_up),
         *job_concerns(each for each in jobs if each.state not in blocked),
     ]
     found = [*store_concerns(cluster), *sorted(found, key=_order)]
@@ -111,49 +104,33 @@ def _no_workers(jobs: Sequence[JobHealth]) -> Iterator[Concern]:
         yield system_concern(Kind.NO_WORKER)
 
 
-def _unguarded(runs: Sequence[Open]) -> Iterator[Concern]:
-    """Do not wait for their verdicts. These come with the jobs' next runs, whose success would hide them."""
-    if runs:
-        first = min(runs, key=lambda each: each.nominal)
-        yield system_concern(
-            Kind.UNGUARDED,
-            since=first.nominal,
-            jobs=sorted({each.job for each in runs}),
-            runs=f"a run of {shortened(first.job)}" if len(runs) == 1 else f"{len(runs)} runs",
-            job=first.job,
-            worker=first.unguarded,
-        )
-
-
-def _without_job(runs: Sequence[Late]) -> Iterator[Concern]:
-    if runs:
-        first = runs[0]
-        yield system_concern(
-            Kind.WITHOUT_JOB,
-            since=first.nominal_time,
-            runs=f"a run of {shortened(first.job)}" if len(runs) == 1 else f"{len(runs)} runs",
-            job=shortened(first.job),
-            due=stamp(first.nominal_time),
-            why=first.why,
-            quoted=quote(first.job),
-        )
-
-
-def _ended_without_job(runs: Sequence[Done]) -> Iterator[Concern]:
-    """Each further run makes a new cause, so an acknowledgement covers only the runs before it."""
-    if runs:
-        last = max(runs, key=lambda each: each.finished)
+def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
+    # Do not wait for their verdicts. These come with the jobs' next runs, whose success would hide them.
+    if found.unguarded:
+        first = min(found.unguarded, key=lambda each: each.nominal)
+        jobs = sorted({each.job for each in found.unguarded})
+        named_runs = _runs(first.job, first.nominal, len(found.unguarded))
+        yield system_concern(Kind.UNGUARDED, jobs=jobs, worker=first.unguarded, **named_runs)
+    if found.without_job:
+        late = found.without_job[0]
+        named_runs = _runs(late.job, late.nominal_time, len(found.without_job))
+        yield system_concern(Kind.WITHOUT_JOB, why=late.why, quoted=quote(late.job), **named_runs)
+    if found.retired:
+        last, kind = max(found.retired, key=lambda each: each.finished), Kind.ENDED_WITHOUT_JOB
+        # Each further run makes a new cause, so an acknowledgement covers only the runs before it.
         key = (last.job, stamp(last.nominal))
-        yield system_concern(
-            Kind.ENDED_WITHOUT_JOB,
-            key,
-            since=last.finished,
-            runs=f"a run of {shortened(last.job)}" if len(runs) == 1 else f"{len(runs)} runs",
-            job=shortened(last.job),
-            due=stamp(last.nominal),
-            why=ending(last),
-            cause=digest(Kind.ENDED_WITHOUT_JOB.value, key),
-        )
+        named_runs = _runs(last.job, last.nominal, len(found.retired)) | {"since": last.finished}
+        yield system_concern(kind, key, why=ending(last), cause=digest(kind.value, key), **named_runs)
+    if found.unreadable:
+        yield system_concern(Kind.UNREADABLE_RECORDS, names=named(found.unreadable))
+    if found.unknown_times:
+        yield system_concern(Kind.UNKNOWN_TIMES, names=named(found.unknown_times))
+
+
+def _runs(job: str, due: datetime, count: int) -> dict[str, Any]:
+    """Return the facts of a problem that `count` runs have. One of them stands for all."""
+    runs = f"a run of {shortened(job)}" if count == 1 else f"{count} runs"
+    return {"runs": runs, "job": shortened(job), "due": stamp(due), "since": due}
 
 
 def _sent_twice(beat: OtherBeat) -> Concern:
@@ -161,7 +138,7 @@ def _sent_twice(beat: OtherBeat) -> Concern:
     return system_concern(Kind.SENT_TWICE, (beat.host, beat.pid), jobs=beat.jobs, host=host, text=text)
 
 
-def _schedulers(
+def _schedule(
     found: Schedulers, jobs: Sequence[JobHealth], held_up: Sequence[JobHealth]
 ) -> Iterator[Concern]:
     unsent = found.unsent
@@ -184,18 +161,65 @@ def _schedulers(
         yield system_concern(Kind.NOT_SENT, entries=entries, text=text)
     elif found.leading and not unsent.unreadable and all(each.job == CLEAN_UP for each in jobs):
         yield system_concern(Kind.EMPTY)
-
-
-def _schedule(
-    jobs: Sequence[JobHealth], unreadable: Sequence[str], unknown_times: Sequence[str]
-) -> Iterator[Concern]:
-    if unreadable:
-        yield system_concern(Kind.UNREADABLE_RECORDS, names=named(unreadable))
-    if unknown_times:
-        yield system_concern(Kind.UNKNOWN_TIMES, names=named(unknown_times))
     if len(jobs) > JOBS_MAX:
         yield system_concern(Kind.TOO_LARGE, count=len(jobs), text=f"{TOO_MANY_JOBS}.", fix=SPLIT_THE_JOBS)
 
 
 def _sentence(text: str) -> str:
     return f"{text[0].upper()}{text[1:]}."
+
+
+# --- the store itself -----------------------------------------------------------------------------
+
+
+def why_unreadable(client: Client) -> list[Concern]:
+    """Ask the nodes that still answer why a read has failed. The list is empty if they cannot tell."""
+    try:
+        with client.at(client.urls, timeout=3 * PATIENCE_S) as asking:
+            seen = ask_cluster(asking)
+    except JobguardError:
+        return []
+    return list(store_concerns(seen)) if seen.health == "down" or seen.strays else []
+
+
+def store_concerns(cluster: Cluster) -> Iterator[Concern]:
+    kind, members = _diagnosis(cluster)
+    if kind:
+        names = sorted(map(name_or_id, members))
+        no_spare = kind is Kind.TWO_VOTERS or spare_voters(cluster.members) == 0
+        urgent = no_spare or any(each.clock_error_s for each in cluster.members)
+        fix = "; ".join(cluster.advice)
+        yield system_concern(
+            kind, names, urgent=urgent, nodes=" and ".join(names), text=cluster.summary, fix=fix
+        )
+    for each in cluster.notices:
+        yield Concern(
+            cause=digest(each.check, each.urgent),  # so that it raises a new alarm when it becomes urgent
+            kind=KINDS[each.check],
+            urgent=each.urgent,
+            subject=STORE.value,
+            state=each.check,
+            headline=each.headline,
+            text=each.text,
+            fix=each.fix,
+        )
+
+
+def _diagnosis(cluster: Cluster) -> tuple[Kind | None, list[Member]]:
+    """Return the worst problem of the store, if it has one, and the members that cause it."""
+    members = cluster.members
+    if cluster.health == "down":
+        return Kind.DOWN, []
+    if cluster.strays:
+        return Kind.SPLIT, []
+    if cluster.health == "degraded" and spare_voters(members) < 0:  # too few answer, and yet it serves
+        return Kind.SLOW_STORE, []
+    if gone := [each for each in members if each.state == "unreachable" and each.name]:
+        return Kind.NODE_LOST, gone
+    if full := [each for each in members if each.disk_full]:
+        return Kind.DISK_FULL, full
+    if odd := [each for each in members if each.clock_error_s]:
+        return Kind.WRONG_CLOCK, odd
+    if sum(not each.learner for each in members) == 2:  # one node is a choice, but two are no safer
+        return Kind.TWO_VOTERS, []
+    return None if cluster.health == "well" else Kind.DEGRADED, []

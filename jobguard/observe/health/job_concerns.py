@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 
-from jobguard.observe.facts.routes import Route
+from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.concern import Concern, digest
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import Kind

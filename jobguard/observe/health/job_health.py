@@ -1,6 +1,7 @@
 """Decide whether each job is healthy, for the pages, the REST API, `jobguard status` and the metrics."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any
@@ -13,10 +14,10 @@ from jobguard.jobs.about import NOTHING, About
 from jobguard.observe.consistent_reads import Page, run_id, under
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.job_summaries import JobSummaries
-from jobguard.observe.facts.routes import Route, route
 from jobguard.observe.facts.runs import Run, clock, ending, open_ranges, open_runs
 from jobguard.observe.facts.schedules import no_such_job
 from jobguard.observe.facts.subtasks import of_subtasks
+from jobguard.observe.facts.workers import Route, route
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.observe.problems import KINDS, URGENT, Kind
 from jobguard.observe.records_by_job import RecordsByJob, read_again
@@ -119,6 +120,17 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, kind=kind, state=kind.state, urgent=urgent, why=why, **facts)
 
 
+@dataclass(frozen=True, slots=True)
+class LooseEnds:
+    """What a look at the jobs has found that is no job's own problem."""
+
+    unguarded: Sequence[Open] = ()  # overdue runs that a worker without jobguard may have taken
+    without_job: Sequence[Late] = ()  # overdue runs whose job is gone
+    retired: Sequence[Done] = ()  # the recent bad verdicts of jobs that are gone or disabled
+    unreadable: Sequence[str] = ()  # the jobs whose schedule, pause or open run cannot be read
+    unknown_times: Sequence[str] = ()  # the jobs of hosts whose times cannot be read here
+
+
 class HealthCheck:
     """Decides how all jobs stand. It is cheap to repeat, because it keeps what has not changed."""
 
@@ -132,24 +144,12 @@ class HealthCheck:
         # Nothing changes for a job that does not run, until its summary, next time or definition does.
         self._idle: dict[str, tuple[JobSummary, datetime | None, StoredSchedule | None, JobHealth]] = {}
         self.runs: list[Run] = []  # the runs that had not ended at the last look
-        self.without_job: list[Late] = []  # those of them that were overdue, and whose job was gone
-        self.retired: list[Done] = []  # the recent bad verdicts of jobs that were gone or disabled
-        self.unreadable: list[str] = []  # the jobs whose schedule, pause or open run could not be read then
+        self.loose_ends = LooseEnds()
 
     @property
     def leader(self) -> str:
         """Where the leading beat was at the last look, or an empty text if none led."""
         return self._lateness.leader
-
-    @property
-    def unguarded(self) -> Sequence[Open]:
-        """The overdue runs that a worker without jobguard may have taken, as of the last look."""
-        return self._lateness.unguarded
-
-    @property
-    def unknown_times(self) -> list[str]:
-        """The jobs of hosts whose times cannot be read here, so that they never count as late."""
-        return [job for job, record in self._lateness.once.records.items() if record.times is None]
 
     def definition(self, job: str) -> StoredSchedule | None:
         return self._lateness.definition(job)
@@ -167,7 +167,6 @@ class HealthCheck:
         opened, running, *_ = unended
         now = self._client.store_time()
         self.runs = open_runs(self._client, self._keys, unended, stale)
-        self.unreadable = self._unreadable(opened)
         runs: dict[str, list[Run]] = {}
         for run in self.runs:
             runs.setdefault(run.job, []).append(run)
@@ -179,10 +178,6 @@ class HealthCheck:
         before, self._idle = self._idle, {}
         workers = cache(lambda: self._read_workers(stale))  # only if a run needs one
         find = cache(lambda task, queue: route(task, queue, workers()))
-        gone = (behind.keys() | told.keys()) - lateness.schedules.revisions.keys()
-        gone -= lateness.once.revisions.keys()
-        waiting = (each for job in sorted(gone) for each in behind.get(job, ()))
-        self.without_job = [each for each in waiting if _is_overdue(each, NOTHING, find)]
         items = []
         for job in (*lateness.schedules.revisions, *lateness.once.revisions):
             summary, due = told.get(job, _NO_SUMMARY), lateness.due_next(job)
@@ -196,16 +191,24 @@ class HealthCheck:
             if job not in busy and not known[3].route:  # a route changes with the workers
                 self._idle[job] = known
             items.append(known[3])
+        gone = (behind.keys() | told.keys()) - {each.job for each in items}
+        waiting = (each for job in sorted(gone) for each in behind.get(job, ()))
         retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
         lasts = filter(None, (told.get(job, _NO_SUMMARY).last for job in sorted(retired)))
-        self.retired = [each for each in lasts if not each.is_fine and now - each.finished < RETIRED_FOR]
+        self.loose_ends = LooseEnds(
+            lateness.unguarded,
+            [each for each in waiting if _is_overdue(each, NOTHING, find)],
+            [each for each in lasts if not each.is_fine and now - each.finished < RETIRED_FOR],
+            self._unreadable(opened),
+            [job for job, record in lateness.once.records.items() if record.times is None],
+        )
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
         return Page(items=items, revision=snapshot.revision, stale=stale)
 
     def _unreadable(self, opened: Sequence[KeyValue]) -> list[str]:
         jobs = {job for each in self._lateness.known for job in each.unreadable}
         if len(opened) > sum(run.trigger != "host" for run in self.runs):
-            shown = {self._keys.open(Occurrence(run.job, run.nominal_time)) for run in self.runs}
+            shown = {self._keys.open(run.occurrence) for run in self.runs}
             jobs |= {self._keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
         return sorted(jobs)
 
@@ -316,22 +319,20 @@ def _hanging(facts: JobHealth, summary: JobSummary, run: Run, now: datetime) -> 
     if run.progress:
         age = duration((now - run.progress.at).total_seconds())
         why += f" Its last checkpoint is {age} old: {run.progress.text}."
-    cause = Occurrence(run.job, run.nominal_time)
     return facts.having(
-        Kind.HANGING, why, cause, since=run.started_at, lock_id=run.lock_id or "", host=run.host
+        Kind.HANGING, why, run.occurrence, since=run.started_at, lock_id=run.lock_id or "", host=run.host
     )
 
 
 def _abandoned(facts: JobHealth, run: Run) -> JobHealth:
     """A run of hosts gets its verdict only from the next start, which may be a month away."""
-    cause = Occurrence(run.job, run.nominal_time)
-    return facts.having(Kind.ABANDONED, run.why, cause, error=run.why, detail=Kind.ABANDONED.value)
+    return facts.having(Kind.ABANDONED, run.why, run.occurrence, error=run.why, detail=Kind.ABANDONED.value)
 
 
 def _crashing(facts: JobHealth, run: Run) -> JobHealth:
     progress = f" Progress so far: {run.progress.text}." if run.progress else ""
     why = f"{run.lost} attempts of its run were lost.{progress}"
-    return facts.having(Kind.CRASHING, why, Occurrence(run.job, run.nominal_time))
+    return facts.having(Kind.CRASHING, why, run.occurrence)
 
 
 def _is_blocked(skips: Blocked) -> bool:

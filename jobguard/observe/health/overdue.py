@@ -86,9 +86,8 @@ class Lateness:
     def look(self, *, stale: bool = False) -> Page[Late]:
         asked = [under(self._keys.prefix(part)) for part in ("open", "running", "elections")]
         snapshot = read_again(self._client, self.known, asked, stale=stale)
-        now = self._client.store_time()
         opened, running, elections = snapshot.ranges
-        found = self.found(opened, running, elections, now)
+        found = self.found(opened, running, elections, self._client.store_time())
         return Page(items=found, revision=snapshot.revision, stale=stale)
 
     def found(

@@ -1,6 +1,7 @@
-"""Show jobs with their schedule, the runs in progress, the last ones, and the next times."""
+"""Show jobs with their schedule, their open and last runs, their last 90 days, and their next times."""
 
 from collections.abc import Collection, Iterable, Sequence
+from datetime import UTC, date, datetime, timedelta
 from itertools import islice
 from statistics import median
 
@@ -8,13 +9,15 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
-from jobguard.etcd.wire import int64
+from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.preview import Fire
-from jobguard.observe.consistent_reads import Page, read, under
+from jobguard.observe.consistent_reads import Page, last_keys, read
 from jobguard.observe.facts.runs import Run, clock, ended_runs, open_ranges, open_runs, unended, with_subtasks
 from jobguard.observe.facts.schedules import Schedule, schedule, schedules, upcoming_fires
-from jobguard.observe.views.job_days import LastDays, last_days
+from jobguard.observe.health.job_health import is_slower
+from jobguard.runs.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import first_readable
 
 LAST_RUNS = 30
 NEXT_TIMES = 5
@@ -26,6 +29,41 @@ OVERLAP = {
     "queue-one": "so by the job's policy a new one waits until it has ended",
     "allow": "and by the job's policy a new one runs alongside it",
 }
+
+
+class LastDays(msgspec.Struct, frozen=True, kw_only=True):
+    """The days on which runs of a job have ended, the oldest first, up to `today`."""
+
+    today: date
+    days: list[Day] = []
+    pace: Pace | None = None
+
+    @property
+    def longest(self) -> float:
+        return max((day.slow or 0.0 for day in self.days), default=0.0)
+
+    @property
+    def slower(self) -> bool:
+        return self.pace is not None and is_slower(self.pace)
+
+
+def last_days(client: Client, job: str, *, stale: bool = False) -> LastDays:
+    keys = Keys(client.namespace)
+    asked = [RangeRequest(key=keys.days(job)), RangeRequest(key=keys.summary(job))]
+    ended, summary = read(client, asked, stale=stale).ranges
+    days = (first_readable(ended, JobDays) or JobDays()).days
+    latest = (first_readable(summary, JobSummary) or JobSummary()).today
+    return compared(days, latest, datetime.now(UTC).date())
+
+
+def compared(ended: Sequence[Day], latest: Today | None, today: date) -> LastDays:
+    """Compare the days that have ended before the `latest` one, as the job's summary does."""
+    days = [*ended, *((latest.closed(),) if latest else ())]
+    return LastDays(
+        today=today,
+        days=[day for day in days if today - day.date < timedelta(days=DAYS)],
+        pace=pace(ended, latest.date if latest else today),
+    )
 
 
 class JobOverview(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,12 +155,7 @@ def _started(unended: Iterable[Run]) -> list[Run]:
 def _runs(client: Client, names: list[str], stale: bool) -> list[tuple[list[Run], list[Run]]]:
     """Return for each job the runs in progress, and the last ones."""
     keys = Keys(client.namespace)
-    latest = [
-        msgspec.structs.replace(
-            under(keys.prefix("done", name)), sort_target="KEY", sort_order="DESCEND", limit=int64(LAST_RUNS)
-        )
-        for name in names
-    ]
+    latest = [last_keys(keys.prefix("done", name), LAST_RUNS) for name in names]
     asked = open_ranges(keys)
     found = read(client, [*asked, *latest], stale=stale).ranges
     unended, ended = open_runs(client, keys, found[: len(asked)], stale), found[len(asked) :]

@@ -7,9 +7,8 @@ from itertools import groupby
 import msgspec
 
 from jobguard.client import Client
-from jobguard.etcd.txn import prefix_end
-from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import read
+from jobguard.etcd.wire import KeyValue
+from jobguard.observe.consistent_reads import last_keys, read
 from jobguard.observe.facts.runs import Run, ended_runs, with_subtasks
 from jobguard.observe.health.concern import Concern
 from jobguard.runs.keys import Keys, Occurrence
@@ -74,14 +73,9 @@ def last_hours(
     keys, start = Keys(client.namespace), (now - BEFORE).replace(minute=0, second=0, microsecond=0)
     shown = [each for each in concerns if each.jobs][:_LANES]
     names = sorted({job for each in shown for job in each.jobs[:_JOBS]})
-    changed = RangeRequest(
-        key=keys.key("audit", f"{start:%Y-%m-%dT%H:%M}"),
-        range_end=prefix_end(keys.prefix("audit")),
-        limit=int64(_ENTRIES),
-        sort_target="KEY",
-        sort_order="DESCEND",
-    )
-    asked = [_ended_since(keys, job, start - _DAY) for job in names]
+    changed = last_keys(keys.prefix("audit"), _ENTRIES, start=keys.key("audit", f"{start:%Y-%m-%dT%H:%M}"))
+    first = [Occurrence(job, start - _DAY) for job in names]
+    asked = [last_keys(keys.prefix("done", run.job), _RUNS, start=keys.done(run)) for run in first]
     *ended, entries = read(client, [*asked, changed], stale=stale).ranges
     runs: dict[str, list[Run]] = {job: [] for job in names}
     for run in (
@@ -103,16 +97,6 @@ def last_hours(
         for each in shown
     ]
     return LastHours(start=start, now=now, lanes=lanes, changes=_changes(entries)[:_CHANGES])
-
-
-def _ended_since(keys: Keys, job: str, start: datetime) -> RangeRequest:
-    return RangeRequest(
-        key=keys.done(Occurrence(job, start)),
-        range_end=prefix_end(keys.prefix("done", job)),
-        limit=int64(_RUNS),
-        sort_target="KEY",
-        sort_order="DESCEND",
-    )
 
 
 def _changes(entries: Sequence[KeyValue]) -> list[Changes]:

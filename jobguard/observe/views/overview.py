@@ -1,30 +1,31 @@
-"""Read everything that the first page of the web UI shows."""
+"""Read everything that the first page of the web UI shows, and sum it up for `jobguard status`."""
 
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from heapq import heapify, heappop, nsmallest
-from typing import Generic, TypeVar
+from typing import Generic, Literal, TypeVar
 
 import msgspec
+from msgspec.structs import asdict
 
 from jobguard.client import Client
+from jobguard.errors import Unavailable, WrongCluster
 from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.times import times_of, upcoming
 from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.alarms import Alarms, alarms
+from jobguard.observe.facts.audit import ended_after_removal
+from jobguard.observe.facts.beats import other_beats, schedulers
 from jobguard.observe.facts.cluster import Cluster, cluster
 from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_locks, with_leases
-from jobguard.observe.facts.other_beats import other_beats
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.runs import Run
-from jobguard.observe.facts.schedule_changes import ended_after_removal
-from jobguard.observe.facts.schedulers import schedulers
 from jobguard.observe.facts.store_notices import emptied
-from jobguard.observe.health.acknowledged import with_acknowledgements
-from jobguard.observe.health.attention import attention, headline
-from jobguard.observe.health.concern import Concern
+from jobguard.observe.health.attention import attention, headline, why_unreadable
+from jobguard.observe.health.concern import Concern, with_acknowledgements
 from jobguard.observe.health.job_health import HealthCheck, JobHealth, need_beat
 from jobguard.observe.views.last_hours import LastHours, last_hours
 from jobguard.runs.keys import Keys
@@ -119,11 +120,11 @@ class FirstPage:
     def look(self, *, stale: bool = False) -> Overview:
         client, keys = self._client, Keys(self._client.namespace)
         page = self._health.look(stale=stale)
-        health, runs, retired = page.items, self._health.runs, self._health.retired
+        health, runs, loose = page.items, self._health.runs, self._health.loose_ends
         store = self._store.get(lambda: cluster(client))
         kinds = ("elections", "locks", "active", "running", "once-hosts")
         asked = [under(keys.prefix(each)) for each in kinds]
-        workers = msgspec.structs.replace(under(keys.prefix("workers")), count_only=True)
+        workers = under(keys.prefix("workers"), count_only=True)
         asked += [RangeRequest(key=keys.emptied()), latest_refusals(keys, REFUSALS_READ), workers]
         snapshot = read(client, asked, stale=stale)
         elections, *held, loss, refused, _ = snapshot.ranges
@@ -133,19 +134,16 @@ class FirstPage:
         )
         leaders = election_leaders(keys, elections)
         locks = held_locks(keys, *held)
+        ended = self._ended.get(
+            lambda: ended_after_removal(client, loose.retired, stale=stale), loose.retired
+        )
         concerns = attention(
             store,
             leaders,
             health,
             other_beats(client, stale=stale),
             schedulers(client, stale=stale),
-            self._health.unreadable,
-            unguarded=self._health.unguarded,
-            without_job=self._health.without_job,
-            ended_without_job=self._ended.get(
-                lambda: ended_after_removal(client, retired, stale=stale), about=retired
-            ),
-            unknown_times=self._health.unknown_times,
+            replace(loose, retired=ended),
             has_workers=snapshot.counts[-1] > 0,
         )
         concerns = with_acknowledgements(client, concerns, health, stale=stale)
@@ -213,3 +211,51 @@ def _longest(runs: Sequence[Run]) -> list[Run]:
 
 def overview(client: Client, *, stale: bool = False) -> Overview:
     return FirstPage(client).look(stale=stale)
+
+
+# --- the same verdict for terminals and scripts ---------------------------------------------------
+
+
+class Trouble(Concern, frozen=True, kw_only=True):
+    """Something that needs an operator's attention. `text` says why, and `fix` what to do."""
+
+
+class Status(msgspec.Struct, frozen=True, kw_only=True):
+    """The overall health. `summary` describes it in a sentence.
+
+    `state` is "down" if the store accepts no writes, and "trouble" if a job or anything urgent needs
+    attention. `attention` lists every problem, as on the first page.
+    """
+
+    state: Literal["well", "trouble", "down"]
+    summary: str
+    attention: list[Trouble]
+    jobs: int
+    running: int
+    stale: bool = False
+
+
+def status(client: Client, *, stale: bool = False) -> Status:
+    try:
+        return status_of(overview(client, stale=stale))
+    except (Unavailable, WrongCluster):
+        if not (concerns := why_unreadable(client)):
+            raise
+    attention = [Trouble(**asdict(each)) for each in concerns]
+    return Status(state="down", summary=f"{concerns[0].headline}.", attention=attention, jobs=0, running=0)
+
+
+def status_of(page: Overview) -> Status:
+    state: Literal["well", "trouble", "down"] = "well"
+    if page.cluster.health == "down":
+        state = "down"
+    elif any(each.is_trouble for each in page.attention):
+        state = "trouble"
+    return Status(
+        state=state,
+        summary=page.headline,
+        attention=[Trouble(**asdict(each)) for each in page.attention],
+        jobs=page.jobs,
+        running=page.running_now,
+        stale=page.stale,
+    )

@@ -8,12 +8,11 @@ from datetime import timedelta
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import read
+from jobguard.observe.consistent_reads import read, read_each
 from jobguard.observe.facts.runs import WENT_WRONG, Run, as_run, unended
 from jobguard.runs.keys import REPEATS, Keys, Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.transaction_parts import TOGETHER
 
 _MICROSECOND = timedelta(microseconds=1)
 
@@ -32,15 +31,13 @@ def latest_repeat(client: Client, run: Occurrence, *, stale: bool = False) -> Ru
 def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = False) -> dict[str, Run]:
     """Return the repeat that succeeded for each run that went wrong and has one, by that run's id."""
     keys, wrong = Keys(client.namespace), [run for run in runs if run.verdict in WENT_WRONG]
-    found = {}
-    for position in range(0, len(wrong), TOGETHER):
-        part = wrong[position : position + TOGETHER]
-        asked = [_repeats(keys, Occurrence(run.job, run.nominal_time)) for run in part]
-        for run, kvs in zip(part, read(client, asked, stale=stale).ranges, strict=True):
-            for done in readable(kvs, Done):
-                if done.verdict is Verdict.RAN and done.nominal > run.nominal_time:
-                    found[run.id] = as_run(done)
-    return found
+    repeats = read_each(client, [_repeats(keys, run.occurrence) for run in wrong], stale=stale)
+    return {
+        run.id: as_run(done)
+        for run, kvs in zip(wrong, repeats, strict=True)
+        for done in readable(kvs, Done)
+        if done.verdict is Verdict.RAN and done.nominal > run.nominal_time
+    }
 
 
 def _repeats(keys: Keys, run: Occurrence) -> RangeRequest:

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 
 from jobguard.client import Client
-from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import Page, read, under
+from jobguard.etcd.wire import KeyValue, RangeRequest
+from jobguard.observe.consistent_reads import Page, last_keys, read, under
 from jobguard.observe.facts.runs import Run, occurrence_of, run
 from jobguard.observe.health.job_health import SHORTEST_HANG, JobHealth, job_health
 from jobguard.observe.problems import Kind
@@ -92,12 +92,9 @@ def _request(client: Client, found: Run, stale: bool) -> Audit | None:
     keys, occurrence = Keys(client.namespace), occurrence_of(found.id)
     starts = (each.started_at for each in found.history or ())
     latest = min(starts, default=found.finished_at or datetime.now(UTC))
-    asked = RangeRequest(
-        key=keys.audit(max(latest - _LONGEST_WAIT, found.nominal_time) - _CLOCKS_OFF, ""),
-        range_end=keys.audit(latest + _CLOCKS_OFF, ""),
-        limit=int64(_AUDITS_PAGE),
-        sort_target="KEY",
-        sort_order="DESCEND",
+    start = keys.audit(max(latest - _LONGEST_WAIT, found.nominal_time) - _CLOCKS_OFF, "")
+    asked = last_keys(
+        keys.prefix("audit"), _AUDITS_PAGE, start=start, end=keys.audit(latest + _CLOCKS_OFF, "")
     )
     for _ in range(_PAGES_MAX):
         (page,) = read(client, [asked], stale=stale).ranges

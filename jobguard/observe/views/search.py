@@ -2,11 +2,8 @@
 
 import re
 
-import msgspec
-
 from jobguard.client import Client
-from jobguard.etcd.wire import int64
-from jobguard.observe.consistent_reads import read, run_id, under
+from jobguard.observe.consistent_reads import last_written, read, read_parts, run_id, under
 from jobguard.runs.keys import Keys, task_id
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Open
@@ -18,12 +15,9 @@ _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 def jobs_with_task(client: Client, text: str, *, stale: bool = False) -> dict[str, str]:
     """Return the task or command of each job that has `text` in it, by job."""
-    keys, wanted = Keys(client.namespace), text.casefold()
-    planned, once = read(
-        client, [under(keys.prefix(each)) for each in ("schedules", "once")], stale=stale
-    ).ranges
+    planned, once = read_parts(client, "schedules", "once", stale=stale).ranges
     jobs = readable((*once, *planned), StoredSchedule)
-    return {each.job: each.task for each in jobs if wanted in each.task.casefold()}
+    return {each.job: each.task for each in jobs if text.casefold() in each.task.casefold()}
 
 
 def run_with_task_id(client: Client, text: str, *, stale: bool = False) -> str | None:
@@ -31,12 +25,7 @@ def run_with_task_id(client: Client, text: str, *, stale: bool = False) -> str |
     keys, wanted = Keys(client.namespace), text.lower()
     if not _UUID.fullmatch(wanted):
         return None
-    latest = msgspec.structs.replace(
-        under(keys.prefix("attempts")),
-        sort_target="MOD",
-        sort_order="DESCEND",
-        limit=int64(ATTEMPTS_SEARCHED),
-    )
+    latest = last_written(keys.prefix("attempts"), ATTEMPTS_SEARCHED)
     opened, attempts = read(client, [under(keys.prefix("open")), latest], stale=stale).ranges
     for each in readable(opened, Open):
         if wanted == (each.task_id or task_id(client.namespace, each.occurrence, each.n)):

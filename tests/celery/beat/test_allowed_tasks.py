@@ -15,7 +15,7 @@ from jobguard.celery.beat.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.entries import Job, PlainMessage, stored_job
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
-from jobguard.observe.health.status import status
+from jobguard.observe.views.overview import status
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import CODE

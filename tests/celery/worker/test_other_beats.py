@@ -14,7 +14,7 @@ from jobguard.celery.beat.overdue_log import OverdueLog
 from jobguard.celery.worker.other_beats import OtherBeatMessages
 from jobguard.client import Client
 from jobguard.doctor import check_store
-from jobguard.observe.facts.other_beats import still_sending
+from jobguard.observe.facts.beats import still_sending
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.schedule import StoredSchedule

@@ -8,8 +8,10 @@ import os
 import msgspec
 import pytest
 
-from jobguard.observe.facts import schedule_changes
+from jobguard.observe.facts.audit import _what
+from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.schedule import StoredSchedule
 from tests.webui.random_operator.actions import ACTIONS
 from tests.webui.random_operator.operator import Operator
 
@@ -47,9 +49,9 @@ def test_it_finds_an_audit_log_that_reads_a_repeat_as_a_schedule(
 
     def what(audit: Audit) -> str:
         unknown = audit.action == "run again"
-        return schedule_changes._difference(audit) if unknown else schedule_changes.what(audit)
+        return decode(audit.after.encode(), StoredSchedule).text if unknown else _what(audit)
 
-    monkeypatch.setattr("jobguard.observe.facts.audit.what", what)
+    monkeypatch.setattr("jobguard.observe.facts.audit._what", what)
     with pytest.raises(AssertionError, match="audit answers 500"):
         play(operator, opening_all=False)
     with pytest.raises(AssertionError, match="GET /audit/ answers 500"):

@@ -1,22 +1,72 @@
-"""Find beats without jobguard that send jobs of the active schedule, so that these jobs run twice.
+"""Read from which scheduler the beats have their jobs, what the leader cannot send, and who else sends.
 
-Workers record the messages of such beats in the store. A beat counts as stopped if it sent no message when a
-job was due again.
+A beat without jobguard that sends jobs of the active schedule makes them run twice. Workers record its
+messages in the store. It counts as stopped if it sent no message when a job was due again.
 """
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 import msgspec
 
 from jobguard.client import Client
+from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.times import DAY, Every
-from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.consistent_reads import read, read_records, under
 from jobguard.observe.duration_text import named
+from jobguard.observe.facts.locks import contender
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
-from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.schedule import CODE, NoBroker, StoredSchedule, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
+
+
+@dataclass(frozen=True, slots=True)
+class Schedulers:
+    """The source of the leading beat's jobs, which is empty if no beat leads, and those of the standbys."""
+
+    leading: str = ""
+    others: tuple[str, ...] = ()  # only those that differ
+    unsent: Unsent = Unsent()  # noqa: RUF009 - it is frozen
+    broker_error: str = ""  # why the leading beat cannot reach the broker
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the jobs come from a project's own scheduler."""
+        return self.leading not in ("", CODE)
+
+    @property
+    def difference(self) -> str:
+        """Say which sources the beats have, if they differ."""
+        leading, *others = (
+            "beat_schedule" if each == CODE else each for each in (self.leading, *self.others)
+        )
+        return (
+            f"the leading beat has its jobs from {leading}, and a standby from {' or '.join(others)}: "
+            "only the leader's are sent"
+        )
+
+
+def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
+    keys = Keys(client.namespace)
+    reports = (RangeRequest(key=key) for key in (keys.unsent(), keys.no_broker()))
+    asked = [under(keys.prefix("elections", "beat")), *reports]
+    candidates, unsent, no_broker = read(client, asked, stale=stale).ranges
+    queue = sorted(candidates, key=lambda kv: kv.create_revision)
+    if not queue:
+        return Schedulers()
+    leading, *others = (contender(kv).value or CODE for kv in queue)
+    term = queue[0].create_revision
+    return Schedulers(
+        leading,
+        tuple(sorted(set(others) - {leading})),
+        next((each for each in readable(unsent, Unsent) if each.leader == term), Unsent()),
+        next((each.error for each in readable(no_broker, NoBroker) if each.leader == term), ""),
+    )
+
+
+# --- beats without jobguard -----------------------------------------------------------------------
 
 _MARGIN = timedelta(minutes=1)
 """A message may wait that long for a worker, and the worker reports to the store some seconds later."""
@@ -42,16 +92,12 @@ def other_beats(
     client: Client, *, stale: bool = False, schedules: Sequence[StoredSchedule] | None = None
 ) -> list[OtherBeat]:
     """Return the beats that send jobs of the active schedule, or of `schedules`."""
-    keys = Keys(client.namespace)
-    (noted,) = read(client, [under(keys.prefix("other-beats"))], stale=stale).ranges
+    noted = read_records(client, "other-beats", OtherBeats, stale=stale)
     if not noted:
         return []
     if schedules is None:
-        (planned,) = read(client, [under(keys.prefix("schedules"))], stale=stale).ranges
-        schedules = list(readable(planned, StoredSchedule))
-    now = client.store_time()
-    messages = [message for each in readable(noted, OtherBeats) for message in each.messages]
-    return still_sending(schedules, messages, now)
+        schedules = read_records(client, "schedules", StoredSchedule, stale=stale)
+    return still_sending(schedules, [sent for each in noted for sent in each.messages], client.store_time())
 
 
 def still_sending(
