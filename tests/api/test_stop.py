@@ -10,12 +10,15 @@ from jobguard_store.api.server import bind
 from jobguard_store.errors import StartupError
 from tests.api.conftest import Inside
 from tests.harness.api_requests import KEEPALIVE, PUT, WATCH, create, put
+from tests.harness.clocks import HOUR_S
 from tests.harness.gateway import PATIENCE_S, Gateway
-from tests.harness.stopwatch import Stopwatch
 from tests.harness.stores import eventually
 
 
-def test_a_stop_ends_streams_with_an_error_and_closes_idle_connections(tmp_path: Path) -> None:
+def test_a_stop_ends_streams_with_an_error_and_closes_idle_connections(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard_store.api.server.STOP_GRACE_S", HOUR_S)  # it waits for none of them
     inside = Inside(tmp_path)
     with Gateway(inside.url) as idle:
         idle.put("k")
@@ -25,10 +28,7 @@ def test_a_stop_ends_streams_with_an_error_and_closes_idle_connections(tmp_path:
         stream.result()
         open_body.result()
         eventually(lambda: inside.see(lambda: len(inside.server._api._streams)) == 3, what="all three")
-        with Stopwatch() as watch:
-            inside.run(inside.server.stop())
-            assert watch.seconds < 2.0
-        inside.stop()  # its last batches take as long as the disk does
+        inside.stop()
         told = stream.next()["error"]
         assert (told["grpc_code"], told["http_code"]) == (14, 503)
         assert told["message"] == "etcdserver: server stopped"

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from celery import Celery
+from celery.concurrency.asynpool import AsynPool
 from kombu import Queue
 
 import jobguard
@@ -42,6 +43,9 @@ app.conf.beat_schedule = {
     name: {"task": "beats.work", "schedule": period, "options": OPTIONS}
     for name, period in json.loads(os.environ.get("TEST_SCHEDULE", '{"work": 1.0}')).items()
 }
+if os.environ.get("TEST_POOL_NEVER_LOOKS"):  # for dead processes, which it does every five seconds
+    AsynPool.timers = {}
+    AsynPool._event_process_exit = lambda pool, hub, process: pool._untrack_child_process(process, hub)
 if os.environ.get("TEST_GUARD"):
     jobguard.install(app)
 

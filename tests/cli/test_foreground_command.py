@@ -5,14 +5,17 @@ import select
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import IO
 
 import pytest
 
+from jobguard.host import command_watchdog
+from jobguard.host.leased_command import LeasedCommand
 from tests.harness.stores import eventually
 
 PROGRAM = """
@@ -220,13 +223,26 @@ def test_a_suspended_process_leaves_nothing_running_when_its_lease_ends(start: S
     started = start("sh", "-c", f"sh -c 'sleep 600 & wait' & {IGNORES_SIGTERM}", ttl=4)
     watchdog = int(started.first_line())
     started.process.send_signal(signal.SIGSTOP)
-    began = time.monotonic()
     eventually(lambda: has_ended(watchdog), what="the watchdog's end, which is the last")
-    took = time.monotonic() - began
     started.process.send_signal(signal.SIGCONT)
     _, told = started.process.communicate(timeout=60)
     assert told.splitlines()[-1].startswith("True")
-    assert took < 4
+
+
+@pytest.mark.parametrize("ttl", [2, 4, 15, 600])
+def test_the_watchdog_asks_and_then_kills_before_the_lease_ends(
+    ttl: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In virtual time, with a command that ignores SIGTERM. The lease has been renewed once."""
+    now, until, sent = 0.0, 1.3 * ttl, {}
+    stop_and_kill_at = partial(LeasedCommand._stop_and_kill_at, SimpleNamespace(_ttl=ttl))
+    group = command_watchdog.Group(0, 0, *stop_and_kill_at(ttl))
+    monkeypatch.setattr(group, "now", lambda: now)
+    monkeypatch.setattr(group, "_signal_all", lambda number: sent.setdefault(number, now))
+    command_watchdog._obey(group, "lease", *map(str, stop_and_kill_at(until)))
+    while now < until:
+        now += max(group.stop_if_due(), 0.001)
+    assert ttl < sent[signal.SIGTERM] < sent[signal.SIGKILL] < until
 
 
 def test_a_suspended_watchdog_does_not_keep_the_command_running(start: Start) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from jobguard.client import Client
+from tests.harness.clocks import VirtualTime
 from tests.harness.stores import CLIENTS_KINDS, SURVIVES_KILLS, Cluster, Kind, running
 
 
@@ -43,3 +44,12 @@ def other(store: Cluster, namespace: str) -> Iterator[Client]:
     """A second client of the same namespace, like one on another host."""
     with Client(store.endpoints, namespace=namespace, timeout=30) as client:
         yield client
+
+
+@pytest.fixture
+def virtual_time(monkeypatch: pytest.MonkeyPatch) -> VirtualTime:
+    """The clock of the client's deadlines and back-offs."""
+    clock = VirtualTime()
+    for module in ("client", "endpoints", "http"):
+        monkeypatch.setattr(f"jobguard.etcd.{module}.time", clock)
+    return clock

@@ -12,9 +12,9 @@ from jobguard.client import Client, compare_absent, get_op, put_op
 from jobguard.errors import OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd.http import HttpAnswer, NotConnected
 from jobguard.etcd.wire import ErrorBody, encode
+from tests.harness.clocks import HOUR_S, VirtualTime
 from tests.harness.ports import free_ports
 from tests.harness.proxy import proxied
-from tests.harness.stopwatch import Stopwatch
 from tests.harness.stores import SURVIVES_KILLS, Cluster, Kind, eventually, leader_of, running
 
 
@@ -40,14 +40,13 @@ def dead_url() -> str:
     return f"http://127.0.0.1:{port}"
 
 
-def test_a_dead_endpoint_is_passed_over_by_reads_and_writes(store: Cluster) -> None:
-    with (
-        Client([dead_url(), *store.endpoints], namespace="failover", timeout=30) as client,
-        Stopwatch() as watch,
-    ):
+def test_a_dead_endpoint_is_passed_over_by_reads_and_writes(
+    store: Cluster, virtual_time: VirtualTime
+) -> None:
+    with Client([dead_url(), *store.endpoints], namespace="failover", timeout=HOUR_S) as client:
         client.put(client.key("k"), "1")
         assert client.get(client.key("k")) is not None
-        assert watch.seconds < 8  # one attempt may take ten
+    assert virtual_time.slept_s == 0
 
 
 def test_the_endpoint_that_answered_is_asked_first_from_then_on(store: Cluster) -> None:
@@ -64,13 +63,13 @@ def test_the_endpoint_that_answered_is_asked_first_from_then_on(store: Cluster) 
         assert len(second.seen) == 5
 
 
-def test_a_store_that_is_away_is_unavailable_within_the_timeout() -> None:
-    with Client([dead_url(), dead_url()], timeout=0.5) as client:
+def test_a_store_that_is_away_is_unavailable_within_the_timeout(virtual_time: VirtualTime) -> None:
+    with Client([dead_url(), dead_url()], timeout=5) as client:
         for call in (lambda: client.get("k"), lambda: client.put("k", "v"), lambda: client.grant(5)):
-            with Stopwatch() as watch:
-                with pytest.raises(Unavailable):
-                    call()
-                assert watch.seconds < 1
+            before = virtual_time.slept_s
+            with pytest.raises(Unavailable):
+                call()
+            assert virtual_time.slept_s - before == pytest.approx(5, abs=0.01)
 
 
 def test_a_read_leaves_a_node_that_fell_silent(store: Cluster) -> None:

@@ -17,7 +17,6 @@ from jobguard.lock_queue import Contender, Place
 from jobguard.session import spare_sessions
 from jobguard.watch import Watch
 from tests.harness.proxy import proxied
-from tests.harness.stopwatch import Stopwatch
 from tests.harness.stores import Cluster, eventually
 
 pytestmark = pytest.mark.covers("S8")
@@ -498,10 +497,21 @@ def test_a_waiter_survives_the_stores_restart(own_store: Cluster) -> None:
         heir.release()  # else its lease is renewed on, when the store is gone, into others' tests
 
 
-def test_acquire_returns_after_its_timeout(client: Client, other: Client) -> None:
-    with client.lock("l"), Stopwatch() as watch:
+def test_acquire_returns_after_its_timeout(
+    client: Client, other: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It does not wait for its next look at its lease, which comes after five seconds."""
+    waits, poll = [], Watch.poll
+
+    def noted(watch: Watch, timeout: float) -> Any:
+        if threading.current_thread() is threading.main_thread():
+            waits.append(timeout)
+        return poll(watch, timeout)
+
+    monkeypatch.setattr(Watch, "poll", noted)
+    with client.lock("l"):
         started = boottime()
         assert not other.lock("l").acquire(timeout=0.3)
         assert boottime() - started >= 0.3
-        assert watch.seconds < 4.5  # it looks at its lease every five
+        assert all(each <= 0.3 for each in waits)
         eventually(lambda: waiters(client) == 0)

@@ -11,8 +11,8 @@ import pytest
 
 from jobguard.etcd.endpoints import Node
 from jobguard.etcd.http import AnswerLost, Connection, Endpoint, HttpAnswer, NotConnected
+from tests.harness.clocks import VirtualTime
 from tests.harness.ports import free_ports
-from tests.harness.stopwatch import Stopwatch
 
 PATIENCE_S = 30.0
 
@@ -43,13 +43,11 @@ def answering(*pieces: bytes, close: bool = True) -> Iterator[Endpoint]:
         listener.close()
 
 
-def exchange(
-    pieces: Sequence[bytes], *, close: bool = True, timeout: float = PATIENCE_S
-) -> tuple[HttpAnswer, bool]:
+def exchange(pieces: Sequence[bytes], *, close: bool = True) -> tuple[HttpAnswer, bool]:
     with answering(*pieces, close=close) as endpoint:
         connection = Connection(endpoint, PATIENCE_S)
         try:
-            answer = connection.exchange(endpoint.request("/x", b"{}"), time.monotonic() + timeout)
+            answer = connection.exchange(endpoint.request("/x", b"{}"), time.monotonic() + PATIENCE_S)
             return answer, connection.reusable
         finally:
             connection.close()
@@ -119,11 +117,13 @@ def test_half_an_answer_or_none_is_a_lost_answer(pieces: list[bytes]) -> None:
         exchange(pieces)
 
 
-def test_silence_ends_at_the_deadline() -> None:
-    with Stopwatch() as watch:
+def test_silence_ends_at_the_deadline(virtual_time: VirtualTime) -> None:
+    with answering(b"HTTP/1.1 200 OK\r\n", close=False) as endpoint:
+        connection = Connection(endpoint, PATIENCE_S)
         with pytest.raises(AnswerLost, match="timed out"):
-            exchange([b"HTTP/1.1 200 OK\r\n"], close=False, timeout=0.1)
-        assert watch.seconds < 1
+            connection.exchange(endpoint.request("/x", b"{}"), virtual_time.monotonic() + 0.1)
+        assert connection._socket.gettimeout() == pytest.approx(0.1, abs=0.01)  # of its last read
+        connection.close()
 
 
 def test_a_stream_goes_on_after_a_timeout_in_the_middle_of_a_chunk() -> None:

@@ -1,6 +1,5 @@
 """If an answer is lost, the client does not guess whether the request was done, and never does it twice."""
 
-import time
 from contextlib import suppress
 from typing import Any
 
@@ -10,8 +9,8 @@ from jobguard.client import Client, compare_absent, get_op, put_op
 from jobguard.errors import LeaseNotFound, OutcomeUnknown
 from jobguard.etcd.wire import TxnResponse
 from jobguard.lock import holders
+from tests.harness.clocks import VirtualTime
 from tests.harness.proxy import Proxy, proxied
-from tests.harness.stopwatch import Stopwatch
 from tests.harness.stores import Cluster, eventually
 
 pytestmark = pytest.mark.covers("E22")
@@ -58,14 +57,13 @@ def test_a_transaction_is_sent_again_until_known_and_done_once(
     assert found.version == 1
 
 
-def test_an_outcome_that_stays_unknown_is_reported_at_the_deadline(far: Client, wire: Proxy) -> None:
+def test_an_outcome_that_stays_unknown_is_reported_at_the_deadline(
+    far: Client, wire: Proxy, virtual_time: VirtualTime
+) -> None:
     wire.lose(1000)
-    started = time.monotonic()
-    with Stopwatch() as watch:
-        with pytest.raises(OutcomeUnknown):
-            far.txn_until_known([compare_absent("x")], [put_op(far.key("x"), "1")], timeout=2)
-        assert watch.seconds < 5  # one attempt may take ten
-    assert time.monotonic() - started >= 2
+    with pytest.raises(OutcomeUnknown):
+        far.txn_until_known([compare_absent("x")], [put_op(far.key("x"), "1")], timeout=2)
+    assert virtual_time.slept_s == pytest.approx(2, abs=0.01)
     assert len(wire.seen) < 30  # a node in trouble is asked at growing intervals, not as fast as we can
 
 

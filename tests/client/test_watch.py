@@ -12,8 +12,8 @@ from jobguard.errors import Compacted, Unavailable
 from jobguard.etcd.wire import Event
 from jobguard.mirror import Mirror
 from tests.client.test_keys_and_transactions import compact
+from tests.harness.clocks import HOUR_S
 from tests.harness.proxy import proxied
-from tests.harness.stopwatch import Stopwatch
 from tests.harness.stores import Cluster, eventually
 
 
@@ -290,11 +290,12 @@ def test_waiting_for_the_first_read_takes_no_longer_than_a_call(
         assert first.exception(30) is not None, "what it was given is no answer"
 
 
-def test_a_closed_mirror_leaves_no_thread(client: Client) -> None:
+def test_a_closed_mirror_leaves_no_thread(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobguard.mirror._ABANDONED_S", HOUR_S)  # so only `close` can end the thread's wait
     before = set(threading.enumerate())  # other tests of this process may have left some
     mirror = Mirror(client, client.key("m", ""))
     mirror.start()
-    with Stopwatch() as watch:
-        mirror.close()
-        assert watch.seconds < 4  # and gives up after five
+    client.put(client.key("m", "k"), "1")
+    eventually(lambda: len(mirror), what="a change that the thread has read")
+    mirror.close()
     assert set(threading.enumerate()) <= before

@@ -8,13 +8,13 @@ from __future__ import annotations
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from urllib.parse import urlsplit
 
 from tests.harness.api_requests import RANGE, TXN, WATCH, create, put_op, range_, txn
 from tests.harness.gateway import Gateway
-from tests.harness.stopwatch import Stopwatch
 
 KEYS = 100_000
 HALVES = 500
@@ -25,10 +25,10 @@ Times = dict[str, list[float]]
 """The 99th percentiles of the rounds, in seconds, by neighbour."""
 
 
-def furnish(url: str) -> None:
+def furnish(url: str, keys: int = KEYS) -> None:
     """Write the keys for the large range, and enough history to fill the socket of a watcher."""
     with Gateway(url) as gateway:
-        for first in range(0, KEYS, 100):
+        for first in range(0, keys, 100):
             gateway.ok(
                 TXN, txn(*(put_op(f"many/{number:06d}", "x" * 20) for number in range(first, first + 100)))
             )
@@ -97,17 +97,17 @@ def measure(url: str, puts: int) -> dict[str, float]:
     times = {}
     with Gateway(url) as gateway:
         for name, neighbour in NEIGHBOURS.items():
-            with neighbour(url), Stopwatch() as watch:
-                times[name] = percentile_99(gateway, puts, watch)
+            with neighbour(url):
+                times[name] = percentile_99(gateway, puts)
     return times
 
 
-def percentile_99(gateway: Gateway, puts: int, watch: Stopwatch) -> float:
+def percentile_99(gateway: Gateway, puts: int) -> float:
     times = []
     for number in range(puts):
-        since = watch.seconds
+        since = time.perf_counter()
         gateway.put("k", str(number))
-        times.append(watch.seconds - since)
+        times.append(time.perf_counter() - since)
     return sorted(times)[puts * 99 // 100]
 
 

@@ -11,8 +11,7 @@ from jobguard_store.node.journal import ENTRIES_WITH_ROWS_MIN, PART_EVENTS, Jour
 from jobguard_store.node.writer import QueuedBatch, Writer
 from jobguard_store.raft.messages import AppendReply, Entry, EntryId, EntryKind, HardState, Ready
 from jobguard_store.storage.database import Database
-from tests.harness.members import eventually, soon
-from tests.harness.stopwatch import Stopwatch
+from tests.harness.members import soon
 
 
 class Queue:
@@ -77,13 +76,15 @@ async def test_a_few_rows_are_written_with_log_entries() -> None:
 
 async def test_rows_without_log_entries_are_written_soon() -> None:
     queue = Queue()
-    with Stopwatch() as watch:
-        queue.journal.applied(1, Rows(revision=2))
-        await eventually(lambda: queue.queued, "the flush")
-        assert watch.seconds < 2
-    assert (queue.queued[0].batch.applied_index, queue.queued[0].batch.revision) == (1, 2)
-    await asyncio.sleep(0)
-    assert len(queue.queued) == 1
+    queue.journal._loop = loop = Mock()
+    queue.journal.applied(1, Rows(revision=2))
+    loop.call_later.assert_called_once()
+    delay_s, flush = loop.call_later.call_args.args
+    assert delay_s < 1
+    assert queue.queued == []
+    flush()
+    (queued,) = queue.queued
+    assert (queued.batch.applied_index, queued.batch.revision) == (1, 2)
 
 
 async def test_many_rows_are_written_in_parts_with_log_entries_in_between() -> None:

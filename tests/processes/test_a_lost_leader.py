@@ -6,37 +6,47 @@
 import signal
 import threading
 from collections.abc import Iterator
-from itertools import pairwise
 from pathlib import Path
-from statistics import median
 
 import pytest
 
 from jobguard import Client
 from jobguard.errors import JobguardError
-from tests.harness.stopwatch import Stopwatch
-from tests.harness.stores import Node, eventually, leader_of, make, nodes
+from jobguard_store.config import ELECTION_TIMEOUT_MS_MAX
+from tests.harness.stores import CALM, Node, eventually, leader_of, make
 from tests.processes.chaos import between
 
 # Three times the usual: what waits for no silence takes less, also on a busy host whose disk takes half a
 # second for a vote. Who waits for silence last heard the leader a heartbeat before.
-ELECTION_S = 3.0
-BOUND_S = ELECTION_S - 0.5
-FLAGS = ["--election-timeout", str(round(ELECTION_S * 1000))]
+PATIENCE_S = 30.0  # less than the longest election timeout
+FLAGS = ["--election-timeout", "3000"]
 
 
 @pytest.fixture(scope="module")
-def three() -> Iterator[list[Node]]:
-    with nodes(3, FLAGS) as started:
-        yield started
+def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
+    """Nodes that would wait longer for a silent leader than the tests wait for the next one."""
+    slow = ("--election-timeout", str(ELECTION_TIMEOUT_MS_MAX))
+    cluster = make("jobguard", tmp_path_factory.mktemp("three"), 3, slow)
+    first = cluster.nodes[0]
+    command, first.command = first.command, [*first.command, *CALM]  # only for the first election
+    try:
+        for node in cluster.nodes:
+            node.start()
+        cluster.wait_healthy()
+        first.command = command
+        first.kill(signal.SIGTERM)
+        first.start()
+        cluster.wait_healthy()
+        yield cluster.nodes
+    finally:
+        cluster.stop()
 
 
 class Load:
     """One client that puts, one after another, at whichever node answers."""
 
-    def __init__(self, stores: list[Node], watch: Stopwatch) -> None:
-        self.answered: list[float] = []
-        self._watch = watch
+    def __init__(self, stores: list[Node]) -> None:
+        self.answered = 0
         self._client = Client([store.url for store in stores])
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._put)
@@ -54,45 +64,42 @@ class Load:
     def _put(self) -> None:
         while not self._over.is_set():
             try:
-                self._client.put("a", str(len(self.answered)))
-                self.answered.append(self._watch.seconds)
+                self._client.put("a", str(self.answered))
+                self.answered += 1
             except JobguardError:
                 continue
 
     def goes_on(self) -> None:
-        goal = len(self.answered) + 20
-        eventually(lambda: len(self.answered) >= goal, 60, "puts that are answered")
-
-    def longest_gap_since(self, moment: float) -> float:
-        times = [moment, *(at for at in self.answered if at > moment)]
-        return max(later - earlier for earlier, later in pairwise(times))
+        goal = self.answered + 20
+        eventually(lambda: self.answered >= goal, PATIENCE_S, "puts that are answered")
 
 
-def gaps_around(signal_number: int, stores: list[Node]) -> list[float]:
-    """The longest time without an answer, for each of three leaders ended by this signal."""
-    gaps = []
-    with Stopwatch() as watch, Load(stores, watch) as load:
+def end_leaders(signal_number: int, stores: list[Node]) -> list[str]:
+    """End three leaders by this signal, while writes continue. Return what each logged after the signal."""
+    last_words = []
+    with Load(stores) as load:
         for _ in range(3):
             leader = leader_of(stores)
-            since = watch.seconds
-            leader.kill(signal_number)
+            logged = len(leader.log.read_text())
+            assert leader.process
+            leader.process.send_signal(signal_number)
+            leader.process.wait(PATIENCE_S)
+            leader.process = None
             load.goes_on()
-            gaps.append(load.longest_gap_since(since))
+            last_words.append(leader.log.read_text()[logged:])
             leader.start()
             leader.wait_until_ready()
-    print("longest gaps:", *(f"{gap:.3f} s" for gap in gaps))
-    return gaps
+    return last_words
 
 
 def test_a_leader_that_is_told_to_stop_hands_over_and_writes_go_on(three: list[Node]) -> None:
-    gaps = gaps_around(signal.SIGTERM, three)
-    assert max(gaps) < BOUND_S, f"nobody was elected for want of a leader: {gaps}"
+    for last_words in end_leaders(signal.SIGTERM, three):
+        assert "leads in term" in last_words, "it has seen its successor lead"
 
 
 def test_a_leader_that_is_killed_is_missed_for_less_than_an_election_timeout(three: list[Node]) -> None:
-    """Its connections close, and that is the hint. Who waits for silence instead waits as long each time."""
-    gaps = gaps_around(signal.SIGKILL, three)
-    assert median(gaps) < BOUND_S, f"the followers waited for silence: {gaps}"
+    """Its connections close, and that is the hint. Followers that waited for silence would fail the test."""
+    end_leaders(signal.SIGKILL, three)
 
 
 def test_a_link_that_flaps_deposes_no_leader(tmp_path: Path) -> None:

@@ -19,7 +19,6 @@ import pytest
 from jobguard.client import Client
 from tests.harness.certificates import Authority, Tls
 from tests.harness.ports import free_ports
-from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.stores import CALM, Cluster, Node, eventually, leader_of, running
 
 pytestmark = pytest.mark.covers("E25")
@@ -170,27 +169,16 @@ def test_a_backup_comes_over_tls(three: Cluster, tls: Tls, tmp_path: Path) -> No
 
 
 def test_a_node_with_idle_clients_stops_at_once(tls: Tls, tmp_path: Path) -> None:
-    """It does not wait for their goodbyes, which never come."""
+    """It does not wait for their goodbyes, which never come. Uvicorn would log that its grace has run out."""
     with running("jobguard", tmp_path, tls=tls) as cluster:
         (node,) = cluster.nodes
         context: ssl.SSLContext = tls.context
-        port = int(node.url.rpartition(":")[2])
-
-        def stopped_s() -> float:
-            if node.process is None:
-                node.start()
-                node.wait_until_ready()
-            plain = socket.create_connection(("127.0.0.1", port), timeout=30)
-            with context.wrap_socket(plain, server_hostname="127.0.0.1") as idle:
-                idle.sendall(b"GET /health HTTP/1.1\r\nHost: h\r\n\r\n")
-                assert idle.recv(100)
-                with Stopwatch() as watch:
-                    node.kill(15)
-                    return watch.seconds
-
-        # What is left then is told off, which takes two seconds each time. A slow disk does now and then.
-        best_of(3, stopped_s, under=1.9)
-        assert "timeout graceful shutdown exceeded" not in node.tail()
+        plain = socket.create_connection(("127.0.0.1", int(node.url.rpartition(":")[2])), timeout=30)
+        with context.wrap_socket(plain, server_hostname="127.0.0.1") as idle:
+            idle.sendall(b"GET /health HTTP/1.1\r\nHost: h\r\n\r\n")
+            assert idle.recv(100)
+            node.kill(SIGTERM)
+        assert "timeout graceful shutdown exceeded" not in node.log.read_text()
 
 
 def test_a_running_cluster_goes_from_plain_peers_to_tls(tmp_path: Path) -> None:

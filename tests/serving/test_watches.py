@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import cast
+from typing import NoReturn, cast
 
 import pytest
 
@@ -14,7 +14,6 @@ from jobguard_store.serving.history import EVENT_WEIGHT, History, Interest, Rece
 from jobguard_store.serving.watches import Subscription, Watchers, prefix_end
 from jobguard_store.storage.history import Changes
 from tests.harness.members import soon
-from tests.harness.stopwatch import Stopwatch
 
 pytestmark = pytest.mark.covers("E10", "E11")
 
@@ -207,19 +206,31 @@ async def test_only_watchers_of_a_changed_key_are_woken() -> None:
     assert concerned == {"key", "prefix", "longer prefix", "range", "from", "everything"}
 
 
-async def test_a_watcher_costs_the_same_however_many_there_are() -> None:
-    """Every watcher once went through all prefixes: 8,000 that left together stopped a node for 10 s.
+class NeverWalked:
+    """Makes a collection fail the test if it is iterated."""
 
-    So many here would take a minute.
-    """
+    def __iter__(self) -> NoReturn:
+        raise AssertionError("one watcher went through all others")
+
+    keys = values = items = copy = __iter__
+
+
+class UnwalkedDict(NeverWalked, dict[bytes, set[Subscription]]): ...
+
+
+class UnwalkedSet(NeverWalked, set[Subscription]): ...
+
+
+async def test_a_watcher_costs_the_same_however_many_there_are() -> None:
+    """Every watcher once went through all prefixes: 8,000 that left together stopped a node for 10 s."""
     world = World()
-    with Stopwatch() as watch:
-        watches = [world.watchers.watch(prefix(f"{number:05}"), 0) for number in range(20_000)]
-        world.change("00007")
-        assert [each.progress() is None for each in watches[6:9]] == [False, True, False]
-        for each in watches:
-            await each.aclose()
-    assert watch.seconds < 10
+    world.watchers._by_prefix, world.watchers._all = UnwalkedDict(), UnwalkedSet()
+    watches = [world.watchers.watch(prefix(f"{number:05}"), 0) for number in range(20)]
+    assert len(world.watchers._by_prefix) == len(world.watchers._all) == 20
+    world.change("00007")
+    assert [each.progress() is None for each in watches[6:9]] == [False, True, False]
+    for each in watches:
+        await each.aclose()
 
 
 async def test_closing_and_stopping_end_a_pending_wait() -> None:

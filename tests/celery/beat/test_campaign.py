@@ -17,17 +17,17 @@ from jobguard.client import Client
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 from tests.harness.beats import campaigning
+from tests.harness.clocks import HOUR_S
 from tests.harness.ports import refusing_port
-from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.workers import PATIENCE_S, Bench, until
 
 TTL_S = 20
 
 
 @contextmanager
-def candidate(bench: Bench) -> Iterator[Campaign]:
+def candidate(bench: Bench, ttl_s: float = TTL_S) -> Iterator[Campaign]:
     settings = Settings(
-        endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=TTL_S, beat_ttl=TTL_S
+        endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=ttl_s, beat_ttl=ttl_s
     )
     campaign = campaigning(settings)
     try:
@@ -41,27 +41,18 @@ def wait_for_lead(campaign: Campaign) -> Fence:
 
 
 def test_when_the_leader_resigns_the_other_beat_leads_at_once(bench: Bench) -> None:
-    best_of(6, lambda: handed_over_s(bench), under=1, each_under=TTL_S / 2)
-
-
-def handed_over_s(bench: Bench) -> float:
-    """Return the seconds from the end of one leadership to the start of the next."""
-    with candidate(bench) as first:
+    """It waits neither for the end of the lease nor for its own next look at the queue."""
+    with candidate(bench, HOUR_S) as first:
         fence = wait_for_lead(first)
         kv = bench.client.get(fence.key)
         assert kv
         assert kv.create_revision == fence.create_revision
-        with candidate(bench) as second:
+        with candidate(bench, HOUR_S) as second:
             until(lambda: len(bench.client.prefix(bench.keys.prefix("elections")).kvs) == 2, "it stands by")
             assert second.fence() is None
             first.close()
-            with Stopwatch() as watch:
-                assert first.fence() is None
-                following = wait_for_lead(second)
-                took = watch.seconds
-            assert following.create_revision > fence.create_revision
-            first.close()
-    return took
+            assert first.fence() is None
+            assert wait_for_lead(second).create_revision > fence.create_revision
 
 
 def test_a_beat_whose_endpoints_lead_to_two_clusters_does_not_lead(
@@ -284,9 +275,24 @@ def test_without_a_store_it_says_so_once_and_goes_on_trying(caplog: pytest.LogCa
     assert all(f"{url}: Connection refused" in caplog.text for url in urls)
     assert "start the store, or ask `jobguard doctor`" in caplog.text
     assert campaign.fence() is None
-    with Stopwatch() as watch:
-        campaign.close()
-        assert watch.seconds < 1
+    campaign.close()
+
+
+def test_closing_does_not_wait_for_a_call_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    hangs, released, returned = Event(), Event(), Event()
+
+    def ping() -> None:
+        hangs.set()
+        released.wait(PATIENCE_S)
+        returned.set()
+
+    campaign = Campaign(Settings(endpoints=(f"http://127.0.0.1:{refusing_port()}",), timeout=0.2))
+    monkeypatch.setattr(campaign._client, "ping", ping)
+    campaign.start()
+    assert hangs.wait(PATIENCE_S)
+    campaign.close()
+    assert not returned.is_set()
+    released.set()
 
 
 @pytest.mark.covers("T3")

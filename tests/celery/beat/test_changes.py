@@ -1,7 +1,6 @@
 """Schedules made while beats run are planned by the leading beat, and by the beat that takes over."""
 
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -9,7 +8,7 @@ from jobguard import Client, schedules
 from jobguard.operate.audited import Actor
 from jobguard.schedules import Definition
 from tests.harness.beats import Beats, Message, beats
-from tests.harness.stopwatch import Stopwatch
+from tests.harness.clocks import HOUR_S
 from tests.harness.workers import Bench, until
 
 pytestmark = pytest.mark.covers("B11")
@@ -44,32 +43,23 @@ def made(stage: Beats, more_than: int = 0, queue: str = "celery") -> list[Messag
 EVERY_QUARTER = Definition(task="beats.made", every_seconds=0.25, args=[1], kwargs={"a": 2})
 
 
-def test_a_schedule_is_planned_changed_and_removed_within_a_second(stage: Beats, operator: Client) -> None:
-    """The best of several tries counts, because other tests may keep the machine busy."""
-    leader = stage.start(TEST_SCHEDULE={"work": 3600})
+def test_a_schedule_is_planned_changed_and_removed(stage: Beats, operator: Client) -> None:
+    """No new election makes the beat read the store again. How soon: tests/simulation/fleet/delays.py."""
+    leader = stage.start(TEST_SCHEDULE={"work": HOUR_S}, TEST_TTL=HOUR_S)
     until(lambda: leader.leads, "it leads")
-    added, changed = [], []
-    for number in range(6):
-        known = len(there(stage))
-        with Stopwatch() as watch:
-            schedules.add(operator, "made", EVERY_QUARTER, actor=ANN)
-            message = made(stage, known)[-1]
-            added.append(watch.seconds)
-        assert (message.headers["task"], message.headers["argsrepr"]) == ("beats.made", "[1]")
-        moved = Definition(task="beats.made", every_seconds=0.25, options={"queue": f"other {number}"})
-        with Stopwatch() as watch:
-            schedules.change(operator, "made", moved, actor=ANN)
-            made(stage, queue=f"other {number}")
-            changed.append(watch.seconds)
-        schedules.remove(operator, "made", actor=ANN)
-        removed = datetime.now(UTC)
-        until(lambda removed=removed: datetime.now(UTC) > removed + timedelta(seconds=1.5), "it is over")  # type: ignore[misc]
-        last = made(stage, queue=f"other {number}")[-1].occurrence.nominal
-        assert last < removed + timedelta(seconds=1)
-        if min(added) < 1.0 and min(changed) < 1.0:
-            break
-    assert min(added) < 1.0, added
-    assert min(changed) < 1.0, changed
+    schedules.add(operator, "made", EVERY_QUARTER, actor=ANN)
+    message = made(stage)[-1]
+    assert (message.headers["task"], message.headers["argsrepr"]) == ("beats.made", "[1]")
+    moved = Definition(task="beats.made", every_seconds=0.25, options={"queue": "other"})
+    schedules.change(operator, "made", moved, actor=ANN)
+    made(stage, queue="other")
+    schedules.remove(operator, "made", actor=ANN)
+    # The beat reads changes in order. So when it sends this job, it has read the removal.
+    later = Definition(task="beats.made", every_seconds=0.25, options={"queue": "later"})
+    schedules.add(operator, "later", later, actor=ANN)
+    begun, sent = len(until(lambda: stage.messages("later"), "the later job is sent")), there(stage, "other")
+    until(lambda: len(stage.messages("later")) >= begun + 3, "it is sent three times more")
+    assert there(stage, "other") == sent
 
 
 def test_the_beat_that_takes_over_plans_a_new_schedule_too(stage: Beats, operator: Client) -> None:

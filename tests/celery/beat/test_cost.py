@@ -3,9 +3,10 @@
 import math
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from itertools import count, product
+from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import celery.beat
 import pytest
@@ -27,8 +28,8 @@ from jobguard.runs.records.schedule import Cursor, Deploy, Identity
 from jobguard.runs.state import RunState
 from jobguard.runs.transaction_parts import TOGETHER, Fence, Seen
 from tests.celery.stage import publish
+from tests.harness.clocks import HOUR_S
 from tests.harness.ports import REFUSING
-from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.stores import PLUGINS_KINDS, Kind, running
 
 START = datetime(2026, 11, 24, 2, tzinfo=UTC)
@@ -212,36 +213,36 @@ def test_a_turn_compares_no_entry_that_nobody_touched(monkeypatch: pytest.Monkey
 
 @pytest.mark.covers("T6", "B14", "P15")
 @pytest.mark.parametrize("kind", PLUGINS_KINDS)
-def test_a_thousand_that_are_due_at_once_are_planned_in_two_seconds(kind: Kind, tmp_path: Path) -> None:
-    """The best of several tries counts, because each one waits for the disk."""
+def test_a_thousand_that_are_due_at_once_are_planned_in_few_requests(
+    kind: Kind, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each request waits for the disk. `make bench` measures the time."""
+    monkeypatch.setattr("jobguard.celery.beat.leader._TICK_S", HOUR_S)
     jobs = {f"job {number}": Job(f"job {number}", "t", EVERY_MINUTE, Policy(), 0) for number in range(1000)}
-    tries = count(1)
+    now, sent = START, []
 
-    def planned_s() -> float:
-        keys = Keys(f"scale {next(tries)}")
-        now, sent = START, []
+    def publish(record: Any, job: Any) -> Sent:
+        if not sent:  # workers need not wait until all are planned
+            assert other.prefix(KEYS.prefix("open"), keys_only=True).count == TOGETHER
+        sent.append(record.job)
+        return Sent.YES
 
-        def publish(record: Any, job: Any) -> Sent:
-            if not sent:  # workers need not wait until all are planned
-                assert client.prefix(keys.prefix("open"), keys_only=True).count == TOGETHER
-            sent.append(record.job)
-            return Sent.YES
-
+    with (
+        running(kind, tmp_path) as cluster,
+        Client(cluster.endpoints, timeout=30) as client,
+        Client(cluster.endpoints, timeout=30) as other,
+    ):
         client.put(b"lead", b"")
         lead = client.get(b"lead")
         assert lead
-        definitions = Definitions(client, keys, Fence(b"lead", lead.create_revision), jobs)
+        definitions = Definitions(client, KEYS, Fence(b"lead", lead.create_revision), jobs)
         leader = Leader(definitions, publish, lambda: now)
         leader.begin()
         now += timedelta(minutes=1)
-        with Stopwatch() as watch:
+        with patch.object(client.endpoints, "ask", wraps=client.endpoints.ask) as ask:
             leader.plan_due()
-            seconds = watch.seconds
-        opened = [decode(kv.value, Open) for kv in client.prefix(keys.prefix("open")).kvs]
-        assert len(opened) == len(set(sent)) == len(sent) == 1000
-        assert {each.published for each in opened} == {1}
-        assert {each.planner for each in opened} == {leader.nonce}
-        return seconds
-
-    with running(kind, tmp_path) as cluster, Client(cluster.endpoints, timeout=30) as client:
-        best_of(3, planned_s, under=2.0)
+        opened = [decode(kv.value, Open) for kv in client.prefix(KEYS.prefix("open")).kvs]
+    assert ask.call_count <= 2 * math.ceil(1000 / TOGETHER) < 40  # to plan a part, and to note its messages
+    assert len(opened) == len(set(sent)) == len(sent) == 1000
+    assert {each.published for each in opened} == {1}
+    assert {each.planner for each in opened} == {leader.nonce}

@@ -67,10 +67,11 @@ def test_a_probe_sees_whether_a_beat_leads_follows_hangs_or_has_ended(
 def test_a_pulse_shows_only_living_beats_of_its_namespace(bench: Bench) -> None:
     mine = beat_pulse.Pulse("mine")
     assert beat_pulse.beats("mine") == []  # made for a banner
+    before = boottime()
     mine.tick("leader", "x" * 1000)
     (beat,) = beat_pulse.beats("mine")
     assert (beat.role, beat.trouble) == ("leader", "x" * 300)
-    assert 0 <= boottime() - beat.at < 5
+    assert before <= beat.at <= boottime()
     assert beat_pulse.beats("another") == []
     mine.close()
     mine.close()

@@ -1,13 +1,14 @@
-"""After an outage of the store, a lone beat leads again without waiting for its own old lease to expire.
+"""After an outage of the store, a lone beat leads again.
 
-`python -m tests.celery.beat.outages` repeats it two hundred times.
+tests/simulation/fleet/delays.py shows that it does not wait for its own old lease to expire.
+`python -m tests.celery.beat.outages` measures two hundred outages with real processes.
 """
 
 from pathlib import Path
 
 import pytest
 
-from tests.celery.beat.outages import LIMIT_S, TTL_S, lone_beats
+from tests.celery.beat.outages import GIVE_UP_S, TTL_S, lone_beats
 from tests.harness.stores import PLUGINS_KINDS, Kind
 
 
@@ -15,4 +16,4 @@ from tests.harness.stores import PLUGINS_KINDS, Kind
 def test_a_lone_beat_leads_again(kind: Kind, tmp_path: Path, redis_url: str) -> None:
     with lone_beats(kind, 3, tmp_path, redis_url) as lone:
         outage = lone.outage("killed", TTL_S + 1)
-    assert max(outage.until_planned) < LIMIT_S, outage
+    assert GIVE_UP_S not in outage.until_planned, outage

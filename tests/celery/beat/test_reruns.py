@@ -1,4 +1,4 @@
-"""How long it takes until a lost run runs again."""
+"""A lost run runs again. tests/simulation/fleet/delays.py measures how soon."""
 
 import os
 import signal
@@ -12,7 +12,7 @@ from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Active
 from tests.harness.beats import Beats, beats
-from tests.harness.stopwatch import Stopwatch, best_of
+from tests.harness.clocks import HOUR_S
 from tests.harness.workers import Bench, until
 
 pytestmark = pytest.mark.covers("X5", "P1")
@@ -38,8 +38,8 @@ def lead(stage: Beats) -> None:
     until(lambda: beat.leads, "it leads")
 
 
-def away_s(stage: Beats, strike: Callable[[Active], None]) -> float:
-    """Return the seconds from killing what runs attempt 1 until attempt 2 runs."""
+def lose_and_rerun(stage: Beats, strike: Callable[[Active], None]) -> None:
+    """Kill what runs attempt 1, and wait until attempt 2 runs."""
     bench = stage.bench
     with Client([bench.store.url], namespace=bench.namespace, timeout=30) as client:
         occurrence: Occurrence = schedules.trigger(client, "work", actor=ANN)
@@ -50,39 +50,24 @@ def away_s(stage: Beats, strike: Callable[[Active], None]) -> float:
     until(lambda: runs(1), "attempt 1 runs")  # claimed is not enough: killed before the body, it runs again
     active = bench.active(occurrence)
     assert active
-    with Stopwatch() as watch:
-        strike(active)
-        until(lambda: runs(2), "attempt 2 runs")
-        return watch.seconds
+    strike(active)
+    until(lambda: runs(2), "attempt 2 runs")
 
 
 @pytest.mark.covers("C3")
-def test_a_run_whose_pool_process_is_killed_runs_again_within_a_second(stage: Beats) -> None:
-    """The main process sees its pool process die. It need not wait for its next look at the claims."""
-    # Each of the six measurements leaves a body that goes on.
-    stage.bench.worker("-c", "7", app=APP, **guarded(stage), TEST_TTL="60")
+def test_a_run_whose_pool_process_is_killed_runs_again_at_once(stage: Beats) -> None:
+    """The main process waits neither for its next look at the claims nor for the pool's own look."""
+    stage.bench.worker("-c", "2", app=APP, **guarded(stage), TEST_TTL=str(HOUR_S), TEST_POOL_NEVER_LOOKS="1")
     lead(stage)
-
-    def kill(active: Active) -> None:
-        os.kill(active.pid, signal.SIGKILL)
-
-    best_of(6, lambda: away_s(stage, kill), under=1, each_under=10)
-
-
-def two_workers(stage: Beats) -> None:
-    while sum(each.process.poll() is None for each in stage.bench.workers) < 2:
-        stage.bench.worker(app=APP, **guarded(stage), TEST_TTL=str(TTL_S))
+    lose_and_rerun(stage, lambda active: os.kill(active.pid, signal.SIGKILL))
 
 
 def test_a_run_whose_host_is_killed_runs_again_when_the_lease_has_expired(stage: Beats) -> None:
-    two_workers(stage)
+    for _ in range(2):
+        stage.bench.worker(app=APP, **guarded(stage), TEST_TTL=str(TTL_S))
     lead(stage)
 
     def kill(active: Active) -> None:
         next(each for each in stage.bench.workers if active.worker == f"{each.name}@test").kill()
 
-    def killed_s() -> float:
-        two_workers(stage)
-        return away_s(stage, kill)
-
-    best_of(3, killed_s, under=TTL_S + 2, each_under=3 * TTL_S)
+    lose_and_rerun(stage, kill)

@@ -19,14 +19,12 @@ from jobguard.client import Client
 from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
-from tests.harness.stopwatch import Stopwatch
 from tests.harness.stores import etcd, nodes
 from tests.harness.workers import PATIENCE_S, Bench, WorkerProcess, until
 
 pytestmark = pytest.mark.covers("P15")
 
 TTL = 5.0  # longer than a host stands still: no body but where a test says so outlives it
-AT_ONCE_S = 3.0  # a few syncs of a slow disk, and less than a lease has left
 HASTY = {"TEST_TTL": f"{TTL:.0f}", "TEST_CLAIM_TIMEOUT": "5", "TEST_TIMEOUT": "3"}
 
 _customers = itertools.count(1)
@@ -59,10 +57,10 @@ class Fleet:
         return observe.locks(self.client, name=f"{task}(customer={customer})").items
 
     def free(self, task: str, customer: int) -> None:
-        """Wait until the key is free, which must happen at once and not only when its lease expires."""
-        with Stopwatch() as watch:
-            until(lambda: not self.locks(task, customer), "the key is free")
-        assert watch.seconds < AT_ONCE_S
+        """Wait until the key is free, which must happen while its lease still lives."""
+        leases = [int(lock.lease_id, 16) for lock in self.locks(task, customer)]
+        until(lambda: not self.locks(task, customer), "the key is free")
+        assert all(self.client.time_to_live(lease).TTL >= 0 for lease in leases)
 
     def said(self, text: str) -> None:
         until(lambda: text in self.worker.log, f"the worker says {text!r}")
@@ -331,9 +329,9 @@ def test_a_killed_process_that_only_waited_leaves_the_line(fleet: Fleet, custome
     (waiter,) = fleet.locks("patient", customer)[0].waiting
     assert waiter.pid != start["pid"]
     os.kill(waiter.pid, signal.SIGKILL)
-    with Stopwatch() as watch:
-        until(lambda: fleet.locks("patient", customer)[0].waiters == 0, "it left")
-    assert watch.seconds < AT_ONCE_S
+    until(lambda: fleet.locks("patient", customer)[0].waiters == 0, "it left")
+    (lock,) = fleet.locks("patient", customer)
+    assert lock.fencing_token == start["token"], "the lease that both keys were on still lives"
     gate.touch()
     assert running.get(PATIENCE_S) == "result"
 

@@ -3,7 +3,6 @@
 import os
 import signal
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from threading import Event, Thread
@@ -15,7 +14,6 @@ from jobguard.celery.task import stopping
 from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory, WorkerLease
 from jobguard.celery.task.stopping import RunAborted, StoppableBody, Stopper, without_soft_limit
 from jobguard.host.boot_clock import boottime
-from tests.harness.stopwatch import Stopwatch
 
 pytestmark = pytest.mark.covers("C6")
 
@@ -99,24 +97,26 @@ def test_it_takes_its_signal_back_from_a_library(stopper: Stopper) -> None:
 
 def test_a_blocking_call_is_interrupted(stopper: Stopper) -> None:
     """The watchdog sends the signal from another thread, and repeats it until the body is gone."""
-    stoppable, gone = StoppableBody("nonce"), Event()
+    stoppable, gone, given_up = StoppableBody("nonce"), Event(), Event()
     stopper.arm(stoppable)
     stoppable.flag("the lease ended", 0.0)
 
     def interrupt() -> None:
-        while not gone.wait(0.05):
+        for _ in range(600):
+            if gone.wait(0.05):
+                return
             stopper.interrupt(stoppable)
+        given_up.set()
 
     thread = Thread(target=interrupt)
-    with Stopwatch() as watch:
-        thread.start()
-        try:
-            with pytest.raises(RunAborted):
-                stoppable.call(lambda: time.sleep(30))
-        finally:
-            gone.set()
-            thread.join()
-    assert watch.seconds < 5
+    thread.start()
+    try:
+        with pytest.raises(RunAborted):
+            stoppable.call(given_up.wait)
+    finally:
+        gone.set()
+        thread.join()
+    assert not given_up.is_set()
 
 
 def test_a_watchdog_that_looks_late_kills_before_the_lease_can_pass_on(

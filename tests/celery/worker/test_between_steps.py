@@ -6,40 +6,30 @@ import signal
 import subprocess
 import sys
 import textwrap
-from functools import partial
-from itertools import count
 
 import pytest
 from celery import Celery
 
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Verdict
-from tests.harness.stopwatch import Stopwatch, best_of
+from tests.harness.clocks import HOUR_S
 from tests.harness.workers import PATIENCE_S, Bench, until
 
 
 @pytest.mark.covers("X4")
-def test_a_process_killed_beside_its_claim_costs_a_second(bench: Bench) -> None:
-    """There is no beat, so it is the main process that sends the message again."""
-    asked, jobs = bench.gate("claim"), count(1)
-    bench.worker("-c", "2", TEST_TTL="60", TEST_HOLD_CLAIM=str(asked))
-
-    def away_s(when: str) -> float:
-        occurrence = bench.plan(f"{when} {next(jobs)}", "run_once")
+def test_the_message_of_a_process_killed_beside_its_claim_is_sent_again_at_once(bench: Bench) -> None:
+    """There is no beat, so the main process sends it. Its next look at the claims would come too late."""
+    asked, hour = bench.gate("claim"), str(HOUR_S)
+    bench.worker("-c", "2", TEST_TTL=hour, TEST_LATER_S=hour, TEST_HOLD_CLAIM=str(asked))
+    for when in ("landed", "unsent"):
+        occurrence = bench.plan(when, "run_once")
         asked.write_text(when)
         sent = bench.send(occurrence, "run_once")
         pid = held_claim(bench)
         assert (bench.active(occurrence) is not None) == (when == "landed")
-        with Stopwatch() as watch:
-            os.kill(pid, signal.SIGKILL)
-            bench.started(occurrence)
-            seconds = watch.seconds
+        os.kill(pid, signal.SIGKILL)
         assert bench.verdict(occurrence).verdict is Verdict.RAN
-        until(lambda: bench.state(sent) == "SUCCESS", "its caller has the result")
-        return seconds
-
-    for when in ("landed", "unsent"):
-        best_of(6, partial(away_s, when), under=1, each_under=10)
+        until(lambda sent=sent: bench.state(sent) == "SUCCESS", "its caller has the result")
 
 
 @pytest.mark.covers("X4")

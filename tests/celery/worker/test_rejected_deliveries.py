@@ -3,6 +3,7 @@
 from datetime import datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from celery import Celery
@@ -25,7 +26,6 @@ from jobguard.settings import Settings
 from tests.celery.stage import shared_of
 from tests.harness.ports import refusing_port
 from tests.harness.sample_records import NOW
-from tests.harness.stopwatch import Stopwatch
 from tests.harness.stores import PLUGINS_KINDS, Node
 from tests.harness.workers import Bench, until
 
@@ -237,7 +237,7 @@ def test_a_store_that_is_away_costs_one_call_and_the_record(directory: WorkerDir
     with Client([f"http://127.0.0.1:{refusing_port()}"], timeout=0.5) as nowhere:
         ring = Outbox(shared_of(nowhere, Keys(), 7, directory))
         directory.leave_rejected("nonce", record("nobody hears"))
-        with Stopwatch() as watch:
+        with patch.object(nowhere.endpoints, "ask", wraps=nowhere.endpoints.ask) as ask:
             ring.write_rejected()
-            assert watch.seconds < 5
+        ask.assert_called_once()
     assert directory.take_rejected() == []

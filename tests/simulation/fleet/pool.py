@@ -17,13 +17,13 @@ from billiard.pool import ApplyResult
 from celery.concurrency.base import BasePool
 from kombu.asynchronous.timer import Timer
 
+from jobguard.celery.worker.boot import _MAINTAIN_S
 from tests.simulation.fleet import standard_library
 from tests.simulation.fleet.broker import Transport, wait_for_message
 from tests.simulation.fleet.processes import SimProcess
 
 _PIPE_S = (0.00005, 0.001)
 _EXIT_S = 0.1  # from SIGTERM to SIGKILL
-_LOOK_S = 0.5  # jobguard lets the pool look so often for dead children
 
 
 class Hub:
@@ -170,7 +170,7 @@ class TaskPool(BasePool):  # type: ignore[misc]
         kernel = self.worker.system.kernel
 
         def look_soon() -> None:
-            when = kernel.now + kernel.random.uniform(0, _LOOK_S)
+            when = kernel.now + kernel.random.uniform(0, _MAINTAIN_S)  # jobguard lets the pool look so often
             kernel.call_at(when, lambda: self._tell_now(self._replace_dead))
 
         child.process.on_exit.append(look_soon)
