@@ -13,7 +13,7 @@ from jobguard.etcd.wire import BackupStatus, NodeReport, ResponseHeader, StatusR
 from jobguard.etcd.wire import Member as WireMember
 from jobguard.observe import Member
 from jobguard.observe.facts.cluster import State, advice, answer_of, ask_all, assess, build, state
-from tests.harness.stores import eventually
+from tests.harness.stores import Kind, eventually
 
 
 def member(name: str, state: State, **more: object) -> Member:
@@ -132,18 +132,13 @@ def test_an_answer_from_another_member_does_not_count() -> None:
     assert "another member answers at http://0.0.0.0:2379" in str(answer_of(future, asked))
 
 
-def test_the_page_shows_the_members(pages: FlaskClient) -> None:
+def test_the_page_shows_the_members(pages: FlaskClient, kind: Kind) -> None:
     page = pages.get("/cluster/").text
     assert "only node is up" in page
-    for words in (
-        "leader",
-        "If it fails, no job can start",
-        "Three nodes survive the loss of one",
-        "iB<",
-        "not set up",
-        "no TLS",
-    ):
+    for words in ("leader", "If it fails, no job can start", "Three nodes survive the loss of one", "iB<"):
         assert words in page
+    for words in ("not set up", "no TLS"):  # a real etcd reports neither backups nor certificates
+        assert (words in page) == (kind == "jobguard")
 
 
 def test_the_page_shows_the_last_backup_and_the_first_certificate_to_expire(
