@@ -183,7 +183,7 @@ def test_a_job_that_was_unreadable_for_a_while_is_imported_again(client: Client)
     ("scheduler", "often"),
     [
         ("django-celery-beat", {"interval", "with arguments", "with a queue", "expires", "starts later"}),
-        ("redbeat", {"often"}),
+        pytest.param("redbeat", {"often"}, marks=pytest.mark.long),
     ],
 )
 def test_a_project_moves_over_without_a_missed_and_without_a_double_run(

@@ -56,6 +56,7 @@ def digest(bench: Bench) -> Iterator[Digest]:
 
 
 @WORLDS
+@pytest.mark.long
 def test_everybody_gets_a_digest_that_is_killed_five_times(bench: Bench, digest: Digest) -> None:
     """Three kills come between an e-mail and its checkpoint. Then a worker is suspended, and wakes up."""
     # Without `continue`, the body would be stopped before it could try to store a checkpoint.

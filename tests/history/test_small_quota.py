@@ -176,6 +176,7 @@ def test_status_names_the_command_that_empties_a_full_store(kind: Kind, tmp_path
         assert len(client.prefix(Keys().prefix("done")).kvs) > 100
 
 
+@pytest.mark.long
 def test_the_raft_log_does_not_count_against_the_quota(tmp_path: Path) -> None:
     """Each entry takes a page of its own, which is nearly twice its size. None of them writes a key."""
     with small_store("jobguard", tmp_path) as (node, client):

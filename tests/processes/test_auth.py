@@ -163,6 +163,7 @@ def test_a_learner_asks_the_same_users_and_is_as_good_a_place_to_change_them(
     disable(gateways[0], root)
 
 
+@pytest.mark.long
 def test_tokens_and_rights_hold_while_leaders_change_under_load(
     cluster: Cluster, gateways: list[Gateway]
 ) -> None:

@@ -141,6 +141,7 @@ def test_a_paused_node_catches_up_under_load_and_its_watchers_see_everything(
     agree(cluster)
 
 
+@pytest.mark.long
 def test_a_node_killed_in_the_middle_of_it_begins_again(
     linked: tuple[Cluster, Links], tmp_path: Path
 ) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from statistics import median
 
 import msgspec
+import pytest
 
 from jobguard.client import Client
 from tests.harness.stores import leader_of, nodes
@@ -61,6 +62,7 @@ def readers(urls: list[str], last: int) -> Iterator[list["subprocess.Popen[str]"
         yield started
 
 
+@pytest.mark.long
 def test_no_process_misses_the_last_change_although_the_leader_is_killed() -> None:
     with nodes(3) as cluster, Client([node.url for node in cluster], timeout=30) as client:
         database = client.config("db", Database)

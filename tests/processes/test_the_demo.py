@@ -92,6 +92,7 @@ def running() -> Iterator["subprocess.Popen[str]"]:
     process.stdout.close()
 
 
+@pytest.mark.long
 def test_ctrl_c_leaves_no_process_behind(running: "subprocess.Popen[str]") -> None:
     assert running.stdout is not None
     folder = hint = ""

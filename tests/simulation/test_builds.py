@@ -25,6 +25,7 @@ def run(seed: int, node: type[BuiltNode] = BuiltNode) -> Counter[str]:
     return world.seen
 
 
+@pytest.mark.long
 def test_no_node_reads_an_unknown_entry_and_the_upgrade_ends() -> None:
     seen = sum((run(seed) for seed in FIXED), Counter[str]())
     assert min(seen[what] for what in ("raised", "stopped", "refused to start", "told to wait")) > 4, seen

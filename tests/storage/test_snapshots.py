@@ -347,6 +347,7 @@ for fatal in itertools.count(1):
 
 
 @pytest.mark.covers("R13")
+@pytest.mark.long
 def test_a_crash_at_any_step_leaves_the_old_state_or_the_new(
     member: Member, other: Member, tmp_path: Path
 ) -> None:

@@ -200,6 +200,7 @@ def test_autoretry_is_a_retry(bench: Bench, app: Celery) -> None:
 
 @pytest.mark.covers("C2", "P13")
 @pytest.mark.timeout(400)
+@pytest.mark.long
 def test_a_thousand_retries_at_once(bench: Bench, app: Celery) -> None:
     """Each retry is published, and taken by another process, long before the retry before it has ended."""
     jobs, times = 10, 100

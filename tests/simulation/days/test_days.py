@@ -46,6 +46,7 @@ def test_the_exceptions_are_the_rows_of_the_readme_with_their_policies() -> None
             assert json.dumps(value) in remedy
 
 
+@pytest.mark.long
 def test_planted_bugs_are_found() -> None:
     """If a bug no longer fits, a change has moved the lines that it changes: move them in `bugs.py`, too."""
     out = subprocess.run(

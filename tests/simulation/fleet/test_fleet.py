@@ -51,6 +51,7 @@ def test_each_defect_that_a_seed_has_found_names_its_test() -> None:
         assert f"def {name}(" in (ROOT / file).read_text(), defect
 
 
+@pytest.mark.long
 def test_planted_bugs_are_found() -> None:
     """`make sim ARGS="--fleet --bug all"` looks for all of them."""
     bugs = [f"--bug={name}" for name in FOUND_EARLY]

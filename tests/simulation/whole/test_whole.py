@@ -70,6 +70,7 @@ CAUGHT: list[tuple[Callable[[], AbstractContextManager[Any]], Temper, int]] = [ 
 @pytest.mark.parametrize(
     ("bug", "temper", "histories"), CAUGHT, ids=lambda value: getattr(value, "__name__", "")
 )
+@pytest.mark.long
 def test_a_planted_bug_is_caught(bug: Callable[[], Any], temper: Temper, histories: int) -> None:
     for seed in range(histories):
         try:
@@ -80,6 +81,7 @@ def test_a_planted_bug_is_caught(bug: Callable[[], Any], temper: Temper, histori
     pytest.fail(f"{histories} histories did not show {bug.__name__}")
 
 
+@pytest.mark.long
 def test_the_same_faults_break_nothing_without_a_bug() -> None:
     """A member that has lost its data is refused, and replaced."""
     tempers = dict.fromkeys(replace(temper, clients=2, pause=0.2, seconds=5.0) for _, temper, _ in CAUGHT)

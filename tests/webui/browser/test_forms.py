@@ -111,7 +111,7 @@ def test_a_release_works_again_by_itself_once_the_store_does(browser: Browser, t
             expect(tab.get_by_text("nightly was released")).to_be_visible()
 
 
-@pytest.mark.parametrize("theme", ["light", "dark"])
+@pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.long)])
 def test_the_forms_fit_on_every_screen_and_show_names_as_text(
     client: Client, app: Flask, browser: Browser, theme: str
 ) -> None:

@@ -39,7 +39,7 @@ def hang(client: Client, job: str) -> None:
         put(client, key, since, kv.lease)
 
 
-@pytest.mark.parametrize("width", [390, 1440])
+@pytest.mark.parametrize("width", [pytest.param(390, marks=pytest.mark.long), 1440])
 def test_sixty_failed_jobs_run_again_with_two_clicks(client: Client, tab: Page, width: int) -> None:
     fail(client, *(f"job-{number:02}" for number in range(60)), error="OperationalError: connection refused")
     tab.set_viewport_size({"width": width, "height": 900})
@@ -73,7 +73,7 @@ def test_the_page_updates_itself_and_counts_in_the_title(client: Client, tab: Pa
     expect(tab.get_by_role("article", name="digest")).to_be_visible()
 
 
-@pytest.mark.parametrize("theme", ["light", "dark"])
+@pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.long)])
 def test_it_fits_and_is_accessible_with_any_names(client: Client, tab: Page, theme: str) -> None:
     fail(client, LONG, error=f"{MARKUP} {'long' * 200}")
     fail(client, MARKUP, *(f"{LONG}{number}" for number in range(12)), error="lost\n  <b>line 2</b>")

@@ -77,7 +77,13 @@ class Operator:
         expect(self.tab.get_by_text(text).first).to_be_visible()
 
 
-@pytest.fixture(params=["phone", "wide", "keyboard"])
+@pytest.fixture(
+    params=[
+        "wide",
+        pytest.param("phone", marks=pytest.mark.long),
+        pytest.param("keyboard", marks=pytest.mark.long),
+    ]
+)
 def operator(
     request: pytest.FixtureRequest, app: Flask, browser: Browser, client: Client
 ) -> Iterator[Operator]:
