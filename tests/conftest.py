@@ -1,12 +1,11 @@
 """Options of the whole suite."""
 
-import fcntl
 import gc
 import os
 import signal
 import sys
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import cache, partialmethod
 from inspect import iscoroutinefunction, signature
 from pathlib import Path
@@ -108,37 +107,9 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Sort the longest files first and what is marked `alone` last. `make test` forbids xdist its own order.
-
-    Before a test is alone, the others end, and none begins. At the end there is none left to hold up.
-    """
+    """Sort the longest files first. `make test` forbids xdist its own order."""
     rank = {TESTS / name: place for place, name in enumerate(LONGEST)}
-    alone = {item.path for item in items if item.get_closest_marker("alone")}
-    items.sort(key=lambda item: (item.path in alone, rank.get(item.path, len(rank))))
-
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)  # around pytest-timeout too: who waits here does not hang
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """What is marked `alone` measures time, and has the processors to itself: xdist's other workers wait.
-
-    Whoever comes passes the door one by one, so those who share the floor cannot keep out who wants it alone.
-    """
-    with ExitStack() as floor:
-        with _locked(TESTS / "conftest.py", fcntl.LOCK_EX):  # the door
-            alone = item.get_closest_marker("alone")
-            floor.enter_context(_locked(TESTS, fcntl.LOCK_EX if alone else fcntl.LOCK_SH))
-        return (yield)
-
-
-@contextmanager
-def _locked(path: Path, how: int) -> Iterator[None]:
-    held = os.open(path, os.O_RDONLY)
-    try:
-        fcntl.flock(held, how)
-        yield
-    finally:
-        fcntl.flock(held, fcntl.LOCK_UN)  # closing is not enough: a child that was forked has it open, too
-        os.close(held)
+    items.sort(key=lambda item: rank.get(item.path, len(rank)))
 
 
 @pytest.hookimpl(wrapper=True)

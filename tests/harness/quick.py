@@ -22,7 +22,7 @@ STARTS_PROCESSES = re.compile(
 )
 SLOW_FIXTURES = {"broker_url", "redis_url", "rabbitmq_server", "own_store", "jobguard_run"}
 WAITS = {"eventually", "sleep"}
-SLOW_MARKERS = {"alone", "hypothesis", "long", "slow"}
+SLOW_MARKERS = {"hypothesis", "long", "slow"}
 
 
 def pytest_configure() -> None:
