@@ -20,6 +20,7 @@ nav:
       - docs/celery.md
       - docs/your-scheduler.md
       - docs/production.md
+      - docs/platforms.md
       - examples/README.md
   - How to:
       - docs/schedules.md

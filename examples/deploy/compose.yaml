@@ -48,7 +48,7 @@ services:
     volumes: ["store3:/data", {<<: *folder, volume: {subpath: store3, nocopy: true}}]
 
   redis:
-    image: docker.io/valkey/valkey:8
+    image: valkey/valkey:8
     restart: always
 
   beat:

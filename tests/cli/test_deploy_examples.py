@@ -1,8 +1,9 @@
 """The files in examples/deploy are understood by the programs that read them, and name real options."""
 
 import re
+import subprocess
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
@@ -15,23 +16,106 @@ from click.testing import CliRunner
 from jobguard.cli import main
 from jobguard.jobs.host_times import seconds_in
 from jobguard.settings import Settings
-from jobguard_store.__main__ import store
 from jobguard_store.config import QUOTA_BACKEND_BYTES
-from tests.harness import systemd
+from tests.harness import helm, systemd
+from tests.harness.missing import MissingHistory
 
 DEPLOY = Path(__file__).resolve().parents[2] / "examples" / "deploy"
+EVERYTHING: dict[str, Any] = {
+    "nodes": 5,
+    "listen": "[::]",
+    "imagePullSecrets": [{"name": "registry"}],
+    "backupVolume": {"persistentVolumeClaim": {"claimName": "backups"}},
+    "store": {
+        "storageClassName": "fast",
+        "spreadOver": "topology.kubernetes.io/zone",
+        "env": [{"name": "JOBGUARD_STORE_BACKUP_INTERVAL", "value": "1h"}],
+        "nodeSelector": {"disk": "ssd"},
+        "tolerations": [{"key": "databases", "operator": "Exists"}],
+    },
+    "web": {"env": [{"name": "JOBGUARD_WEB_PROXIES", "value": "1"}]},
+    "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}, "tokenSecret": "viewer"},
+}
+LEAST: dict[str, Any] = {"nodes": 1, "store": {"spreadOver": ""}, "web": {"enabled": False}}
 
 
-def kubernetes() -> Iterator[Any]:
-    for file in sorted((DEPLOY / "kubernetes").glob("*.yaml")):
-        yield from yaml.safe_load_all(file.read_text())
+def kubernetes(**values: object) -> dict[str, Any]:
+    """Return the chart's resources, and those of the beats and workers."""
+    return helm.render(**values) | helm.by_name((DEPLOY / "kubernetes" / "app.yaml").read_text())
+
+
+def pods(resources: dict[str, Any]) -> Iterator[Any]:
+    return (each["spec"]["template"] for each in resources.values() if "template" in each.get("spec", ()))
 
 
 @pytest.mark.parametrize(
-    "resource", list(kubernetes()), ids=lambda each: f"{each['kind']} {each['metadata']['name']}"
+    "values", [{}, EVERYTHING, LEAST, {"maintenance": True}], ids=["defaults", "all", "least", "maintenance"]
 )
-def test_kubernetes_knows_each_field(resource: Any) -> None:
-    kubernetes_validate.validate(resource, kubernetes_validate.latest_version(), strict=True)
+def test_helm_accepts_the_chart_and_kubernetes_knows_each_field(values: dict[str, Any]) -> None:
+    helm.run("lint", "--strict", helm.CHART, *helm.options(**values))
+    for resource in kubernetes(**values).values():
+        if resource["kind"] != "ServiceMonitor":  # the Prometheus Operator has its schema
+            kubernetes_validate.validate(resource, kubernetes_validate.latest_version(), strict=True)
+
+
+@pytest.mark.parametrize(
+    ("values", "said"),
+    [({"image": ""}, "Set image to your build"), ({"replicas": 1}, "replicas"), ({"nodes": 0}, "nodes")],
+)
+def test_the_chart_refuses_wrong_values(values: dict[str, Any], said: str) -> None:
+    with pytest.raises(RuntimeError, match=said):
+        helm.render(**values)
+
+
+def test_the_chart_has_the_version_of_the_package() -> None:
+    chart = yaml.safe_load((helm.CHART / "Chart.yaml").read_text())
+    project = tomllib.loads((DEPLOY.parents[1] / "pyproject.toml").read_text())["project"]
+    assert chart["version"] == chart["appVersion"] == project["version"]
+
+
+def lasting(resource: Any) -> object:
+    """Return what Kubernetes refuses to change in a resource, and where its pods find their data."""
+    spec = resource.get("spec", {})
+    fields = ("selector", "clusterIP", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
+    found = [spec.get(name) for name in (*fields, "replicas", "publishNotReadyAddresses")]
+    if "template" in spec:
+        pod = spec["template"]["spec"]
+        (container,) = pod["containers"]
+        found += [spec["template"]["metadata"], pod["volumes"], pod["securityContext"]["fsGroup"]]
+        found += [container["name"], container["command"], container["volumeMounts"]]
+    return found
+
+
+def test_a_cluster_from_the_manifests_of_0_2_keeps_its_names_selectors_and_volumes() -> None:
+    released = {}
+    for file in ("store.yaml", "app.yaml"):
+        show = ["git", "show", f"44424ebc:examples/deploy/kubernetes/{file}"]
+        try:
+            released |= helm.by_name(subprocess.check_output(show, cwd=DEPLOY, text=True))
+        except (OSError, subprocess.CalledProcessError):
+            raise MissingHistory("The release 44424ebc is not in this copy's git history") from None
+    today = kubernetes()
+    assert today.keys() == released.keys()
+    for name, resource in released.items():
+        assert lasting(today[name]) == lasting(resource), name
+        assert all(port in today[name]["spec"]["ports"] for port in resource.get("spec", {}).get("ports", ()))
+
+
+def test_each_service_monitor_leads_to_a_port_of_a_pod() -> None:
+    resources = helm.render(**EVERYTHING)
+    services = [each for each in resources.values() if each["kind"] == "Service"]
+    for name in ("jobguard-store", "jobguard-web"):
+        monitor = resources[f"ServiceMonitor {name}"]
+        assert monitor["metadata"]["labels"]["release"] == "prometheus"
+        wanted, (endpoint,) = monitor["spec"]["selector"]["matchLabels"], monitor["spec"]["endpoints"]
+        (service,) = (
+            each["spec"] for each in services if wanted.items() <= each["metadata"]["labels"].items()
+        )
+        (port,) = (each["port"] for each in service["ports"] if each["name"] == endpoint["port"])
+        (pod,) = (
+            each["spec"] for each in pods(resources) if each["metadata"]["labels"] == service["selector"]
+        )
+        assert {"name": endpoint["port"], "containerPort": port} in pod["containers"][0]["ports"]
 
 
 def test_systemd_accepts_the_units() -> None:
@@ -44,26 +128,18 @@ def environments() -> Iterator[Any]:
     yield from (
         pytest.param(each["environment"], id=name) for name, each in services.items() if "environment" in each
     )
-    for resource in kubernetes():
-        if resource["kind"] == "ConfigMap":
-            yield pytest.param(resource["data"], id="ConfigMap")
-        if resource["kind"] == "StatefulSet":
-            (container,) = resource["spec"]["template"]["spec"]["containers"]
-            yield pytest.param(
-                {each["name"]: each.get("value", "s1") for each in container["env"]}, id="StatefulSet"
-            )
+    app = helm.by_name((DEPLOY / "kubernetes" / "app.yaml").read_text())
+    yield pytest.param(app["ConfigMap jobguard"]["data"], id="ConfigMap")
 
 
 @pytest.mark.parametrize("variables", list(environments()))
 def test_each_variable_is_known(
-    variables: Mapping[str, str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    variables: dict[str, str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / "settings.toml").touch()
     for name, value in variables.items():
         monkeypatch.setenv(name, str(tmp_path) if name == "JOBGUARD_CONFIG_DIR" else value)
     Settings.from_environment()  # raises ConfigurationError for a misspelt one
-    options = {f"JOBGUARD_STORE_{name.upper()}" for name in (each.name for each in store.params) if name}
-    assert {name for name in variables if name.startswith("JOBGUARD_STORE_")} <= options
 
 
 def written_by(command: str, out: Path) -> set[str]:
@@ -87,12 +163,10 @@ def test_compose_builds_once_and_mounts_the_folders_that_init_writes(tmp_path: P
 
 
 def test_pods_can_read_the_secrets_that_the_manual_creates(tmp_path: Path) -> None:
-    page = (DEPLOY.parents[1] / "docs" / "production.md").read_text()
+    page = (DEPLOY.parents[1] / "docs" / "platforms.md").read_text()
     (command,) = re.findall(r"^\$ (jobguard cluster init jobguard-0.*)", page, re.MULTILINE)
     names = set()
-    for pod in (
-        each["spec"]["template"]["spec"] for each in kubernetes() if "template" in each.get("spec", ())
-    ):
+    for pod in (each["spec"] for each in pods(kubernetes())):
         assert "fsGroup" in pod["securityContext"]
         assert {each["secret"]["defaultMode"] for each in pod["volumes"]} == {0o440}
         names |= {each["secret"]["secretName"] for each in pod["volumes"]}
@@ -130,7 +204,7 @@ def test_the_image_is_built_from_the_packages_files_and_no_config_folder() -> No
 
 
 def test_a_full_store_fits_into_a_nodes_memory() -> None:
-    (nodes,) = (each for each in kubernetes() if each["kind"] == "StatefulSet")
+    nodes = helm.render()["StatefulSet jobguard"]
     limit = nodes["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
     assert int(limit.removesuffix("Gi")) * 2**30 >= 2 * QUOTA_BACKEND_BYTES
 

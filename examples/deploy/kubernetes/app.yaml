@@ -1,5 +1,5 @@
-# Two beats, of which one leads, workers, and the web UI. `proj` is your project, in an image of your own.
-# docs/production.md says how to create the Secret. Its files belong to root, and programs read them through fsGroup.
+# Two beats, of which one leads, and two workers. `proj` is your project, in an image of your own. The chart runs the store.
+# docs/platforms.md says how to create the Secret. Its files belong to root, and programs read them through fsGroup.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -42,39 +42,6 @@ spec:
           command: [celery, -A, proj, worker, --loglevel, INFO]
           envFrom: [{configMapRef: {name: jobguard}}]
           volumeMounts: [{name: jobguard, mountPath: /etc/jobguard/app, readOnly: true}]
----
-apiVersion: apps/v1
-kind: Deployment
-metadata:
-  name: jobguard-web
-spec:
-  replicas: 1
-  selector:
-    matchLabels: {app: jobguard-web}
-  template:
-    metadata:
-      labels: {app: jobguard-web}
-    spec:
-      securityContext: {fsGroup: 10001}
-      volumes: [{name: jobguard, secret: {secretName: jobguard-app, defaultMode: 0440}}]
-      containers:
-        - name: web
-          image: registry.example.org/jobguard
-          command: [jobguard, web, --bind, "0.0.0.0:8000"]
-          envFrom: [{configMapRef: {name: jobguard}}]
-          volumeMounts: [{name: jobguard, mountPath: /etc/jobguard/app, readOnly: true}]
-          ports: [{name: http, containerPort: 8000}]
-          livenessProbe:
-            httpGet: {path: /livez, port: http}
----
-# `kubectl port-forward service/jobguard-web 8000`, or an Ingress with TLS. Sign in with cluster/app/web-token.
-apiVersion: v1
-kind: Service
-metadata:
-  name: jobguard-web
-spec:
-  selector: {app: jobguard-web}
-  ports: [{name: http, port: 8000}]
 ---
 apiVersion: v1
 kind: ConfigMap

@@ -1,0 +1,74 @@
+"""Run Helm on the chart. If no `helm` is on the PATH, micromamba fetches it from conda-forge, once."""
+
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from tests.harness.missing import MissingProgram
+
+CHART = Path(__file__).resolve().parents[2] / "examples" / "deploy" / "chart"
+IMAGE = "registry.example.org/jobguard"
+
+
+@cache
+def program() -> Path:
+    """Return where helm is. Raises MissingProgram."""
+    fetched = Path(sys.prefix, "helm")
+    if installed := shutil.which("helm"):
+        return Path(installed)
+    if not fetched.exists():
+        _fetch(fetched)
+    return fetched
+
+
+def run(*words: object) -> str:
+    """Return what helm prints. Raises RuntimeError if it fails."""
+    command = [program(), *map(str, words)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    if done.returncode:
+        raise RuntimeError(done.stdout + done.stderr)
+    return done.stdout
+
+
+def options(**values: object) -> list[str]:
+    """Return the options that set these values, and an image."""
+    return [f"--set-json={name}={json.dumps(value)}" for name, value in {"image": IMAGE, **values}.items()]
+
+
+def render(**values: object) -> dict[str, Any]:
+    """Return the chart's resources by kind and name, such as "Service jobguard"."""
+    return by_name(run("template", "any-name", CHART, *options(**values)))
+
+
+def by_name(manifests: str) -> dict[str, Any]:
+    return {f"{each['kind']} {each['metadata']['name']}": each for each in yaml.safe_load_all(manifests)}
+
+
+def _fetch(target: Path) -> None:
+    if shutil.which("micromamba") is None:
+        raise MissingProgram("Neither helm nor micromamba, which could fetch it, is on the PATH")
+    print("Fetching helm from conda-forge, which the tests need (once)", flush=True)
+    with tempfile.TemporaryDirectory(dir=target.parent, prefix=".fetching-") as workplace:
+        prefix = Path(workplace, "helm")
+        create = ["micromamba", "create", "--yes", "--quiet", "--root-prefix", workplace, "--prefix", prefix]
+        create += ["--override-channels", "--channel", "conda-forge", "kubernetes-helm>=3.17"]
+        try:
+            subprocess.run(create, check=True, capture_output=True, text=True, timeout=280)
+        except subprocess.SubprocessError as error:
+            reason = " ".join(str(getattr(error, "stderr", None) or error).split())
+            raise MissingProgram(f"helm cannot be fetched from conda-forge: {reason}") from None
+        (prefix / "bin" / "helm").replace(target)  # it needs no other file
+
+
+if __name__ == "__main__":
+    try:
+        program()
+    except MissingProgram as missing:
+        print(f"{missing}. The tests that need it cannot run.")
