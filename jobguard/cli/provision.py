@@ -58,8 +58,10 @@ def init(words: tuple[str, ...], out: Path) -> None:
         (out / ADMIN, "you alone", "keep it secret: it has root's password and the authority's key"),
     ]
     print_table(("FOLDER", "FOR", "NEXT"), rows, "")
-    if len(hosts) < 3:
-        click.echo("Warning: with fewer than three nodes, the store stops if one of them fails.", err=True)
+    if len(hosts) == 1:
+        click.echo("With one node, jobs wait while it is down. Copy its backups to another host.", err=True)
+    elif len(hosts) == 2:
+        click.echo("Warning: two nodes are worse than one, because both must be up.", err=True)
 
 
 @click.command("add-host", epilog="Example: jobguard cluster add-host db4 --out cluster/")

@@ -93,7 +93,7 @@ def test_certificates_are_valid_for_their_host_and_their_cluster_alone(out: Path
         shake_hands(out / name, out / "db1", host)
     with pytest.raises(ssl.SSLError, match="mismatch"):
         shake_hands(out / "s3", out / "db1", "db1")
-    assert "fewer than three" in jobguard("cluster", "init", "db1", "--out", tmp_path / "other").stderr
+    assert "Copy its backups" in jobguard("cluster", "init", "db1", "--out", tmp_path / "other").stderr
     with pytest.raises(ssl.SSLError):
         shake_hands(out / "db1", tmp_path / "other" / "db1", "db1")
 
