@@ -7,6 +7,7 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 READY  := $(VENV)/.ready
 BENCH  := $(VENV)/.bench
+PACK   := $(VENV)/.release
 NEWER  := $(VENV)/python3.14
 PYTEST := $(BIN)/python -m tests.harness.process_tree $(BIN)/python -m pytest
 SIDE_BY_SIDE := --numprocesses 8 --dist loadfile --no-loadscope-reorder
@@ -18,7 +19,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo quick programs test test-long bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots up bench failover isolation scale viewers rows schedules clean help
+.PHONY: demo quick programs test test-long bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots up bench failover isolation scale viewers rows schedules release clean help
 
 help:
 	@echo "Try it"
@@ -46,6 +47,7 @@ help:
 	@echo "  make chaos-celery  the same with beats, workers and their broker, and check that each effect happened once"
 	@echo "  make hosts         the same with ten hosts that start jobguard run, each by its own clock (SECONDS=3600 for an hour)"
 	@echo "  make late-writers  suspend holders for longer than their leases, and let them write to a guarded database 200 times"
+	@echo "  make release       build the wheel, the sdist and the Helm chart of the last commit in dist, and check them"
 	@echo "  make clean         remove .venv and caches"
 	@echo "  SECONDS=600 lets sim, fuzz, chaos and chaos-celery run longer than a minute"
 	@echo ""
@@ -73,6 +75,10 @@ $(BENCH): $(READY)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable ".[bench]"
 	@touch $@
 
+$(PACK): $(READY)
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable ".[release]"
+	@touch $@
+
 # make bench also measures the store on Python 3.14, if the machine has it.
 $(NEWER): pyproject.toml constraints.txt
 	@python3.14 -m venv $@
@@ -91,7 +97,7 @@ quick: $(READY)
 # The first time, one process compiles the tests while the packages arrive. Otherwise each of the eight does.
 programs: $(READY)
 	@test -d tests/__pycache__ || $(BIN)/python -m pytest --collect-only >/dev/null & \
-		$(BIN)/python -m tests.harness.debian && $(BIN)/python -m tests.harness.releases && wait
+		$(BIN)/python -m tests.harness.debian && $(BIN)/python -m tests.harness.helm && $(BIN)/python -m tests.harness.releases && wait
 
 test: programs
 	@echo "Running the tests (real nodes, workers and brokers are started and killed)"
@@ -137,6 +143,9 @@ docs: $(READY)
 	@cp -R *.md LICENSE docs examples build/manual && cp benchmarks/RESULTS.* build/manual/benchmarks
 	@$(BIN)/mkdocs build
 	@echo "The manual is in build/site. To search it, serve it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
+
+release: $(PACK)
+	@$(BIN)/python -m tests.harness.process_tree $(BIN)/python -m tests.release
 
 screenshots: $(READY)
 	@$(BIN)/python -m tests.manual.screenshots

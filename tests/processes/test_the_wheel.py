@@ -1,6 +1,7 @@
 """What `pip install` brings: the light core for a worker, and a node that starts from the wheel alone."""
 
 import json
+import os
 import subprocess
 import sys
 import venv
@@ -54,6 +55,8 @@ class Environment:
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel that pip builds from the sdist, so a file that is missing in either of them shows."""
+    if released := os.environ.get("RELEASED_WHEEL"):  # by `make release`
+        return Path(released)
     folder = tmp_path_factory.mktemp("wheel")
     builder = Environment(folder)
     builder.install("hatchling")
