@@ -2,7 +2,7 @@
 
 The causes are the cards of the first page. A new cause is reported once no more jobs are joining it, so that
 the message names them all. Jobs that join later add no message, but they must recover, too. If their problem
-outlasts that of the reported jobs, it is a new cause.
+outlasts that of the reported jobs by a minute, it is a new cause.
 """
 
 from collections.abc import Container, Iterator, Mapping, Sequence
@@ -67,6 +67,7 @@ class Causes:
 
     def __init__(self) -> None:
         self._gathering: dict[str, _Gathering] = {}
+        self._ending: dict[str, datetime] = {}  # since when only newcomers have had each cause
 
     def steps(
         self,
@@ -96,6 +97,14 @@ class Causes:
             for cause, (concern, names) in alarming.items()
         }
         found = list(changes(reported, present, jobs, unended, now, REMIND))
+        # After a backlog, the newcomers recover a moment after the others. They need no alarm of their own.
+        self._ending = {
+            cause: self._ending.get(cause, now)
+            for cause, change in found
+            if change is Change.RECOVERED and cause in alarming and ending[cause].jobs != alarms[cause].jobs
+        }
+        awaited = {cause for cause, since in self._ending.items() if now - since < GATHER_MAX}
+        found = [(cause, change) for cause, change in found if cause not in awaited]
         over = {cause: ending[cause] for cause, change in found if change is Change.RECOVERED}
         lingering = [each for cause, each in alarms.items() if cause not in alarming and cause not in over]
         steps = list(_recoveries([*over.values()]))

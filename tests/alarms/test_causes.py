@@ -100,8 +100,16 @@ def test_a_job_that_joined_gets_its_own_message_once_the_reported_ones_have_reco
         assert person.learns(0, bad("a"), bad("b")) == ["database 2"]
         assert person.learns(100, well("a", 90), bad("b"), bad("c", 100)) == []
         now = well("a", 90), well("b", 190), bad("c", 190, cause)
-        assert person.learns(200, *now) == ["recovered database 2", f"{cause} 1"]
-        assert person.learns(300, *now[:2], well("c", 290)) == [f"recovered {cause} 1"]
+        assert person.learns(200, *now) + person.learns(260, *now) == ["recovered database 2", f"{cause} 1"]
+        assert person.learns(400, *now[:2], well("c", 390)) == [f"recovered {cause} 1"]
+
+
+def test_a_job_that_joined_and_recovers_a_moment_after_the_others_gets_no_alarm_of_its_own() -> None:
+    person = Person()
+    assert person.learns(0, bad("a")) == ["database 1"]
+    assert person.learns(100, bad("a"), bad("b", 100)) == []
+    assert person.learns(200, well("a", 190), bad("b", 100)) == []
+    assert person.gets(240, well("a", 190), well("b", 235)) == ["recovered database 2"]
 
 
 def test_a_recovery_has_the_headline_that_was_reported() -> None:
