@@ -27,6 +27,15 @@ class Row:
     once: bool = False  # it runs one more time, and then its scheduler disables it
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Past:
+    """What jobguard's own records say about a row's runs."""
+
+    is_new: bool = False  # it may owe a run from before a jobguard beat planned it, under any name
+    planned_until: datetime | None = None
+    open_run: datetime | None = None  # the latest one; needed only if the row has no last run
+
+
 @dataclass(frozen=True, slots=True)
 class Settled:
     """The planned times of a row. If they are new, the runs after `since` are owed."""
@@ -35,12 +44,12 @@ class Settled:
     since: datetime
 
 
-def settle(said: Times, row: Row, stored: Times | None, now: datetime, *, is_new: bool) -> Settled:
+def settle(said: Times, row: Row, stored: Times | None, now: datetime, past: Past) -> Settled:
     """Return the planned times of a row whose schedule says `said`.
 
-    `stored` has the times by which the row has been planned so far, if there are any. `is_new` says that
-    no jobguard beat has planned the row before, under any name.
+    `stored` has the times by which the row has been planned so far, if there are any.
     """
+    row, is_new = _completed(row, past), past.is_new
     start, seen = row.start and _rounded_up(row.start), row.rewritten or now
     if row.rewritten and not row.once:
         stored, is_new = None, True
@@ -63,6 +72,18 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, *, is_new
     if not is_new:  # it was edited or enabled again, and that must not start an extra run
         after = max(after, now - _EDIT_DELAY)
     return Settled(times, _before_owed_run(times, after, now))
+
+
+def _completed(row: Row, past: Past) -> Row:
+    """Fill in from when a row counts that has no last run."""
+    if row.last_run:
+        return row
+    if past.open_run:  # a row counts a run only once it has ended
+        return replace(row, last_run=past.open_run)
+    if past.planned_until and row.changed and row.id and not row.once:
+        # Disabling a row clears its last run. Under its scheduler's own beat, each run is a change.
+        return replace(row, changed=max(row.changed, past.planned_until))
+    return row
 
 
 def _postponed(start: datetime | None, row: Row, stored: Times | None, seen: datetime) -> datetime | None:

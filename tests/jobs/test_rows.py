@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from jobguard.jobs.rows import Row, Settled, settle
+from jobguard.jobs.rows import Past, Row, Settled, settle
 from jobguard.jobs.times import At, Every, Times, cron, upcoming
 
 NOW = datetime(2026, 12, 1, 12, 0, 0, 250_000, tzinfo=UTC)
@@ -20,7 +20,7 @@ def runs(settled: Settled) -> list[datetime]:
 
 
 def new(said: Times, **row: object) -> Settled:
-    return settle(said, Row(**row), None, NOW, is_new=True)  # type: ignore[arg-type]
+    return settle(said, Row(**row), None, NOW, Past(is_new=True))  # type: ignore[arg-type]
 
 
 def test_an_interval_continues_in_the_rhythm_of_its_last_run() -> None:
@@ -33,12 +33,12 @@ def test_an_interval_that_never_ran_is_first_due_one_period_after_it_was_saved()
 
 def test_the_rhythm_stays_while_the_last_run_moves() -> None:
     stored = new(HOURLY, last_run=at("11:17")).times
-    assert settle(HOURLY, Row(last_run=at("11:59:03")), stored, NOW, is_new=False).times == stored
+    assert settle(HOURLY, Row(last_run=at("11:59:03")), stored, NOW, Past()).times == stored
 
 
 def test_another_period_counts_from_the_last_run() -> None:
     stored, longer = new(HOURLY, last_run=at("11:17")).times, Every(timedelta(hours=5))
-    assert runs(settle(longer, Row(last_run=at("11:17")), stored, NOW, is_new=False))[0] == at("16:17")
+    assert runs(settle(longer, Row(last_run=at("11:17")), stored, NOW, Past()))[0] == at("16:17")
 
 
 def test_an_interval_is_first_due_at_its_start() -> None:
@@ -62,16 +62,14 @@ def test_a_new_row_owes_only_the_latest_run_that_its_old_beat_missed() -> None:
 
 @pytest.mark.parametrize("stored", [NIGHTLY, None], ids=["edited", "enabled again"])
 def test_a_known_row_starts_no_extra_run(stored: Times | None) -> None:
-    settled = settle(cron("0 3 * * *"), Row(last_run=at("02:00")), stored, NOW, is_new=False)
+    settled = settle(cron("0 3 * * *"), Row(last_run=at("02:00")), stored, NOW, Past())
     assert runs(settled)[0] == at("03:00", day=2)
 
 
 def test_a_last_run_in_the_future_holds_the_job_back() -> None:
     held = new(HOURLY, last_run=at("20:00"))
     assert runs(held)[0] == at("21:00")
-    assert (
-        settle(HOURLY, Row(last_run=at("21:00")), held.times, at("21:30"), is_new=False).times == held.times
-    )
+    assert settle(HOURLY, Row(last_run=at("21:00")), held.times, at("21:30"), Past()).times == held.times
 
 
 def test_an_overdue_interval_runs_at_once_and_counts_from_then() -> None:
@@ -80,10 +78,10 @@ def test_an_overdue_interval_runs_at_once_and_counts_from_then() -> None:
 
 def test_a_last_run_that_is_set_back_forces_one_run_however_often_the_row_is_settled() -> None:
     row, stored = Row(last_run=at("10:17"), rewritten=NOW), new(HOURLY, last_run=at("11:17")).times
-    forced = settle(HOURLY, row, stored, NOW, is_new=False)
+    forced = settle(HOURLY, row, stored, NOW, Past())
     assert runs(forced) == [at("12:00:01"), at("13:00:01")]
     for read in (row, Row(last_run=at("10:17"))):  # the second is how the next leader finds it
-        assert settle(HOURLY, read, forced.times, at("12:05"), is_new=False).times == forced.times
+        assert settle(HOURLY, read, forced.times, at("12:05"), Past()).times == forced.times
 
 
 def test_no_run_is_due_at_or_after_the_end() -> None:
@@ -98,11 +96,11 @@ def test_a_one_off_has_the_first_time_of_its_schedule() -> None:
 
 def test_an_overdue_one_off_is_due_now_and_keeps_that_time() -> None:
     said, row = At(NOW - timedelta(days=3)), Row(once=True)
-    first = settle(said, row, None, NOW, is_new=True)
+    first = settle(said, row, None, NOW, Past(is_new=True))
     assert runs(first) == [at("12:00:01")]
-    assert settle(said, row, first.times, NOW + timedelta(minutes=5), is_new=False).times == first.times
+    assert settle(said, row, first.times, NOW + timedelta(minutes=5), Past()).times == first.times
 
 
 @pytest.mark.parametrize("stored", [at("11:00"), at("18:00")], ids=["after its run", "brought forward"])
 def test_a_one_off_that_is_set_to_a_moment_ago_runs_now(stored: datetime) -> None:
-    assert runs(settle(At(at("11:59")), Row(once=True), At(stored), NOW, is_new=False)) == [at("12:00:01")]
+    assert runs(settle(At(at("11:59")), Row(once=True), At(stored), NOW, Past())) == [at("12:00:01")]

@@ -26,7 +26,7 @@ from jobguard.jobs.about import About
 from jobguard.jobs.message_times import AT_ONCE, Timing, timing_of
 from jobguard.jobs.policy import Policy, from_stored, policies
 from jobguard.jobs.polled import PollAnswer, Polled
-from jobguard.jobs.rows import Row, settle
+from jobguard.jobs.rows import Past, Row, settle
 from jobguard.jobs.spread import delay_of
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import (
@@ -95,11 +95,11 @@ class Job:
         """How long `spread` holds back each run. A schedule that is polled about the present has no delay."""
         return _NOTHING if isinstance(self.times, Polled) else delay_of(self.name, self.policy.spread)
 
-    def settled(self, stored: StoredSchedule | None, now: datetime, *, is_new: bool) -> "Job":
+    def settled(self, stored: StoredSchedule | None, now: datetime, past: Past) -> "Job":
         """Return the job of a row with its planned times, which may depend on its `stored` definition."""
         assert self.row is not None
         before = planned_times(stored) if stored and not (stored.finished or stored.disabled) else None
-        found = settle(self.times, self.row, before, now, is_new=is_new)
+        found = settle(self.times, self.row, before, now, past)
         return replace(self, times=found.times, since=found.since, former_fingerprint="")
 
     def is_planned_as(self, record: StoredSchedule) -> bool:

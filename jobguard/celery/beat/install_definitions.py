@@ -26,7 +26,7 @@ from jobguard.errors import ServerError
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.moved_times import RUNS_COMPARED, owed_run
-from jobguard.jobs.rows import Row
+from jobguard.jobs.rows import Past, Row
 from jobguard.jobs.times import DAY, Cron, next_look, within
 from jobguard.observe.consistent_reads import read, under
 from jobguard.operate.audited import store_time
@@ -241,17 +241,9 @@ class Definitions:
         old, cursor = see(schedule_kv, StoredSchedule), see(cursor_kv, Cursor)
         self.controls[name] = see(control_kv, Control)
         own = self.code.get(name)
-        if own and own.row and own.row.last_run is None and old and old.record.disabled:
-            # A row counts a run only once it has ended, so a row whose first run is open looks new.
-            opened = self.client.prefix(self.keys.prefix("open", name), keys_only=True).kvs
-            last_run = max((self.keys.occurrence(kv.key).nominal for kv in opened), default=None)
-            own = replace(own, row=replace(own.row, last_run=last_run))
         if own and own.row:
-            is_new = self._is_new(own.row, old, cursor)
-            if cursor and own.row.id and own.row.changed and not own.row.once:
-                # Disabling a row clears its last run. Under its scheduler's own beat, each run is a change.
-                own = replace(own, row=replace(own.row, changed=max(own.row.changed, cursor.record.nominal)))
-            own = self._renamed(own, now) or own.settled(old.record if old else None, now, is_new=is_new)
+            past = self._past(name, own.row, old, cursor)
+            own = self._renamed(own, now) or own.settled(old.record if old else None, now, past)
         if old and old.record.made_at_run_time:
             if own:
                 self.left_out[name] = _SHADOWED
@@ -275,11 +267,16 @@ class Definitions:
             self._adopt(self._job_of_other_code(own, old.record), old, cursor)
         return None
 
-    def _is_new(self, row: Row, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None) -> bool:
-        """Return whether a row may owe a run from before it was planned here."""
+    def _past(
+        self, name: str, row: Row, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None
+    ) -> Past:
         if cursor is None:  # without an id, a row that has run may be a renamed one
-            return bool(row.id) or not (self._has_planned_rows and row.last_run)
-        return row.last_run is None and (old is None or old.record.disabled)
+            return Past(is_new=bool(row.id) or not (self._has_planned_rows and row.last_run))
+        if row.last_run or (old and not old.record.disabled):
+            return Past(planned_until=cursor.record.nominal)
+        opened = self.client.prefix(self.keys.prefix("open", name), keys_only=True).kvs
+        open_run = max((self.keys.occurrence(kv.key).nominal for kv in opened), default=None)
+        return Past(is_new=open_run is None, planned_until=cursor.record.nominal, open_run=open_run)
 
     def _renamed(self, own: Job, now: datetime) -> Job | None:
         """If a row is still stored under another name, return its job, to be planned from where that ends.
@@ -293,7 +290,7 @@ class Definitions:
         old, cursor = see(first(answer, 0), StoredSchedule), see(first(answer, 1), Cursor)
         if old is None or cursor is None:
             return None
-        job, planned = own.settled(old.record, now, is_new=False), cursor.record.nominal
+        job, planned = own.settled(old.record, now, Past()), cursor.record.nominal
         due = next_look(job.times, planned) if job.is_planned_as(old.record) else None
         is_owed = due is not None and due <= now and not is_from_backup(cursor.record, self.cluster)
         return replace(job, since=planned if is_owed else max(planned, job.since or now))

@@ -176,13 +176,17 @@ class Leader:
     def _choose_definitions(self, names: Iterable[str], now: datetime) -> None:
         waiting: list[Installation] = []
         for name in names:
+            # Install a renamed row before its old name is withdrawn, or it would look new to the next leader.
+            if len(waiting) == TOGETHER or (waiting and name not in self.definitions.code):
+                self._install(waiting)
+                waiting = []
             with self._isolated(name):
                 if installation := self.definitions.choose(name, now):
                     waiting.append(installation)
                 else:
                     self._put_on_agenda(name)
-        for position in range(0, len(waiting), TOGETHER):
-            self._install(waiting[position : position + TOGETHER])
+        if waiting:
+            self._install(waiting)
 
     def _install(self, part: Sequence[Installation]) -> None:
         try:

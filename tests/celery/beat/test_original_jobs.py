@@ -1,5 +1,6 @@
 """An open run is finished with the task, arguments and policies that it began with."""
 
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -15,6 +16,7 @@ from jobguard import schedules
 from jobguard.celery.at import at
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.entries import Job, job_of
+from jobguard.celery.beat.install_definitions import Definitions
 from jobguard.celery.beat.leader import Leader, Sent
 from jobguard.celery.beat.original_jobs import OTHER_CALL
 from jobguard.errors import ConfigurationError
@@ -316,6 +318,29 @@ def test_a_row_that_is_renamed_when_it_is_due_runs_once(
         leader = lead("new")
         stage.at(60 + after_s + later_s)
         leader.plan_due()
+    assert stage.sent == [("02:01:00", 1, 0)]
+
+
+@pytest.mark.parametrize(("times", "row"), ROWS.values(), ids=ROWS)
+@pytest.mark.parametrize("steps", [["install"], ["_withdraw", "_finish"]], ids=["new name", "old name"])
+def test_a_leader_that_dies_in_the_middle_of_a_rename_repeats_no_run(
+    stage: Stage, times: Any, row: Row, steps: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lead(name: str) -> Leader:
+        return stage.term(replace(entry(name=name, times=times), row=row, source="rows"), source="rows")
+
+    leader = lead("old")
+    stage.at(61)
+    leader.plan_due()
+    with monkeypatch.context() as patch:
+        for step in steps:
+            patch.setattr(Definitions, step, lambda *_: sys.exit())
+        with pytest.raises(SystemExit):
+            lead("new")
+    stage.at(70)
+    leader = lead("new")
+    stage.at(75)
+    leader.plan_due()
     assert stage.sent == [("02:01:00", 1, 0)]
 
 
