@@ -1,6 +1,6 @@
-"""Find what django-celery-beat and redbeat have stored, without their schedulers.
+"""Find what django-celery-beat, sqlalchemy-celery-beat and redbeat have stored, past their schedulers.
 
-Both packages are the project's own, so nothing here imports one before it is needed. Their databases raise
+These packages are the project's own, so nothing here imports one before it is needed. Their databases raise
 errors of their own, which the callers handle.
 """
 
@@ -34,6 +34,16 @@ def django_rows(model: Any = None) -> Any:
 def enabled_django_rows(model: Any = None) -> list[PeriodicTaskRow]:
     columns = django_rows(model).filter(enabled=True).values_list("name", "task", "last_run_at")
     return [PeriodicTaskRow(*row) for row in columns]
+
+
+def disabled_sqlalchemy_rows(scheduler: Any) -> list[str]:
+    """Return the names of the disabled rows of sqlalchemy-celery-beat; none for any other scheduler."""
+    library = sys.modules.get("sqlalchemy_celery_beat.schedulers")
+    if library is None or not isinstance(scheduler, library.DatabaseScheduler):
+        return []
+    with scheduler.Session() as session:
+        rows = session.query(scheduler.Model.name).filter_by(enabled=False, one_off=False)  # one-offs pile up
+        return [name for (name,) in rows]
 
 
 class RedbeatKeys:

@@ -17,6 +17,7 @@ from celery.utils.time import maybe_make_aware
 from jobguard.celery.at import at
 from jobguard.celery.beat.crontab_zones import named_zone
 from jobguard.celery.beat.entries import Job, job_of
+from jobguard.celery.scheduler_tables import disabled_sqlalchemy_rows
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.about import shortened
 from jobguard.jobs.policy import Policy, policy_of
@@ -79,6 +80,7 @@ class AnyScheduler:
         self._policies = Settings.from_app(self.app).jobs
         self._last = Reading()
         self._entries: dict[str, Any] = {}
+        self._hidden: tuple[Any, list[str]] = None, []  # a schedule, and the disabled rows that it leaves out
 
     def has_changed(self) -> bool:
         """Return True if a cheap question shows that the next reading should come early."""
@@ -95,8 +97,11 @@ class AnyScheduler:
         """Drop this thread's connections if the project does not want them kept."""
 
     def read(self) -> Reading:
-        self._entries = {str(key): entry for key, entry in self.scheduler.schedule.items()}
-        found, disabled = Reading(), set()
+        schedule = self.scheduler.schedule
+        if schedule is not self._hidden[0]:  # a scheduler with a table makes a new one after each change
+            self._hidden = schedule, disabled_sqlalchemy_rows(self.scheduler)
+        self._entries = {str(key): entry for key, entry in schedule.items()}
+        found, disabled = Reading(), set(self._hidden[1])
         for name, entry in self._entries.items():
             with self._one_entry(name, found):
                 if _is_enabled(self.scheduler, entry):

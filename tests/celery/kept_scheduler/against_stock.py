@@ -24,7 +24,7 @@ from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 
 START, MINUTES = datetime(2026, 11, 24, 12, tzinfo=UTC), 150
-DATABASE = os.environ["TEST_DATABASE"]
+DATABASE = os.environ["TEST_DATABASE"]  # a file for SQLite, or the port of PostgreSQL
 app = Celery("shop", broker="memory://")
 app.conf.update(result_expires=None, jobguard_jobs={"*": {"overlap": "allow"}})
 
@@ -52,12 +52,8 @@ class DjangoTable:
             def enabled_models_qs(self):
                 return super().enabled_models_qs().exclude(name="row 0")
 
-        class Listing(DatabaseScheduler):  # as in tenant-schemas-celery, which needs PostgreSQL
-            def enabled_models(self):
-                return list(super().enabled_models_qs())
-
         self.models = models
-        self.kind = {"django": DatabaseScheduler, "narrowing": Narrowing, "listing": Listing}[variant]
+        self.kind = Narrowing if variant == "narrowing" else DatabaseScheduler
 
     def add(self, name, every=None, cron=None, clocked=None, **fields):
         if every:
@@ -80,6 +76,65 @@ class DjangoTable:
 
     def clear(self):
         self.models.PeriodicTask.objects.all().delete()
+
+
+class TenantTables(DjangoTable):
+    """A table for each of two tenants on PostgreSQL, under tenant-schemas-celery."""
+
+    SCHEMAS = ("north", "south")
+
+    def __init__(self):
+        import django
+        from django.conf import settings
+
+        where = {"HOST": "127.0.0.1", "PORT": DATABASE, "USER": "postgres", "NAME": "postgres"}
+        apps = [
+            "django_tenants",
+            "django.contrib.contenttypes",
+            "django_celery_beat",
+            "tests.celery.kept_scheduler",
+        ]
+        settings.configure(
+            DATABASES={"default": {"ENGINE": "django_tenants.postgresql_backend", **where}},
+            DATABASE_ROUTERS=["django_tenants.routers.TenantSyncRouter"],
+            INSTALLED_APPS=apps,
+            SHARED_APPS=apps,
+            TENANT_APPS=["django_celery_beat"],
+            TENANT_MODEL="kept_scheduler.Tenant",
+            TIME_ZONE="UTC",
+        )
+        django.setup()
+        from django.core.management import call_command
+        from django.db import connection
+        from django_celery_beat import models
+        from django_tenants.models import TenantMixin
+
+        class Tenant(TenantMixin):
+            class Meta:
+                app_label = "kept_scheduler"
+
+        with connection.schema_editor() as editor:
+            editor.create_model(Tenant)
+        call_command("migrate_schemas", shared=True, verbosity=0)
+        self.tenants = [Tenant(schema_name=name) for name in self.SCHEMAS]
+        for tenant in self.tenants:
+            tenant.save(verbosity=0)
+        from tenant_schemas_celery.db_scheduler import TenantAwareDatabaseScheduler
+
+        self.models, self.kind = models, TenantAwareDatabaseScheduler
+
+    def add(self, name, **fields):
+        with self.tenants[len(name) % 2]:
+            super().add(name, **fields)
+
+    def switch(self, name, **fields):
+        with self.tenants[len(name) % 2]:
+            super().switch(name, **fields)
+
+    def clear(self):
+        for tenant in self.tenants:
+            with tenant:
+                super().clear()
 
 
 class AlchemyTable:
@@ -106,6 +161,11 @@ class AlchemyTable:
             session.add(self.models.PeriodicTask(name=name, task="work", schedule_model=schedule, **fields))
             session.commit()
 
+    def switch(self, name, **fields):
+        with closing(self.session()) as session:
+            session.query(self.models.PeriodicTask).filter_by(name=name).one().update(**fields)
+            session.commit()
+
     def clear(self):
         with closing(self.session()) as session:
             session.query(self.models.PeriodicTask).delete()
@@ -116,6 +176,8 @@ def draw(seed, *, rewrites):
     """Return what the application does, by minute. With `rewrites`, it also writes `last_run_at`."""
     chance, steps = random.Random(seed), defaultdict(list)
     steps[0].append(("add", "at night", {"cron": {"minute": "0", "hour": "1"}}))
+    steps[0].append(("add", "off", {"cron": {"minute": "*/10"}}))
+    steps[25].append(("switch", "off", {"enabled": False}))
     if rewrites:
         steps[0].append(("add", "switched", {"every": 30}))
         steps[40].append(("switch", "switched", {"enabled": False, "last_run_at": None}))
@@ -165,7 +227,8 @@ def jobguard_beat(kind, send):
     leader.begin()
 
     def tick():
-        old, definitions.code = definitions.code, source.read().jobs
+        old, reading = definitions.code, source.read()
+        definitions.code, definitions.disabled = reading.jobs, reading.disabled
         names = old.keys() | definitions.code.keys()
         leader.reload_jobs(*(name for name in names if old.get(name) is not definitions.code.get(name)))
         leader.plan_due()
@@ -177,6 +240,8 @@ def jobguard_beat(kind, send):
         assert "at night" in definitions.jobs or datetime.now(UTC) < START, (
             "a job is out of sight while it is hours away"
         )
+        if datetime.now(UTC) > at(25) and sys.argv[1] != "tenants":
+            assert definitions.jobs["off"].stored.disabled, "a disabled row stays in sight"
 
     return tick
 
@@ -196,6 +261,7 @@ def play(table, beat, steps):
 
 if __name__ == "__main__":
     variant, seed = sys.argv[1:]
-    table = AlchemyTable() if variant == "sqlalchemy" else DjangoTable(variant)
+    others = {"sqlalchemy": AlchemyTable, "tenants": TenantTables}
+    table = others[variant]() if variant in others else DjangoTable(variant)
     steps = draw(seed, rewrites=variant in ("django", "narrowing"))
     print(json.dumps([play(table, beat, steps) for beat in (stock_beat, jobguard_beat)]))

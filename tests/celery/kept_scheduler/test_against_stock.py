@@ -5,23 +5,33 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
+from tests.harness import databases
 from tests.harness.stores import Node
 
 
-@pytest.mark.parametrize(
-    ("scheduler", "seed"), [("django", 1), ("narrowing", 2), ("listing", 3), ("sqlalchemy", 4)]
-)
+@pytest.mark.parametrize(("scheduler", "seed"), [("django", 1), ("narrowing", 2), ("sqlalchemy", 4)])
 def test_seeded_rows_are_sent_when_the_stock_beat_sends_them(
     store: Node, tmp_path: Path, scheduler: str, seed: int
 ) -> None:
+    compare(store, str(tmp_path / "db.sqlite3"), scheduler, seed)
+
+
+@pytest.mark.long
+def test_the_rows_of_tenants_are_sent_when_their_stock_beat_sends_them(store: Node) -> None:
+    with databases.postgresql() as url:
+        compare(store, str(urlsplit(url).port), "tenants", 3)
+
+
+def compare(store: Node, database: str, scheduler: str, seed: int) -> None:
     variables = {
         "JOBGUARD_ENDPOINTS": store.url,
         "JOBGUARD_NAMESPACE": f"against-{scheduler}",
         "JOBGUARD_TIMEOUT": "60",
-        "TEST_DATABASE": str(tmp_path / "db.sqlite3"),
+        "TEST_DATABASE": database,
     }
     command = [
         sys.executable,
