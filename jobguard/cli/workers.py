@@ -19,12 +19,12 @@ def workers(call: Invocation) -> None:
             f"{each.host} pid {each.pid}",
             utc(each.since),
             "none, shutting down" if each.shutting_down else _queues(each.queues),
-            f"{len(each.holds)} of {each.concurrency or 'any'}",
-            ", ".join(lock.name for lock in each.holds) or "nothing",
+            f"{each.concurrency or 'any'}{', all busy' * each.full}",
+            ", ".join(lock.name for lock in each.holds) or "none",
         )
         for each in page.items
     ]
-    heads = ("WORKER", "PROCESS", "CONNECTED SINCE", "QUEUES", "BUSY", "RUNS")
+    heads = ("WORKER", "PROCESS", "CONNECTED SINCE", "QUEUES", "CAPACITY", "GUARDED TASKS")
     call.answer(page, lambda: print_table(heads, rows, "No worker with jobguard is connected."))
 
 

@@ -28,13 +28,13 @@ def waits(client: Client, job: str, seconds: float, **more: object) -> None:
 
 def test_each_worker_is_listed_with_what_it_runs(client: Client, pages: FlaskClient) -> None:
     run_of(client, "digest", lease=connect(client, "celery@w1"))
-    connect(client, "celery@w2", escaping=("tasks.<b>raw</b>",))
+    connect(client, "celery@w2", escaping=("tasks.<b>raw</b>",), full=True)
     busy, idle = observe.workers(client).items
     assert [(each.worker, each.concurrency) for each in (busy, idle)] == [("celery@w1", 4), ("celery@w2", 4)]
     assert [(lock.name, lock.pid) for lock in busy.holds] == [("digest", 4242)]
     assert (idle.holds, idle.escaping) == ([], ["tasks.<b>raw</b>"])
     shown = pages.get("/workers/").text
-    assert "1 of 4" in shown
+    assert (shown.count("4, <b>all busy</b>"), shown.count("only unguarded tasks")) == (1, 1)
     assert ">digest</a>" in shown
     assert "tasks.&lt;b&gt;raw&lt;/b&gt;" in shown
     assert "for a worker" not in shown

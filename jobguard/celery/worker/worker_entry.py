@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 from celery import Celery
+from celery.worker import state as worker_state
 
 from jobguard.celery.ask_workers import can_be_asked
 from jobguard.celery.task.pool_process import HOST
@@ -27,6 +28,7 @@ from jobguard.runs.transaction_parts import see
 _LEAVE_S = 0.2
 HELD_S = 2.0
 """How often a worker that cannot be asked notes which messages it holds, if they have changed."""
+_FULL_S = 10.0  # a pool counts as full only after this time, so that short tasks cause no writes
 _TAKEN_S = 10.0  # how often it notes its counts, which change with every message
 
 
@@ -39,7 +41,7 @@ class WorkerEntry:
         self._celery: Any = None  # Celery's own object for this worker
         self._identity: Identity | None = None
         self._deliveries = worker.deliveries
-        self._held_at = self._taken_at = time.monotonic()
+        self._held_at = self._taken_at = self._had_room_at = time.monotonic()
 
     def report_routes_of(self, celery_worker: Any) -> None:
         """List the queues and tasks of Celery's worker in the entry from now on. Both may change."""
@@ -52,11 +54,14 @@ class WorkerEntry:
             entry,
             escaping=self._unclaimed_runs.tasks,
             shutting_down=self._stops,
+            full=self._is_full(),
             deliveries=self._latest_deliveries(),
         )
         if self._written == (lease, entry):
             return
-        stopped = msgspec.structs.replace(self._written[1], queues=(), shutting_down=entry.shutting_down)
+        stopped = msgspec.structs.replace(
+            self._written[1], queues=(), shutting_down=self._stops, full=entry.full
+        )
         if (lease, entry) == (self._written[0], stopped):
             self._note_no_queues(lease, entry)
             return
@@ -77,6 +82,13 @@ class WorkerEntry:
         with suppress(JobguardError):
             self._shared.client.txn(success=(put,), timeout=_LEAVE_S)
             self._written = lease, entry
+
+    def _is_full(self) -> bool:
+        now, size = time.monotonic(), self._written[1].concurrency
+        size = getattr(getattr(self._celery, "autoscaler", None), "max_concurrency", size)
+        if self._stops or not size or len(worker_state.reserved_requests) < size:  # running or ready to run
+            self._had_room_at = now
+        return now - self._had_room_at >= _FULL_S
 
     def _latest_deliveries(self) -> Deliveries | None:
         now = time.monotonic()

@@ -25,7 +25,8 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     `since` is when it last connected to the store. `concurrency` is how many tasks it runs at a time, or 0 if
     that is not known. `escaping` names tasks that were seen to run past the guard there. `queues` is null
     if the worker is too old to report which it consumes. A worker that is `shutting_down` takes no more
-    messages, and finishes its running tasks.
+    messages, and finishes its running tasks. If it is `full`, its pool has had no room for ten seconds. The
+    tasks that fill it may be unguarded, and then are not in `holds`.
     """
 
     worker: str
@@ -39,6 +40,7 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
     holds: list[Lock] = []
     queues: list[str] | None = None
     shutting_down: bool = False
+    full: bool = False
 
 
 def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
@@ -60,6 +62,7 @@ def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
             concurrency=each.concurrency,
             queues=None if each.queues is None else list(each.queues),
             shutting_down=each.shutting_down,
+            full=each.full,
             escaping=list(each.escaping),
             holds=held.get(each.worker, []),
         )

@@ -38,6 +38,7 @@ class Worker(Record, frozen=True, kw_only=True):
     queues: tuple[str, ...] | None = None  # which it consumes now; None if its version does not report that
     tasks: bytes = b""  # which it knows, see `task_digests`
     shutting_down: bool = False
+    full: bool = False  # its pool has had no room for some seconds, whether its tasks are guarded or not
     remaps_sigterm: bool = False  # so that it does not wait for its tasks when it is stopped
     deliveries: Deliveries | None = None  # only if it cannot be asked for them by remote control
 

@@ -113,6 +113,22 @@ def report(main: MainProcess) -> Iterator[ReportFile]:
         process.wait()
 
 
+def test_a_pool_that_stays_full_of_any_tasks_is_listed_so(
+    bench: Bench, main: MainProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_full() -> bool:
+        return any(each.full for each in bench.advertised().values())
+
+    until(lambda: main.entry._written[0], "it is listed")
+    main.entry._written = 0, msgspec.structs.replace(main.entry._written[1], concurrency=2)
+    monkeypatch.setattr("celery.worker.state.reserved_requests", tasks := {"a", "b"})
+    assert not main.entry._is_full(), "short tasks cause no writes"
+    monkeypatch.setattr("jobguard.celery.worker.worker_entry._FULL_S", 0.1)
+    until(is_full, "it is listed as full")
+    tasks.pop()
+    until(lambda: not is_full(), "it has room again")
+
+
 def test_a_worker_that_ends_its_last_tasks_is_no_consumer_any_more(bench: Bench, main: MainProcess) -> None:
     """Beats on the broker to which its project had moved waited for it, for hours if a task took so long."""
 
