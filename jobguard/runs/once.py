@@ -49,6 +49,11 @@ STOPPED_MAX = 10
 _CLOCKS_APART = timedelta(minutes=2)
 """How far two hosts' clocks may be apart: each may be a minute off the store's."""
 
+_OTHER_CHECKPOINT = (
+    "the run's checkpoint belongs to another command or other arguments: repeat the original call, or start "
+    "from scratch with --start-over (in Python: start_over)"
+)
+
 StartedBy = Literal["command", "function", "apscheduler"]
 
 
@@ -200,12 +205,13 @@ class Situation:
         if self.job and self.job.record.latest_run == me.nominal and self.has_open(me.nominal):
             task, host = self.job.record.task, self.job.record.by
             work = next(run.work for run in self.job.record.runs if run.nominal == me.nominal)
-        elif self.done and self.done.started:
+        elif self.done and (self.done.started or self.checkpoint):
             task, host, work = self.done.task, self.done.host, self.done.work
         else:
             return ""
         task = masked_command(task)  # older code masks less
-        other = f"another one on {'this host' if host == me.holder.host else host}, {task!r}"
+        where = " on this host" if host == me.holder.host else host and f" on {host}"
+        other = f"another one{where}, {task!r}"
         if task and me.job.task and task != masked_command(me.job.task):
             return other
         if work and me.work and work != me.work:
@@ -282,6 +288,9 @@ def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
         return Run(int(now.holder.create_revision))
     if now.done and not now.has_open(me.nominal) and (me.seen or not me.again):
         return _retry(keys, now, now.done, me) or Leave(_told(now.done), now.done)
+    is_resumable = now.checkpoint and now.checkpoint.record.resumable and not now.holder
+    if is_resumable and me.again and not (me.start_over or me.former) and now.other_work(me):
+        return Refuse(_OTHER_CHECKPOINT)
     known = now.job.record if now.job else None
     mine = next((run for run in known.runs if run.nominal == me.nominal), None) if known else None
     if known is None or mine is None:
@@ -291,7 +300,8 @@ def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
         if head is not mine and not _awaited(now, head):
             return Write(_end_as_lost(keys, now, known, me))
         if head is mine and not (head.holder == me.former != "" and _others_wait(now, me)):
-            return Write(_take(keys, now, known, me))
+            is_restart = me.again and me.start_over and not me.former  # of a run that its host has left
+            return Write(_restart(keys, now, known, me) if is_restart else _take(keys, now, known, me))
     holder = now.holder.record if now.holder else None
     if not me.stands_by and head is mine and holder:
         return Leave(f"{holder.where} runs it since {holder.since:%H:%M:%S} UTC", is_running=True)
@@ -429,6 +439,13 @@ def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: Reques
     )
 
 
+def _restart(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> Transaction[bool]:
+    """Take the first run without its checkpoint, and with this process's command."""
+    runs = (msgspec.structs.replace(known.runs[0], work=me.work), *known.runs[1:])
+    job = msgspec.structs.replace(_with_my_times(known, me), runs=runs)
+    return _take(keys, now, job, me, *_from_scratch(keys, now, me))
+
+
 def _is_given_up(now: Situation, run: OnceRun, me: Candidate) -> bool:
     return run.is_given_up(now.checkpoint.record if now.checkpoint and run.nominal == me.nominal else None)
 
@@ -445,8 +462,8 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
         reason = "its host died or lost its lease, and no other one stood by"
     else:
         reason = "the hosts that waited for its turn have gone"
-    how = {"reason": reason, "n": run.tries + 1, "lost": lost, "error": run.error}
-    done = _put_verdict(keys, me.job, run.nominal, verdict, me.nonce, me.holder.since, **how)
+    how = {"reason": reason, "n": run.tries + 1, "lost": lost, "error": run.error, "work": run.work}
+    done = _put_verdict(keys, known, run.nominal, verdict, me.nonce, me.holder.since, **how)
     ended = _change(keys, now, msgspec.structs.replace(known, runs=known.runs[1:]), done)
     if is_given_up:
         return ended
@@ -527,7 +544,7 @@ def release(keys: Keys, now: Situation, reason: str, at: datetime, *, end: bool)
     writes = [delete_op(holder_key(keys, known.job))]
     if end:
         how = {"n": holder.record.n, "lost": run.lost, "token": int(holder.create_revision)}
-        how |= _ran_on(holder.record)
+        how |= _ran_on(holder.record) | {"work": run.work}
         # It has no nonce, because no process may take this verdict for its own.
         writes.append(_put_verdict(keys, known, run.nominal, Verdict.RELEASED, "", at, reason=reason, **how))
     else:

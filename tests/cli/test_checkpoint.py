@@ -1,9 +1,11 @@
 """`jobguard checkpoint`: a command stores how far it has come, and its next try resumes there."""
 
+import pytest
 from click.testing import CliRunner
 
 from jobguard import Client, observe, schedules
 from jobguard.cli import checkpoint, main
+from jobguard.errors import ConfigurationError
 from jobguard.once import Turn
 from jobguard.runs.keys import Keys, stamp
 from jobguard.runs.records.run import Checkpoint, Verdict
@@ -25,6 +27,29 @@ def test_a_command_resumes_unless_it_is_to_start_over(client: Client, jobguard_r
     progress = observe.run(client, observe.runs(client).items[0].id).progress
     assert progress
     assert (progress.text, progress.resumable) == ("1 of 4 (25%)", True)
+
+
+@pytest.mark.parametrize("dies", [False, True], ids=["it failed", "its host died"])
+def test_another_command_does_not_resume_at_the_checkpoint(client: Client, dies: bool) -> None:
+    def take(month: str, *, again: bool = True, start_over: bool = False) -> Turn:
+        job = client.once("bill", cron="@yearly", zone="UTC")
+        job.command, job.again, job.start_over = f"bill {month}", again, start_over
+        turn = job.take()
+        assert isinstance(turn, Turn)
+        return turn
+
+    def checkpoint_found(turn: Turn) -> object:
+        found = turn.progress.last_checkpoint()
+        turn.progress.checkpoint(17, None, None)
+        turn.lose() if dies else turn.finish(error="no")
+        return found
+
+    assert checkpoint_found(take("december", again=False)) is None
+    with pytest.raises(ConfigurationError, match="--start-over"):
+        take("january")
+    assert checkpoint_found(take("december")) == 17
+    assert checkpoint_found(take("january", start_over=True)) is None
+    assert checkpoint_found(take("january")) == 17
 
 
 def test_a_checkpoint_needs_the_run(client: Client) -> None:
