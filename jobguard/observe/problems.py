@@ -280,6 +280,12 @@ class Kind(StrEnum):
         check="entries",
     )
     TOO_LARGE = Row("too large", SCHEDULE, ADVICE, "The schedule has {count:,} jobs", check="size")
+    LONG_NAMES = Row(
+        *("long names", SCHEDULE, ADVICE, "Some names are too long"),
+        text="The name of {names}, or of its task, has more than {most:,} bytes. Pages or runs may fail.",
+        fix="choose a shorter name",
+        check="size",
+    )
     UNREADABLE_RECORDS = Row(  # urgent, because no beat plans a job whose schedule it cannot read
         *("unreadable records", SCHEDULE, URGENT, "Some records cannot be read"),
         text="The state of {names} is unknown: a record is damaged, or from a newer version.",

@@ -8,10 +8,10 @@ from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.nested_json import TooDeep, is_too_deep
 from jobguard.observe.facts.config import config_key
 from jobguard.operate.audited import Actor, commit, commit_all
-from jobguard.operate.schedules import NAME_BYTES_MAX
 from jobguard.runs.keys import Keys
 from jobguard.runs.masking import MASK, is_masked, restored
 from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.schedule import NAME_BYTES_MAX
 
 
 class ValueChanged(JobguardError):

@@ -33,6 +33,7 @@ from jobguard.runs.records.schedule import (
     CODE,
     MESSAGE_BYTES_MAX,
     MESSAGE_FIELDS,
+    NAME_BYTES_MAX,
     RUN_TIME,
     Deploy,
     Identity,
@@ -43,8 +44,6 @@ from jobguard.runs.transaction_parts import Seen, see
 _BEFORE_ALL = datetime(1970, 1, 1, tzinfo=UTC)
 _CHANGES = ("change", "remove", "install", "withdraw")
 _REQUEST_BYTES_MAX = 1_570_000  # the store's 1.5 MiB, less some room for keys
-NAME_BYTES_MAX = 1000
-"""A name is a part of addresses, where a byte may take three. gunicorn reads addresses of up to 4094."""
 
 
 class ScheduleExists(JobguardError):

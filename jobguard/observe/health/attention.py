@@ -23,7 +23,7 @@ from jobguard.observe.health.job_concerns import began, job_concerns, shortened
 from jobguard.observe.health.job_health import JobHealth, LooseEnds, need_beat
 from jobguard.observe.problems import BEATS, KINDS, STORE, STORE_FIRST, WORST, Kind
 from jobguard.runs.keys import stamp
-from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
+from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, NAME_BYTES_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 
 
 def attention(
@@ -125,6 +125,10 @@ def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
         yield system_concern(Kind.UNREADABLE_RECORDS, names=named(found.unreadable))
     if found.unknown_times:
         yield system_concern(Kind.UNKNOWN_TIMES, names=named(found.unknown_times))
+    if found.long_names:
+        yield system_concern(
+            Kind.LONG_NAMES, names=named(map(shortened, found.long_names)), most=NAME_BYTES_MAX
+        )
 
 
 def _runs(job: str, due: datetime, count: int) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.job_summary import Blocked, JobSummary, Pace, usual
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
-from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
+from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, StoredSchedule
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks import Failing
 
@@ -129,6 +129,7 @@ class LooseEnds:
     retired: Sequence[Done] = ()  # the recent bad verdicts of jobs that are gone or disabled
     unreadable: Sequence[str] = ()  # the jobs whose schedule, pause or open run cannot be read
     unknown_times: Sequence[str] = ()  # the jobs of hosts whose times cannot be read here
+    long_names: Sequence[str] = ()
 
 
 class HealthCheck:
@@ -201,6 +202,7 @@ class HealthCheck:
             [each for each in lasts if not each.is_fine and now - each.finished < RETIRED_FOR],
             self._unreadable(opened),
             [job for job, record in lateness.once.records.items() if record.times is None],
+            [each.job for each in items if _has_long_name(lateness.definition(each.job), each.by_hosts)],
         )
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
         return Page(items=items, revision=snapshot.revision, stale=stale)
@@ -310,6 +312,11 @@ def is_slower(pace: Pace) -> bool:
     """Whether runs take far longer than last month, and longer than they did then on almost every day."""
     longer_by = pace.lately - pace.before
     return longer_by >= SLOWER_BY_S and pace.lately >= FAR_SLOWER * pace.before and pace.lately > pace.at_most
+
+
+def _has_long_name(job: StoredSchedule | None, by_hosts: bool) -> bool:
+    names = () if job is None else (job.job,) if by_hosts else (job.job, job.task)  # a command is no name
+    return any(len(each.encode()) > NAME_BYTES_MAX for each in names)
 
 
 def _hanging(facts: JobHealth, summary: JobSummary, run: Run, now: datetime) -> JobHealth:

@@ -32,7 +32,12 @@ TOO_MANY_JOBS = (
 )
 SPLIT_THE_JOBS = "split the jobs over several namespaces (docs/performance.md shows how)"
 
-_UNSENT_NAMED_MAX, _NAME_MAX, _REASON_MAX = 20, 1000, 500
+NAME_BYTES_MAX = 1000
+"""A name is a part of addresses, where a byte may take three. gunicorn reads addresses of up to 4094.
+
+A longer name is refused in a run-time schedule. Elsewhere it may work, so it is only reported."""
+
+_UNSENT_NAMED_MAX, _REASON_MAX = 20, 500
 
 MESSAGE_FIELDS = ("args", "kwargs", "options")
 """What a schedule hands to Celery. There may be secrets in it."""
@@ -170,7 +175,7 @@ class Unsent(Record, frozen=True, kw_only=True):
     @classmethod
     def of(cls, reasons: Mapping[str, str]) -> "Unsent":
         first = sorted(reasons)[:_UNSENT_NAMED_MAX]
-        cut = {name[:_NAME_MAX]: reasons[name][:_REASON_MAX] for name in first}
+        cut = {name[:NAME_BYTES_MAX]: reasons[name][:_REASON_MAX] for name in first}
         return cls(count=len(reasons), reasons=cut)
 
 
