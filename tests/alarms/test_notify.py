@@ -243,8 +243,9 @@ def test_a_rejected_address_costs_the_others_no_copy_and_no_recovery(
 
 
 def test_a_recovery_does_not_name_a_job_that_joined_later_and_still_fails(
-    desk: Desk, service: Receiver
+    desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(causes, "GATHER_MAX", timedelta())
     desk.add("digest", "report")
     beat = desk.sender(notify=(chat_url(service),))
     for job in ("digest", "report"):
