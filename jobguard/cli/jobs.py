@@ -95,7 +95,9 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
     click.echo()
     last = job.runs[-_LAST_RUNS:]
     latest = [*(run for run in job.going if run not in last), *last]
-    rows = [(stamp(run.nominal_time), run.verdict, duration(run.duration_seconds), run.why) for run in latest]
+    rows = [
+        (stamp(run.nominal_time), run.shown_as, duration(run.duration_seconds), run.why) for run in latest
+    ]
     print_table(("DUE", "VERDICT", "TOOK", "WHY"), rows[::-1], "No runs yet.")
     if health.run_id:
         click.echo(f"For details: jobguard runs show {quote(schedule.job)}", err=True)
@@ -110,7 +112,8 @@ def _state(job: JobHealth) -> str:
 
 
 def _last_run(job: JobHealth) -> str:
-    return f"{stamp(job.last_run)} {job.last_verdict}" if job.last_run else ""
+    has_failed = job.state == observe.SUBTASKS_FAILED and job.nominal_time == job.last_run
+    return f"{stamp(job.last_run)} {job.state if has_failed else job.last_verdict}" if job.last_run else ""
 
 
 def _policy(schedule: observe.Schedule) -> str:

@@ -104,7 +104,7 @@ def _confirm_release(lock: observe.Lock, then: str) -> None:
     require_terminal()
     follows = f" and {'run it again' if then == 'rerun' else 'end the run'}" if lock.kind == "run" else ""
     if lock.liveness == "waiting":
-        click.echo(f"{lock.name} waits for its next attempt; {lock.where} ran the last one.", err=True)
+        click.echo(f"{lock.name} waits for its next attempt or its subtasks; {lock.where} ran it.", err=True)
     else:
         click.echo(
             f"{lock.name} is held by {lock.where} since {utc(lock.since)}. "

@@ -58,9 +58,8 @@ def print_details(run: observe.Run) -> None:
 
 
 def print_subtasks(found: RunSubtasks) -> None:
-    counts = f"{found.sent:,} sent, {found.succeeded:,} succeeded, {found.failed:,} failed"
     last = f" The last one ended at {clock(found.last_ended_at)}." if found.last_ended_at else ""
-    lines = [f"Subtasks: {counts}, {found.outstanding:,} outstanding.{last}"]
+    lines = [f"Subtasks: {found.sent:,} sent, {found.counts}.{last}"]
     if found.incomplete:
         lines.append("More tasks were sent than a run follows, so these counts are incomplete.")
     for each in found.errors:

@@ -45,7 +45,7 @@ def runs() -> None:
 @click.option("--containing", help="Only runs of jobs with this in their name.")
 @click.option(
     "--verdict",
-    type=click.Choice(observe.VERDICTS),
+    type=click.Choice(observe.FILTERS),
     multiple=True,
     help="Only runs with this verdict or state. Can be repeated.",
 )
@@ -128,7 +128,9 @@ def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, t
     run = run_to_stop(call.client, job, due)
     name = f"{job} of {stamp(run.nominal_time)}"
     effect = "A worker with jobguard no longer starts it."
-    if run.lock_id or run.trigger == "host":
+    if run.waits_for:
+        effect = "Its subtasks are not stopped."
+    elif run.lock_id or run.trigger == "host":
         effect = effect_on_process(observe.lock(call.client, run.lock_id)) if run.lock_id else ""
     actor = by_cli(reason or ask_reason())
     if not yes:
@@ -239,7 +241,7 @@ def _require_known_job(call: Invocation, job: str) -> None:
 def _print_runs(page: observe.Page[observe.Run]) -> None:
     rows = [
         (
-            *(run.job, stamp(run.nominal_time), run.verdict, run.started),
+            *(run.job, stamp(run.nominal_time), run.shown_as, run.started),
             *("" if run.rejected else run.where, run.fencing_token, run.why),
         )
         for run in page.items
@@ -250,7 +252,7 @@ def _print_runs(page: observe.Page[observe.Run]) -> None:
 
 
 def _print_run(run: observe.Run) -> None:
-    click.echo(f"{one_line(run.job)} of {stamp(run.nominal_time)}: {run.verdict}\n{one_line(run.why)}\n")
+    click.echo(f"{one_line(run.job)} of {stamp(run.nominal_time)}: {run.shown_as}\n{one_line(run.why)}\n")
     if run.progress:
         age = duration((datetime.now(UTC) - run.progress.at).total_seconds())
         click.echo(f"Progress: {one_line(run.progress.text)}. Its last checkpoint is {age} old.\n")

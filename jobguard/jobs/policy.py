@@ -148,8 +148,11 @@ class Policy:
     spread: float = _policy(0.0, _window)
     """The seconds within which each run is delayed. It is stored next to what `stored` returns."""
 
-    subtasks: str = _policy("report", _one_of("report", "ignore"))
-    """Whether the tasks that a run sends are counted, and their failures make the job unhealthy."""
+    subtasks: str = _policy("report", _one_of("report", "wait", "ignore"))
+    """Whether the tasks that a run sends are counted, and whether the run waits until they have ended."""
+
+    subtasks_timeout: float = _policy(3600.0, _seconds)
+    """After so many seconds without a report about a run's subtasks, the rest count as not reported."""
 
     subtasks_may_fail: str = _policy("0", _number_or_share)
     """How many of a run's subtasks may fail without an alarm: a number, or a share such as "1%"."""

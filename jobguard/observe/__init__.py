@@ -21,6 +21,8 @@ from jobguard.observe.facts.locks import Holder, Leader, Lock, leaders, lock, lo
 from jobguard.observe.facts.people import people
 from jobguard.observe.facts.rejected_deliveries import Refusal, refusals
 from jobguard.observe.facts.runs import (
+    FILTERS,
+    SUBTASKS_FAILED,
     VERDICTS,
     WENT_WRONG,
     Run,
@@ -40,6 +42,8 @@ from jobguard.observe.views.overview import FirstPage, Overview, Status, Trouble
 from jobguard.observe.views.run_in_full import run_in_full
 
 __all__ = [
+    "FILTERS",
+    "SUBTASKS_FAILED",
     "VERDICTS",
     "WENT_WRONG",
     "BadCursor",

@@ -103,6 +103,12 @@ class Kind(StrEnum):
         *("hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging"),
         fix="{where}; to stop it: jobguard runs stop {name}; to end such runs automatically, set {limit}",
     )
+    SUBTASKS_HANGING = _job(
+        *("subtasks hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging"),
+        fix="{show}, with the outstanding subtasks; check their queue's workers; to stop waiting for them: "
+        "jobguard runs stop {name}",
+        state="hanging",
+    )
     CRASHING = _job(
         *("crashing", URGENT, "lost", "A run of {job} keeps crashing", "Runs of {jobs} keep crashing"),
         fix="{show}; look for a memory limit or restarts of hosts; to stop it: jobguard runs stop {name}",

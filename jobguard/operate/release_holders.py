@@ -44,7 +44,7 @@ class HolderChanged(JobguardError):
 def effect_on_process(lock: observe.Lock) -> str:
     """Say what a release does to the process that holds the lock. That depends on its worker's pool."""
     if lock.liveness == "waiting":
-        return "Its retry, or the message that is on its way, no longer starts."
+        return "Its retry, or the message that is on its way, no longer starts. Its subtasks are not stopped."
     # `jobguard run` looks for its lock after each third of its lease's TTL. So does a worker for its tasks.
     notices = f"about {max(lock.ttl_seconds // 3, 1)} s" if lock.ttl_seconds else "seconds"
     if lock.pool == HOSTS:
@@ -120,6 +120,8 @@ def _take_run(client: Client, lock: observe.Lock, audit: Audit, then: Then) -> b
         seen = see(client.get(keys.open(occurrence)), Open)
         if seen is None:
             return False
+        if seen.record.waiting and then is Then.RERUN:  # the next attempt would wait for the same subtasks
+            raise ConfigurationError("this run waits for its subtasks: end it, and then run it again")
         tried = see(client.get(keys.attempt(occurrence, seen.record.n, seen.record.r)), Attempt)
         # No beat starts a run that comes from a backup. If an operator does, the run belongs to this cluster.
         ours = msgspec.structs.replace(seen.record, cluster=cluster_name(client.cluster_id()))

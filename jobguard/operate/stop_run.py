@@ -27,7 +27,7 @@ def run_to_stop(client: Client, job: str, planned: datetime | None = None) -> ob
         observe.schedule(client, job)  # raises NotFound if the name is misspelt
         which = f" planned for {stamp(planned)}" if planned else ""
         raise observe.NotFound(f"{job} has no running or waiting run{which}")
-    return min(runs, key=lambda run: (run.verdict != "running", run.started_at or run.nominal_time))
+    return min(runs, key=lambda run: (not run.is_at_work, run.started_at or run.nominal_time))
 
 
 def stop_run(client: Client, run: observe.Run, *, actor: Actor, then: Then = Then.END) -> Audit:
@@ -67,13 +67,15 @@ def _reason(audit: Audit) -> str:
 
 
 def _end_for_workers(client: Client, run: Occurrence, audit: Audit) -> bool:
-    """End a run that no worker has claimed. A worker that still gets its message rejects it."""
+    """End a run that waits for its first attempt or its subtasks. A worker rejects its message."""
     keys, nonce = Keys(client.namespace), secrets.token_hex(8)
     seen = see(client.get(keys.open(run)), Open)
     if seen is None:
         return False
     done = seen.record.ended(Verdict.RELEASED, nonce=nonce, finished=audit.at, reason=_reason(audit))
-    step = claim_endings.release(keys, seen, token=0, audit=audit, nonce=nonce, done=done)
+    claim = client.get(keys.running(run)) if seen.record.waiting else None
+    token = claim.mod_revision if claim else 0
+    step = claim_endings.release(keys, seen, token=token, audit=audit, nonce=nonce, done=done)
     return step.send(client, PATIENCE_S)
 
 

@@ -146,7 +146,9 @@ def close(
         delete_op(keys.running(occurrence)),
         *put_attempt(keys, occurrence, attempt),
     ]
-    if done.verdict is not Verdict.UNCLAIMED:  # a worker without jobguard may store a result of such a run
+    if done.verdict is Verdict.RAN:
+        also.append(delete_op(keys.checkpoint(occurrence)))
+    elif done.verdict not in (Verdict.FAILED, Verdict.UNCLAIMED):  # of these, a worker may store the result
         also += tell_callers(keys, seen.record, f"{done.verdict}: {done.reason}", done.finished)
     return put_as_leader(fence, keys.done(occurrence), done, _unclaimed_as_seen(keys, seen), also)
 

@@ -26,7 +26,7 @@ from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import RERUN_PATIENCE, Active, Attempt, Done, Open, Outcome, Verdict
+from jobguard.runs.records.run import RERUN_PATIENCE, Active, Attempt, Done, Open, Outcome, Verdict, Waiting
 from jobguard.runs.transaction_parts import (
     Ops,
     Seen,
@@ -64,6 +64,7 @@ def finish(
     has_checkpoint: bool = False,
     with_output: Attempt | None = None,
     counts_late: bool = False,
+    held: Open | None = None,
 ) -> Transaction[Written | Gone]:
     """Write the verdict of a run whose task has ended, if its worker still has the claim with this `token`.
 
@@ -74,21 +75,33 @@ def finish(
 
     The attempt's record also keeps the `traceback` of the task's error. `with_output` is that record with the
     body's result or log lines, and replaces it.
+
+    With `held`, from `held_open`, that record is written instead of the verdict, and the run stays open.
     """
     late = done if counts_late else _without_claim(done)
     kept = with_output
     if attempt and traceback:
         kept = msgspec.structs.replace(kept or attempt, traceback=traceback)
     active, ended = keys.active(occurrence), put_verdict(keys, occurrence, done)
-    if has_checkpoint and done.verdict is Verdict.RAN:
+    waiting = held.waiting if held else None
+    if held and waiting and attempt:
+        outcome = Outcome.REPLACED if waiting.workflow else Outcome.RETURNED
+        kept = msgspec.structs.replace(kept or attempt, outcome=outcome, ended=done.finished)
+        ended = (put_op(keys.open(occurrence), encode(held)),)
+        ended += () if waiting.subtasks else (delete_op(keys.running(occurrence)),)
+    # If subtasks fail, a repeat must send them again, and not resume after them.
+    if has_checkpoint and done.verdict is Verdict.RAN and not (waiting and waiting.workflow):
         ended += (delete_op(keys.checkpoint(occurrence)),)
     ended += put_attempt(keys, occurrence, kept)
     ended_late = ended if counts_late else put_verdict(keys, occurrence, late)
     without_lease = (_without_lease(keys, occurrence, attempt, ended_late),) if attempt else ()
+    own = (get_op(keys.attempt(occurrence, done.n, done.r)),) if held else ()
 
     def read(answer: TxnResponse) -> Written | Gone:
         if answer.succeeded:
             return Written(answer.revision)
+        if own and kept and (stored := first(answer, -1)) and stored.value == encode(kept):
+            return Written(stored.mod_revision)
         verdict, holder = see(first(answer, 0), Done), see(first(answer, 1), Active)
         if verdict and verdict.record.nonce == done.nonce and verdict.record.verdict is done.verdict:
             return Written(verdict.mod_revision)
@@ -100,9 +113,19 @@ def finish(
     return Transaction(
         compare=(compare_created(active, token),),
         success=(delete_op(active), *ended),
-        failure=(get_op(keys.done(occurrence)), get_op(active), *without_lease),
+        failure=(get_op(keys.done(occurrence)), get_op(active), *without_lease, *own),
         read=read,
     )
+
+
+def held_open(record: Open, waiting: Waiting, now: datetime) -> Open:
+    """Return the record of a run that waits from `now` on.
+
+    To a beat before 0.3.0, this is a retry that only a worker can send. So it sends nothing, and starts no
+    rerun. It would end the run when its message `expires`, so the record has no such time.
+    """
+    following = next_retry(record, record.r + 1, due=now, own_call=True)
+    return msgspec.structs.replace(following, waiting=waiting, expires=None, gave_way=not waiting.subtasks)
 
 
 def _without_claim(done: Done) -> Done:
@@ -147,7 +170,6 @@ def retry(
     ended: Attempt,
     eta: datetime,
     own_call: bool,
-    workflow: bool = False,
 ) -> Transaction[Written | Gone]:
     """End an attempt whose task has asked for a retry, so that a worker can claim that retry.
 
@@ -159,11 +181,8 @@ def retry(
 
     If the worker's lease has expired, the retry is opened nevertheless, as long as the attempt has not been
     recorded as lost or released. If it has, the result is Gone, and the store rejects the retry's message.
-
-    With `workflow`, the run waits for the workflow that replaces its task. Other runs of the job may start.
     """
-    following = next_retry(record, ended.r + 1, due=eta, own_call=own_call or workflow)
-    following = msgspec.structs.replace(following, workflow=workflow, gave_way=workflow or record.gave_way)
+    following = next_retry(record, ended.r + 1, due=eta, own_call=own_call)
     return _continue_as(keys, record, following, token, claimed, ended)
 
 
@@ -190,8 +209,6 @@ def _continue_as(
     # Not the whole record: the leading beat may have noted since that it has published the run.
     still_open = open_at(keys, occurrence, ended.n, ended.r)
     writes: Ops = (put_op(keys.open(occurrence), encode(following)), put_op(own, encode(ended)))
-    if following.workflow:
-        writes += (delete_op(keys.running(occurrence)),)
 
     def read(answer: TxnResponse) -> Written | Gone:
         if answer.succeeded:

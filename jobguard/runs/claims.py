@@ -170,6 +170,9 @@ def _read_claim(
         return Rejected(RejectionReason.DONE, text, None, done, done.token)
     if opened is None:
         return Rejected(RejectionReason.UNKNOWN, "this run is not open")
+    if (waiting := opened.record.waiting) and not waiting.workflow:
+        text = f"already returned on {waiting.done.host} pid {waiting.done.pid}"
+        return Rejected(RejectionReason.DONE, text, None, waiting.done, waiting.done.token)
     if standing is Standing.RUNNING and holder:
         return Rejected(RejectionReason.RUNNING, f"already running on {holder.holder}", holder, token=token)
     if standing is Standing.SPENT and own:
@@ -197,9 +200,8 @@ def _read_claim(
     return Rejected(RejectionReason.PREDECESSOR, waits, earlier_retry=before)
 
 
-def overlap_text(other: Occurrence, claim: Active, *, held: bool = True) -> str:
-    """Say which `other` run keeps a run from starting. `held` says whether its last `claim` still holds."""
-    how = "running on" if held else "to run again, last on"
+def overlap_text(other: Occurrence, claim: Active, how: str = "running on") -> str:
+    """Say which `other` run keeps a run from starting. `claim` is its last one."""
     return f"{other.stamp} is {how} {claim.holder} since {stamp(claim.since.replace(microsecond=0))}"
 
 

@@ -26,7 +26,7 @@ def trim(
     return only_if(
         (fence.holds(),) if fence else (),
         *(_delete_run(keys, each) for each in occurrences),
-        *((delete_op(keys.summary(job)), delete_op(keys.days(job))) if forget_job else ()),
+        *(delete_op(key(job)) for key in (keys.summary, keys.days, keys.subtask_days) if forget_job),
         unused,
     )
 

@@ -145,6 +145,9 @@ class Keys:
     def failed_subtasks(self, job: str) -> bytes:
         return self.key("failed-subtasks", job)
 
+    def subtask_days(self, job: str) -> bytes:
+        return self.key("subtask-days", job)
+
     def unanswered(self, task_id: str) -> bytes:
         return self.key("unanswered", task_id)
 

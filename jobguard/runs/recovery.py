@@ -24,9 +24,10 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from jobguard.runs.lost_messages import Workers
-from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Checkpoint, Open, Verdict
+from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Checkpoint, Open, Verdict, Waiting
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.state import Phase, RunState
+from jobguard.runs.subtasks import Report, Tally, added
 
 RETRY_GRACE = timedelta(seconds=30)  # how late the message of a retry may come
 DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last moment
@@ -36,7 +37,9 @@ LEASE_EXPIRED = (
 NO_WORKER = "no worker started it before its start_deadline"
 NOT_PUBLISHED = "it could not be published"
 SEND_FAILED = "; sending failed with "
-_SILENT_WORKFLOW = "it was replaced by a workflow, whose end no worker has reported within a day"
+_REPLACED = "it was replaced by a workflow"
+_ALL_REPORTED = timedelta(seconds=2)
+"""By then, workers have also reported a run's links, and what a task had sent before its retry."""
 _LOOK_AGAIN = timedelta(seconds=5)
 _RERUN_S = (0, 10, 60, 300, 600)  # the pause before each rerun
 RERUNS = 3  # of a resumable run that makes no progress, if `on_lost` names no number
@@ -99,6 +102,8 @@ class Rerun:
 class End:
     verdict: Verdict
     reason: str
+    error: str = ""
+    at: datetime | None = None  # when its work has ended, if that was earlier
 
 
 Step = Wait | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | End
@@ -117,6 +122,7 @@ def decide(
     checkpoint: Checkpoint | None = None,
     fail_chosen: bool = False,
     a_worker_stops: bool = False,
+    tally: Tally | None = None,
 ) -> Step:
     """Decide what the leading beat does next with one open run.
 
@@ -134,14 +140,13 @@ def decide(
         return Wait()
     if from_backup:
         return End(Verdict.MISSED, RESTORED)
-    if record.workflow:  # the worker that runs its last step writes the verdict
-        until = start + RERUN_PATIENCE
-        return Wait(until) if now < until else End(Verdict.LOST, _SILENT_WORKFLOW)
     # A task that asks for a retry is not lost. The run is then open at that retry, which has no `attempt`.
     # But the worker writes this after the delivery (`after_delivery` in celery/task/guard.py), and Celery has
     # sent the retry before. If the process dies in between, the attempt counts as lost.
     if state.phase is Phase.LAPSED and state.attempt:
         return _lost(record, state.attempt.record, None if fail_chosen else checkpoint, now)
+    if record.waiting:
+        return _after_waiting(record, record.waiting, tally or Tally(), now)
     if record.deadline and not record.claimed and now > record.deadline + DEADLINE_GRACE:
         return _late(record, workers)
     if now < start:
@@ -154,6 +159,28 @@ def decide(
     if record.r == 0 and not maybe_sent and not record.unguarded:
         return Publish(first=True)
     return _resend(state, record, workers, now, pace, hurry=a_worker_stops)
+
+
+def _after_waiting(record: Open, waiting: Waiting, tally: Tally, now: datetime) -> Wait | End:
+    """Decide whether the work has ended that a run's task has left to its subtasks or to a workflow."""
+    tally = added(tally, Report(sent=waiting.sent))
+    end = tally.workflow if waiting.workflow and tally.workflow and tally.workflow.n == record.n else None
+    quiet_since = max(record.due, tally.reported_at or record.due)
+    last = max(waiting.done.finished, tally.last_ended or waiting.done.finished)
+    if end and end.error:
+        return End(Verdict.FAILED, f"{_REPLACED}, in which {end.task} failed", end.error, last)
+    if end and not waiting.subtasks:
+        return End(Verdict.RAN, f"{_REPLACED}, which has ended", at=last)
+    if tally.outstanding or (waiting.workflow and not end):
+        if now < (until := quiet_since + timedelta(seconds=waiting.timeout_s)):
+            return Wait(until)
+        what = tally.text(is_silent=True) if waiting.subtasks else f"{_REPLACED}, whose end is not known"
+        return End(Verdict.LOST, f"{what}; the run ended after {waiting.timeout_s:,.0f} s without a report")
+    if now < quiet_since + _ALL_REPORTED:
+        return Wait(quiet_since + _ALL_REPORTED)
+    if tally.has_too_many_failed:
+        return End(Verdict.FAILED, "", f"{tally.text()}: {tally.errors[0].error}", last)
+    return End(Verdict.RAN, "", at=last)
 
 
 def _before_its_turn(record: Open, workers: Workers) -> Step:

@@ -27,7 +27,7 @@ class Phase(StrEnum):
     RUNNING = "running"
     LAPSED = "lapsed"  # its open attempt was claimed, and the claim is gone; the leading beat decides
     RETRYING = "retrying"
-    WAITING = "waiting"  # for its first attempt, a rerun, or the end of its workflow
+    WAITING = "waiting"  # for its first attempt, a rerun, or the end of its subtasks or its workflow
 
 
 class Standing(Enum):
@@ -70,9 +70,7 @@ class RunState:
             return Phase.RUNNING
         if self.attempt and _at(self.attempt) == _at(self.open):
             return Phase.LAPSED
-        return (
-            Phase.RETRYING if self.open.record.retry_at and not self.open.record.workflow else Phase.WAITING
-        )
+        return Phase.RETRYING if self.open.record.retry_at and not self.open.record.waiting else Phase.WAITING
 
     def standing(self, n: int, r: int) -> Standing:
         if self.done:

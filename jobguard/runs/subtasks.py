@@ -10,7 +10,7 @@ twice, whether the broker repeats its message or a worker repeats its report.
 import zlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
 from fractions import Fraction
 from typing import Annotated, Any
 
@@ -20,11 +20,12 @@ from msgspec.structs import replace
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, prefix_end, put_op
 from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, TxnResponse, int64
 from jobguard.host.struct_types import build_decoders, structs_in
+from jobguard.runs.job_summary import DAYS
 from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.records.encoding import Record, decode, encode, readable
-from jobguard.runs.records.run import Attempt, Done, Open, Verdict
+from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.same_error import essence
-from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, put_verdict, see
+from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
 
 SUBTASK = "jobguard_subtask"
 """The message header of a subtask: a `Subtask` as JSON text."""
@@ -36,8 +37,7 @@ ERRORS_MAX, FAILURES_MAX, ERROR_TEXT_MAX = 10, 25, 300
 _LATEST = 60  # runs of a job, among which one has to succeed after a failure
 _REPORTED_WITHIN = timedelta(seconds=10)
 """If a run has no tally so long after its end, it has sent no subtasks."""
-_OUTSTANDING_FOR = timedelta(hours=1)
-"""Then subtasks that have not reported no longer keep a job from recovering. Some never report."""
+_Timeout = Annotated[float, msgspec.Meta(gt=0, le=1e10)]
 
 
 class Origin(Record, frozen=True, kw_only=True):
@@ -47,6 +47,8 @@ class Origin(Record, frozen=True, kw_only=True):
     job: str
     nominal: str
     tolerated: Annotated[str, msgspec.Meta(pattern=r"^\d+(\.\d+)?%?$")] = "0"  # failures, as "3" or "0.5%"
+    timeout_s: _Timeout = 3600.0  # the policy `subtasks_timeout`
+    waits: bool = False  # the run stays open until its subtasks have ended, and its verdict tells of them
 
     @property
     def occurrence(self) -> Occurrence:
@@ -91,6 +93,14 @@ class SubtaskError(msgspec.Struct, frozen=True, kw_only=True):
     task_ids: list[str]
 
 
+class WorkflowEnd(msgspec.Struct, frozen=True, kw_only=True):
+    """The last step of the workflow that has replaced attempt `n` of a run."""
+
+    n: int
+    task: str
+    error: str
+
+
 class Tally(Record, frozen=True, kw_only=True):
     """How the subtasks of a run stand, stored under subtasks/<job>/<nominal>."""
 
@@ -98,8 +108,12 @@ class Tally(Record, frozen=True, kw_only=True):
     succeeded: int = 0
     failed: int = 0
     tolerated: str = "0"  # as in Origin
+    timeout_s: _Timeout = 3600.0  # as in Origin
     cut: bool = False  # more tasks were sent than a run follows
     last_ended: datetime | None = None
+    reported_at: datetime | None = None  # for the last time, by the store's clock
+    failed_on: date | None = None  # the day under which the run counts in `FailedDays`
+    workflow: WorkflowEnd | None = None
     errors: list[SubtaskError] = []
     senders: dict[str, Sender] = {}
 
@@ -111,6 +125,36 @@ class Tally(Record, frozen=True, kw_only=True):
     def has_too_many_failed(self) -> bool:
         number = Fraction(self.tolerated.removesuffix("%"))
         return self.failed > (number * self.sent / 100 if self.tolerated.endswith("%") else number)
+
+    def is_silent(self, now: datetime) -> bool:
+        """Whether the outstanding subtasks have had their time, and count as not reported."""
+        return self.reported_at is not None and (now - self.reported_at).total_seconds() >= self.timeout_s
+
+    def text(self, *, is_silent: bool = False) -> str:
+        """Say in a few words how the subtasks stand: "3 of 412 subtasks failed, and 20 are outstanding"."""
+        every, left = of_subtasks(self.sent), self.outstanding
+        has, are = ("has", "is") if left == 1 else ("have", "are")
+        rest = f"{has} not reported" if is_silent else f"{are} outstanding"
+        if self.failed:
+            return f"{self.failed:,} {every} failed" + (f", and {left:,} {rest}" if left else "")
+        return f"{left:,} {every} {rest}" if left else f"{self.succeeded:,} {every} succeeded"
+
+
+def of_subtasks(sent: int) -> str:
+    return f"of {sent:,} subtask{'s' * (sent != 1)}"
+
+
+class FailedDays(Record, frozen=True, kw_only=True):
+    """How many runs of a job had too many failed subtasks on each day, stored under subtask-days/<job>.
+
+    Verdicts and summaries do not know of these runs, and their tallies may be trimmed within hours.
+    """
+
+    runs: dict[date, int] = {}
+
+    def plus(self, day: date, count: int) -> "FailedDays":
+        runs = self.runs | {day: self.runs.get(day, 0) + count}
+        return FailedDays(runs={each: runs[each] for each in sorted(runs)[-DAYS:] if runs[each] > 0})
 
 
 class Failing(Record, frozen=True, kw_only=True):
@@ -171,8 +215,12 @@ def added(tally: Tally, report: Report) -> Tally:
         sent, ended = sent + count - before.sent, ended + len(new)
         news += new
         failures += failed
+    end, workflow = report.workflow, tally.workflow
+    if end and not (workflow and workflow.n >= end.subtask.n):
+        workflow = WorkflowEnd(n=end.subtask.n, task=end.task, error=end.error)
     return replace(
         tally,
+        workflow=workflow,
         sent=sent,
         succeeded=ended - tally.failed - len(failures),
         failed=tally.failed + len(failures),
@@ -229,63 +277,52 @@ def _failing(
 class Stored:
     """What a worker reads before it stores a report."""
 
-    open: Seen[Open] | None
+    is_open: bool
     done_revision: int
     tally: Seen[Tally] | None
     failing: Seen[Failing] | None
+    days: Seen[FailedDays] | None
+    now: datetime
 
 
-def look(keys: Keys, run: Occurrence) -> Transaction[Stored]:
+def look(keys: Keys, run: Occurrence, now: datetime) -> Transaction[Stored]:
     def read(answer: TxnResponse) -> Stored:
-        opened, done, tally, failing = (first(answer, position) for position in range(4))
-        revision = done.mod_revision if done else 0
-        return Stored(see(opened, Open), revision, see(tally, Tally), see(failing, Failing))
+        opened, done, tally, failing, days = (first(answer, position) for position in range(5))
+        records = see(tally, Tally), see(failing, Failing), see(days, FailedDays)
+        return Stored(opened is not None, done.mod_revision if done else 0, *records, now)
 
-    asked = keys.open(run), keys.done(run), keys.subtasks(run), keys.failed_subtasks(run.job)
+    of_job = keys.failed_subtasks(run.job), keys.subtask_days(run.job)
+    asked = keys.open(run), keys.done(run), keys.subtasks(run), *of_job
     return Transaction((), tuple(map(get_op, asked)), (), read)
 
 
 def store(keys: Keys, origin: Origin, seen: Stored, report: Report) -> Transaction[bool]:
     """Add a report to the run's tally, unless another worker has changed it, or the run was trimmed."""
-    run = origin.occurrence
-    before = seen.tally.record if seen.tally else Tally(tolerated=origin.tolerated)
-    tally = added(before, report)
-    key = keys.subtasks(run)
-    compare = [compare_mod(key, _revision(seen.tally)), compare_mod(keys.done(run), seen.done_revision)]
-    writes = [put_op(key, encode(tally))]
-    # A workflow's failure becomes the run's verdict, which raises the alarm.
-    is_news = tally.failed > before.failed and not (report.workflow and report.workflow.error)
-    failed_at = max(each.at for each in report.ended if each.error) if is_news else None
-    was = seen.failing.record if seen.failing else None
-    if (failing := _failing(was, run, tally, failed_at)) != was:
-        key = keys.failed_subtasks(run.job)
-        compare.append(compare_mod(key, _revision(seen.failing)))
-        writes.append(put_op(key, encode(failing)) if failing else delete_op(key))
+    run, empty = origin.occurrence, Tally(tolerated=origin.tolerated, timeout_s=origin.timeout_s)
+    before = seen.tally.record if seen.tally else empty
+    tally = replace(added(before, report), reported_at=seen.now)
+    compare, writes = [compare_mod(keys.done(run), seen.done_revision)], []
+
+    def put(key: bytes, was: Seen[Any] | None, record: Record | None) -> None:
+        compare.append(compare_mod(key, was.mod_revision if was else 0))
+        writes.append(put_op(key, encode(record)) if record else delete_op(key))
+
+    # Failures for which a run waits become its verdict, which raises the alarm and counts in the summary.
+    if not ((origin.waits and seen.is_open) or (report.workflow and report.workflow.error)):
+        is_news = tally.failed > before.failed
+        failed_at = max(each.at for each in report.ended if each.error) if is_news else None
+        was = seen.failing.record if seen.failing else None
+        if (failing := _failing(was, run, tally, failed_at)) != was:
+            put(keys.failed_subtasks(run.job), seen.failing, failing)
+        days = seen.days.record if seen.days else FailedDays()
+        if failed_at and tally.has_too_many_failed and not tally.failed_on:
+            tally = replace(tally, failed_on=seen.now.date())
+            put(keys.subtask_days(run.job), seen.days, days.plus(seen.now.date(), 1))
+        elif tally.failed_on and not tally.has_too_many_failed:
+            put(keys.subtask_days(run.job), seen.days, days.plus(tally.failed_on, -1))
+            tally = replace(tally, failed_on=None)
+    put(keys.subtasks(run), seen.tally, tally)
     return only_if(compare, *writes)
-
-
-def _revision(seen: Seen[Tally] | Seen[Failing] | None) -> int:
-    return seen.mod_revision if seen else 0
-
-
-def end_workflow(keys: Keys, opened: Seen[Open], replaced: Seen[Attempt], end: Ended) -> Transaction[bool]:
-    """Give its verdict to a run that waits for the workflow with which the attempt `replaced` has ended."""
-    run, since = opened.record.occurrence, replaced.record.since
-    how = f"in which {end.task} failed" if end.error else "which has ended"
-    who = {name: getattr(replaced.record, name) for name in ("host", "pid", "worker", "nonce")}
-    done = opened.record.ended(
-        Verdict.FAILED if end.error else Verdict.RAN,
-        token=int(replaced.create_revision),
-        started=since,
-        finished=max(end.at, since),
-        reason=f"it was replaced by a workflow, {how}",
-        error=end.error,
-        **who,
-    )
-    unneeded = () if end.error else (delete_op(keys.checkpoint(run)),)
-    return only_if(
-        (compare_mod(keys.open(run), opened.mod_revision),), *put_verdict(keys, run, done), *unneeded
-    )
 
 
 def is_cured(keys: Keys, record: KeyValue, now: datetime) -> Transaction[bool]:
@@ -301,7 +338,9 @@ def is_cured(keys: Keys, record: KeyValue, now: datetime) -> Transaction[bool]:
         tallies = {keys.occurrence(kv.key): decode(kv.value, Tally) for kv in kvs(answer, 2)}
         for age, done in enumerate(readable(kvs(answer, 1), Done), 1):
             tally = tallies.get(done.occurrence, Tally())
-            patience = _OUTSTANDING_FOR if tally.outstanding and age < _LATEST else _REPORTED_WITHIN
+            # Subtasks that never report must not keep a job from recovering.
+            is_awaited = tally.outstanding and age < _LATEST
+            patience = timedelta(seconds=tally.timeout_s) if is_awaited else _REPORTED_WITHIN
             is_later = done.nominal != failing.nominal and failing.at < done.finished < now - patience
             if is_later and done.verdict is Verdict.RAN and not tally.has_too_many_failed:
                 return True

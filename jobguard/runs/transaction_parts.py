@@ -179,11 +179,12 @@ def next_attempt(record: Open, *, lost: int, not_before: datetime) -> Open:
         expires=record.expiry_lasting(not_before + RERUN_PATIENCE),
         task_id="",
         send_error="",
+        waiting=None,
     )
 
 
 def next_retry(record: Open, r: int, *, due: datetime, own_call: bool) -> Open:
-    record = msgspec.structs.replace(record, send_error="")  # the message has arrived after all
+    record = msgspec.structs.replace(record, send_error="", waiting=None)  # the message has arrived after all
     return msgspec.structs.replace(
         record, r=r, retry_at=due, not_before=None, unguarded="", own_call=own_call or record.own_call
     )
@@ -208,6 +209,8 @@ def tell_callers(keys: Keys, given_up: Open, reason: str, at: datetime) -> tuple
     if given_up.task_id:
         # The scheduler that chose the id keeps its own records of the task. A beat lacks their details,
         # and would overwrite them.
+        return ()
+    if given_up.waiting and not given_up.waiting.workflow:  # the task has its result
         return ()
     key = keys.unanswered(task_id(keys.namespace, given_up.occurrence, given_up.n))
     return (put_op(key, encode(Unanswered(task=given_up.task, reason=reason, at=at))),)

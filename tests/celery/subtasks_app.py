@@ -73,6 +73,19 @@ def mishaps(gate: str) -> None:
     survivor.delay()
 
 
+@app.task(name="in_transactions")
+def in_transactions() -> None:
+    """Send one subtask when a transaction commits. Another transaction is rolled back."""
+    from django.conf import settings
+    from django.db import transaction
+
+    settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
+    for is_rolled_back in (True, False):
+        with transaction.atomic():
+            transaction.on_commit(step.delay)
+            transaction.set_rollback(is_rolled_back)
+
+
 @app.task(name="workflow", bind=True)
 def workflow(self: Any, shape: str, *hows: str) -> None:
     *first, last = (step.si(how) for how in hows)

@@ -35,12 +35,13 @@ from jobguard.observe.facts import workers
 from jobguard.observe.facts.cluster import State
 from jobguard.observe.problems import KINDS, Kind, Part
 from jobguard.runs import recovery
+from jobguard.runs.claim_endings import held_open
 from jobguard.runs.job_summary import JobSummary, Pace, add
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.once import OnceJob, OnceRun
 from jobguard.runs.records.alarm import NOTIFY, Emptied
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import BROADCAST, Active, Attempt, Checkpoint, Ground, Open, Verdict
+from jobguard.runs.records.run import BROADCAST, Active, Attempt, Checkpoint, Ground, Open, Verdict, Waiting
 from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, NoBroker, StoredSchedule, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
 from jobguard.runs.restore import RESTORED
@@ -116,6 +117,18 @@ class Scene:
         for key in (self.keys.active, self.keys.running):
             self.put(key(run.occurrence), claim)
 
+    def awaits(self, seconds: float, job: str = "digest", *, workflow: bool = False, **fields: Any) -> Open:
+        """Store a run whose task has ended, and which waits for its subtasks or only for its workflow."""
+        waiting = Waiting(
+            done=done(job, seconds), workflow=workflow, subtasks=not workflow, timeout_s=7200, **fields
+        )
+        record = held_open(self.waits(seconds, job, published=1), waiting, waiting.done.finished)
+        self.put(self.keys.open(record.occurrence), record)
+        if not workflow:
+            claim = Active(n=1, r=0, host="h", pid=1, nonce="x", since=record.nominal)
+            self.put(self.keys.running(record.occurrence), claim)
+        return record
+
     def hangs(self) -> None:
         ended(self.client, *(done("digest", 86400 * day) for day in (3, 2, 1)))
         self.runs(3600)
@@ -171,6 +184,10 @@ SOON = wire.NodeReport(certificates={"node.pem": int(NOW.timestamp()) + 86400})
 
 CASES = {
     Kind.HANGING: Case(Scene.hangs, "hanging"),
+    Kind.SUBTASKS_HANGING: Case(
+        lambda s: (ended(s.client, *(done("digest", 86400 * day) for day in (3, 2, 1))), s.awaits(3600)),
+        "hanging",
+    ),
     Kind.CRASHING: Case(lambda s: s.runs(5, n=4, lost=3), "lost"),
     Kind.BLOCKED: Case(lambda s: s.skips(300, 200, 100), "missed"),
     Kind.NOT_PLANNED: Case(lambda s: s.job(times=HOURLY), "late"),

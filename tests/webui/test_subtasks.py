@@ -4,6 +4,7 @@ import random
 import re
 from datetime import timedelta
 from html import unescape
+from typing import Any
 
 import pytest
 from flask.testing import FlaskClient
@@ -13,18 +14,22 @@ from jobguard.alarms.incidents import is_alarming
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.about import About
 from jobguard.jobs.policy import policy_of
+from jobguard.operate.audited import Actor
+from jobguard.operate.release_holders import Then, release
 from jobguard.runs import history_transactions, recovery, subtasks
+from jobguard.runs.job_summary import Day, JobDays
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.run import Open, Verdict
 from jobguard.runs.state import RunState
-from jobguard.runs.subtasks import Ended, Origin, Report, Subtask, Tally, added, read_subtask
+from jobguard.runs.subtasks import Ended, Origin, Report, Subtask, Tally, WorkflowEnd, added, read_subtask
 from jobguard.runs.transaction_parts import Seen
-from tests.harness.sample_records import NOW, done, ended
+from tests.harness.sample_records import NOW, done, ended, occurrence
 from tests.webui.test_problems import Scene, kind, scene  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - the fixtures' names
 
+ANN = Actor(by="ann", via="test", reason="enough")
 ORIGIN = Origin(ns="default", job="digest", nominal="2026-01-01T00:00:00Z")
 
 
@@ -37,14 +42,20 @@ def fan_out(
     scene: Scene, seconds_ago: float, *, good: int, bad: int = 0, silent: int = 0, tolerated: str = "0"
 ) -> Occurrence:
     """Store a run that ran, and a worker's report about its subtasks."""
-    ended(scene.client, verdict := done("digest", seconds_ago))
-    run, error = verdict.occurrence, "SMTPError: <b>mailbox {} is full</b>"
+    ended(scene.client, done("digest", seconds_ago))
+    return report(scene, seconds_ago, good=good, bad=bad, silent=silent, tolerated=tolerated)
+
+
+def report(
+    scene: Scene, seconds_ago: float, *, good: int, bad: int = 0, silent: int = 0, **policy: Any
+) -> Occurrence:
+    run, error = occurrence("digest", seconds_ago), "SMTPError: <b>mailbox {} is full</b>"
     outcomes = [outcome(n, error.format(n) * (n < bad), "a", seconds_ago - 3) for n in range(good + bad)]
-    origin = Origin(ns=scene.keys.namespace, job=run.job, nominal=run.stamp, tolerated=tolerated)
-    seen = subtasks.look(scene.keys, run).send(scene.client)
-    report = Report({"a": good + bad + silent}, ended=outcomes)
-    assert subtasks.store(scene.keys, origin, seen, report).send(scene.client)
-    assert not subtasks.store(scene.keys, origin, seen, report).send(scene.client), "the tally has changed"
+    origin = Origin(ns=scene.keys.namespace, job=run.job, nominal=run.stamp, **policy)
+    seen = subtasks.look(scene.keys, run, NOW - timedelta(seconds=seconds_ago - 4)).send(scene.client)
+    step = subtasks.store(scene.keys, origin, seen, Report({"a": good + bad + silent}, ended=outcomes))
+    assert step.send(scene.client)
+    assert not step.send(scene.client), "the tally has changed"
     return run
 
 
@@ -95,6 +106,7 @@ def test_no_page_shows_a_run_with_failed_subtasks_as_a_success(
     for path in (
         "/",
         "/runs",
+        "/runs/went-wrong",
         "/schedules",
         f"/schedules/{observe.schedule(client, 'digest').id}",
         f"/runs/{id}",
@@ -102,12 +114,16 @@ def test_no_page_shows_a_run_with_failed_subtasks_as_a_success(
         page = pages.get(path, follow_redirects=True).text
         assert "subtasks failed" in page
         assert not re.findall(r".{0,80}(?:>ran</[as]|: ran\b|1 ran\b|<b>mailbox)", page), path
+    for command in ("jobs", "jobs digest", "runs list", "runs list --verdict 'subtasks failed'"):
+        printed = scene.paste(f"jobguard {command}").stdout
+        assert "subtasks failed" in printed
+        assert not re.findall(r".*\bran\b.*", printed)
     printed = scene.paste("jobguard runs show digest").stdout
     for text in (unescape(page), printed):
         assert all(each in text for each in ("400 succeeded, 3 failed, 9 outstanding", "mailbox 0", "id-a2"))
     found = api.get(f"/api/v1/runs/{id}").get_json()
     assert (found["verdict"], found["subtasks"]["errors"][0]["count"]) == ("ran", 3)
-    assert found["why"].endswith("3 of 412 subtasks failed, and 9 have not reported.")
+    assert found["why"].endswith("3 of 412 subtasks failed, and 9 are outstanding.")
 
 
 @pytest.mark.covers("subtasks_may_fail")
@@ -151,14 +167,89 @@ def test_a_tally_ends_with_its_runs_history(scene: Scene) -> None:
     assert scene.client.get(scene.keys.subtasks(run)) is None
 
 
-def test_a_run_that_waits_for_its_workflow_is_not_late_and_is_lost_after_a_day(scene: Scene) -> None:
-    record = scene.waits(7200, r=1, retry_at=NOW - timedelta(hours=2), workflow=True, published=1)
+def test_what_went_wrong_and_the_last_days_have_the_runs_whose_subtasks_failed(
+    scene: Scene, client: Client, pages: FlaskClient
+) -> None:
+    bad = [fan_out(scene, seconds_ago, good=1, bad=1) for seconds_ago in (50, 40)]
+    fan_out(scene, 30, good=1)
+    fan_out(scene, 20, good=1, bad=1, tolerated="10%")
+    report(scene, 20, good=19, bad=1, tolerated="10%")  # of so many, the share is tolerated after all
+    for since in (None, NOW - timedelta(hours=1)):
+        first = observe.runs(client, verdict=observe.SUBTASKS_FAILED, since=since, limit=1)
+        rest = observe.runs(client, verdict=observe.SUBTASKS_FAILED, since=since, cursor=first.next_cursor)
+        assert [each.occurrence for each in (*rest.items, *first.items)] == bad
+    assert "2 runs of digest" in pages.get("/runs/went-wrong", follow_redirects=True).text
+    yesterday = Day(date=NOW.date() - timedelta(days=1), ran=1)
+    scene.put(scene.keys.days("digest"), JobDays(days=[yesterday]))  # a single day is not drawn
+    history_transactions.trim(scene.keys, None, bad).send(client)
+    job = observe.job(client, "digest")
+    assert job.history
+    assert sum(job.history.failed_subtasks.values()) == 2, "also after their history has gone"
+    page = pages.get(f"/schedules/{job.schedule.id}").text
+    assert ("with failed subtasks" in page, "No run went wrong" in page) == (True, False)
+
+
+def test_subtasks_that_stay_silent_come_to_be_shown_as_not_reported(scene: Scene, pages: FlaskClient) -> None:
+    ids = [observe.run_id(fan_out(scene, seconds_ago, good=3, silent=2)) for seconds_ago in (4000, 60)]
+    old, new = (observe.run(scene.client, id) for id in ids)
+    assert (old.shown_as, new.shown_as) == ("subtasks not reported", "subtasks outstanding")
+    assert old.subtasks
+    assert (old.subtasks.outstanding, old.subtasks.not_reported) == (0, 2)
+    assert old.why.endswith("2 of 5 subtasks have not reported.")
+    assert "3 succeeded, 0 failed, 2 not reported" in pages.get(f"/runs/{old.id}").text
+
+
+def decided(record: Open, tally: Tally | None, after_s: float = 0) -> tuple[str, str] | None:
+    """Return the verdict that the leading beat gives a run so long from now, and why."""
+    facts: dict[str, Any] = {"from_backup": False, "busy": False, "maybe_sent": True, "tally": tally}
+    now = NOW + timedelta(seconds=after_s)
+    step = recovery.decide(RunState(Seen(record, 1)), workers=recovery.Workers.GUARDED, now=now, **facts)
+    assert isinstance(step, recovery.Wait | recovery.End)
+    return (step.verdict, step.error or step.reason) if isinstance(step, recovery.End) else None
+
+
+@pytest.mark.covers("subtasks_timeout")
+def test_a_run_waits_until_its_subtasks_have_ended_or_are_silent_for_too_long(scene: Scene) -> None:
+    def tally(*errors: str, tolerated: str = "0") -> Tally:
+        outcomes = [outcome(number, error) for number, error in enumerate(errors)]
+        return added(Tally(reported_at=NOW, tolerated=tolerated), Report(ended=outcomes))
+
+    record, ending = scene.awaits(3600, sent={"a": 2}), "the run ended after 7,200 s without a report"
+    assert decided(record, None) is None, "its worker was killed before it reported what was sent"
+    assert decided(record, None, 3700) == ("lost", f"2 of 2 subtasks have not reported; {ending}")
+    assert decided(record, tally("boom"), 7199) is None, "each report gives the rest more time"
+    assert decided(record, tally(""), 7200) == ("lost", f"1 of 2 subtasks has not reported; {ending}")
+    assert decided(record, tally("", "")) is None, "another worker may be about to report"
+    assert decided(record, tally("", ""), 2) == ("ran", "")
+    assert decided(record, tally("", "boom"), 2) == ("failed", "1 of 2 subtasks failed: boom")
+    assert decided(record, tally("", "boom", tolerated="1"), 2) == ("ran", "")
+
+
+def test_a_run_that_waits_for_its_workflow_is_not_late_and_ends_by_its_own_attempt(scene: Scene) -> None:
+    def after(n: int, error: str = "") -> Tally:
+        return Tally(sent=5, workflow=WorkflowEnd(n=n, task="step", error=error))
+
+    record = scene.awaits(3600, workflow=True)
     assert observe.status(scene.client).attention == []
-    facts = {"from_backup": False, "busy": False, "maybe_sent": True}
-    waits, ends = (
-        recovery.decide(RunState(Seen(record, 1)), workers=recovery.Workers.GUARDED, now=now, **facts)  # type: ignore[arg-type]
-        for now in (NOW, NOW + timedelta(days=1))
-    )
-    assert isinstance(waits, recovery.Wait)
-    assert isinstance(ends, recovery.End)
-    assert ends.verdict is Verdict.LOST
+    assert decided(record, after(1)) == ("ran", "it was replaced by a workflow, which has ended")
+    assert decided(record, after(1, "boom")) == ("failed", "boom")
+    assert decided(record, after(2)) is None
+    assert (decided(record, None, 3700) or [])[0] == "lost"
+
+
+def test_an_operator_sees_what_a_run_waits_for_and_can_stop_the_waiting(
+    scene: Scene, client: Client, pages: FlaskClient
+) -> None:
+    id = observe.run_id(scene.awaits(30).occurrence)
+    report(scene, 30, good=400, bad=3, silent=9, waits=True)
+    assert observe.status(client).attention == [], "its verdict will raise the alarm"
+    for path in ("/", "/runs", f"/schedules/{observe.schedule(client, 'digest').id}", f"/runs/{id}"):
+        page = pages.get(path, follow_redirects=True).text
+        assert ("waiting for subtasks" in page, re.findall(r"\bretry\b", page)) == (True, []), path
+    (lock,) = observe.locks(client).items
+    with pytest.raises(ConfigurationError, match="end it, and then run it again"):
+        release(client, lock.id, revision=lock.revision, actor=ANN, then=Then.RERUN)
+    assert "not stopped" in scene.paste("jobguard runs stop digest --reason enough --yes").stdout
+    run = observe.run(client, id)
+    assert (run.verdict, run.retries, observe.locks(client).items) == ("released", 0, [])
+    assert not client.prefix(scene.keys.prefix("unanswered")).kvs, "its task's result stays"

@@ -141,7 +141,7 @@ def state_name(state: str) -> str:
 
 def seconds_run(run: Run) -> float:
     """Return how long a run took, or how long it has been running."""
-    if run.verdict == "running" and run.started_at:
+    if run.is_at_work and run.started_at:
         return max((now() - run.started_at).total_seconds(), 0.0)
     return run.duration_seconds or 0.0
 

@@ -47,7 +47,8 @@ from jobguard.runs.recovery import (
 )
 from jobguard.runs.restore import is_from_backup
 from jobguard.runs.state import RunState, states_of
-from jobguard.runs.transaction_parts import Seen, Written, first, kvs
+from jobguard.runs.subtasks import Tally
+from jobguard.runs.transaction_parts import Seen, Written, first, kvs, see
 
 logger = get_logger("jobguard.beat")
 
@@ -153,7 +154,7 @@ class Upkeep:
 
     def _advance(self, occurrence: Occurrence, runs: OpenRuns) -> None:
         opened, state = runs.opened[occurrence], runs.states[occurrence]
-        keys, job, checkpoint = self.leader.keys, self._job(opened), None
+        keys, job, checkpoint, tally = self.leader.keys, self._job(opened), None, None
         if key := state.missing_attempt(keys):
             answer = self.leader.client.txn(success=(get_op(key), get_op(keys.checkpoint(occurrence))))
             state = state.with_attempt(first(answer, 0))
@@ -166,6 +167,10 @@ class Upkeep:
             )
             if is_asked or self._store_was_away:
                 return
+        if opened.record.waiting:
+            if self._store_was_away:  # workers are about to report its subtasks
+                return
+            tally = see(self.leader.client.get(keys.subtasks(occurrence)), Tally)
         workers = self.fleet.state_for(opened.record, job)
         if workers is Workers.RECEIVED:
             self._received_at[occurrence] = self.leader.clock()
@@ -181,6 +186,7 @@ class Upkeep:
             checkpoint=checkpoint,
             a_worker_stops=self.fleet.a_worker_stops,
             fail_chosen=job is not None and job.policy.on_lost == 0,
+            tally=tally.record if tally else None,
         )
         if step == Publish(first=True) and runs.is_behind_lapsed(opened.record):
             return
@@ -224,8 +230,8 @@ class Upkeep:
                 self._resend(opened)
             case Rerun(not_before, reason):
                 self._rerun(opened, attempt, not_before, reason)
-            case End(verdict, reason):
-                self._end(opened, attempt, verdict, reason)
+            case End():
+                self._end(opened, attempt, step)
 
     def _job(self, opened: Seen[Open]) -> Job | None:
         return self.leader.definitions.job_of(opened)
@@ -279,12 +285,14 @@ class Upkeep:
             logger.warning("jobguard: %s: %s; attempt %d follows", name, reason, opened.record.n + 1)
             self._reran = self._reran or not_before <= leader.clock()
 
-    def _end(self, opened: Seen[Open], lost: Attempt | None, verdict: Verdict, reason: str) -> None:
-        leader = self.leader
+    def _end(self, opened: Seen[Open], lost: Attempt | None, end: End) -> None:
+        leader, verdict, reason = self.leader, end.verdict, end.reason
         if verdict is Verdict.UNCLAIMED:
             reason += f" ({self._unguarded_workers(opened)})"
-        now, nonce = leader.clock(), secrets.token_hex(8)
-        done = opened.record.ended(verdict, reason=reason, finished=now, nonce=nonce)
+        at, nonce = end.at or leader.clock(), secrets.token_hex(8)
+        done = opened.record.ended(verdict, reason=reason, error=end.error, finished=at, nonce=nonce)
         step = beat_transactions.close(leader.keys, leader.fence, opened, done, lost)
         if isinstance(leader.send(step), Written):
-            logger.warning("jobguard: %s: %s, %s", occurrence_text(opened.record.occurrence), verdict, reason)
+            log = logger.info if verdict is Verdict.RAN else logger.warning
+            why = reason or end.error or "its subtasks have ended"
+            log("jobguard: %s: %s, %s", occurrence_text(opened.record.occurrence), verdict, why)

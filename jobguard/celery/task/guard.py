@@ -45,7 +45,7 @@ from jobguard.progress import StoredProgress
 from jobguard.runs import checkpoints, claim_endings
 from jobguard.runs.keys import Keys, Occurrence, cluster_name
 from jobguard.runs.masking import traceback_text
-from jobguard.runs.records.run import Active, Done, Open, Outcome, Verdict
+from jobguard.runs.records.run import Active, Done, Open, Outcome, Verdict, Waiting
 from jobguard.runs.recovery import DEADLINE_GRACE
 from jobguard.runs.restore import RESTORED, is_from_backup
 from jobguard.runs.transaction_parts import Transaction, Written, kvs
@@ -76,9 +76,8 @@ class Guard:
         delivery, notes = Delivery.read(task, request, header), notes_of(request)
         try:
             claimed = claim(process, delivery)
-            notes.parent = subtasks.as_parent(
-                delivery.header, process.policy(delivery.header.job), request.id
-            )
+            policy, has_claim = process.policy(delivery.header.job), isinstance(claimed, Claim)
+            notes.parent = subtasks.as_parent(delivery.header, policy, request.id, has_claim=has_claim)
             if isinstance(claimed, Done):
                 return replay(claimed, delivery)
             if isinstance(claimed, UnguardedRun):
@@ -274,8 +273,10 @@ class ClaimedRun:
                 self._finish(
                     Verdict.RAN, **saved_results.for_verdict(result, self.delivery.header.result_key)
                 )
-            case How.IGNORED if notes.replaced or notes.workflow:
+            case How.IGNORED if notes.replaced:
                 self._hand_over(datetime.now(UTC))
+            case How.IGNORED if notes.workflow:
+                self._finish(Verdict.RAN, is_replaced=True)
             case How.IGNORED if notes.failure:
                 self._finish(Verdict.FAILED, error=notes.failure)
             case How.IGNORED:
@@ -322,17 +323,26 @@ class ClaimedRun:
         resend.carry_out(delivery, delivery.fate(Event.HANDED_BACK))
 
     def _finish(self, verdict: Verdict, traceback: str = "", **how: Any) -> None:
-        if done := self._close(verdict, traceback, **how):
-            self._log_end(done.finished, verdict, done.reason or done.error)
+        match self._close(verdict, traceback, **how):
+            case Done() as done:
+                self._log_end(done.finished, verdict, done.reason or done.error)
+            case Waiting(done=done, workflow=True):
+                self._log_end(done.finished, Outcome.REPLACED, "the run ends with its workflow")
+            case Waiting(done=done):
+                self._log_end(done.finished, Outcome.RETURNED, "the run ends with its subtasks")
 
-    def _close(self, verdict: Verdict, traceback: str = "", **how: Any) -> Done | None:
-        """Write the run's verdict. Returns None if the claim is gone or the store does not answer in time.
+    def _close(
+        self, verdict: Verdict, traceback: str = "", *, is_replaced: bool = False, **how: Any
+    ) -> Done | Waiting | None:
+        """Write the run's verdict, or that it waits. Returns None if the claim or the store is gone.
 
         If the verdict is "ran", this raises LockLost instead, because the task's result must not count.
         """
         keys, run, claim = self.process.keys, self.delivery.occurrence, self.claim
         done = verdict_of(claim.opened.record, claim.attempt, claim.token, verdict, **how)
         kept = self.output.added_to(claim.attempt, verdict)
+        notes, store_time = notes_of(self.delivery.request), self.process.client.store_time
+        waiting = subtasks.awaited(notes, done, is_replaced=is_replaced) if verdict is Verdict.RAN else None
         step = claim_endings.finish(
             keys,
             run,
@@ -343,10 +353,11 @@ class ClaimedRun:
             has_checkpoint=bool(self.progress and self.progress.revision),
             with_output=kept,
             counts_late=self._counts_late,
+            held=claim_endings.held_open(claim.opened.record, waiting, store_time()) if waiting else None,
         )
         answer = self._send(step)
         if isinstance(answer, Written) or (answer is None and self._counts_late):
-            return done
+            return waiting or done
         if answer is None:
             text = "its outcome could not be recorded in time; the worker keeps trying"
         else:
@@ -387,11 +398,8 @@ class ClaimedRun:
             ended=msgspec.structs.replace(attempt, outcome=Outcome.RETRY, ended=datetime.now(UTC)),
             eta=eta,
             own_call=notes.own_call,
-            workflow=notes.workflow and not notes.retry_at,
         )
         match self._send(step):
-            case Written() if notes.workflow:
-                self._log_end(datetime.now(UTC), "replaced", "the run ends with its workflow")
             case Written():
                 self._log_end(datetime.now(UTC), "retry", f"attempt {attempt.n}.{attempt.r + 1} follows")
             case None:

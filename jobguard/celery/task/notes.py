@@ -1,7 +1,7 @@
 """What jobguard notes on Celery's request while a delivery runs, for the layers around the body to share."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 
 from celery.app.task import Context
@@ -26,6 +26,7 @@ class Notes:
     failure: str = ""  # the error, if FAILURE is the last state that the body stored with `update_state`
     replaced: bool = False  # another task continues the run
     parent: Subtask | None = None  # what the subtasks of this run inherit, unless they are ignored
+    sent: dict[str, int] = field(default_factory=dict)  # by sender: its count after the body's last subtask
     replacing: bool = False  # the body has called `replace`
     workflow: bool = False  # with a workflow, for which the run waits
     own_call: bool = False  # the retry or replacement is another call than the schedule has

@@ -47,6 +47,7 @@ _BY_REASON = {
 }
 _BY_OUTCOME: dict[str, Event] = {
     Outcome.RETRY: Event.ANSWERED,  # the same task id comes again
+    Outcome.REPLACED: Event.ANSWERED,
     Outcome.LOST: Event.OVER,
     Outcome.RELEASED: Event.OVER,
     Outcome.HANDED_OVER: Event.OVER,
@@ -195,8 +196,9 @@ def _running_instead(process: PoolProcess, refused: Rejected) -> str:
         state = state_of(process.client.txn(success=reads(process.keys, other, claim.n, claim.r)))
         if not state.open or state.phase is Phase.LAPSED:
             return ""
-        if not state.active:  # it waits for a rerun or a retry, and counts as running
-            return claims.overlap_text(other, claim, held=False)
+        if not state.active:  # it waits for a rerun, a retry or its subtasks, and counts as running
+            how = "waiting for the subtasks of" if state.open.record.waiting else "to run again, last on"
+            return claims.overlap_text(other, claim, how)
         lease = process.client.time_to_live(state.active.lease)
     except JobguardError:
         return refused.text

@@ -26,6 +26,7 @@ from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.jobs.policy import Policy
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import HEADER, Header
+from jobguard.runs.records.run import RERUN_PATIENCE, Done, Waiting
 from jobguard.runs.subtasks import DEPTH_MAX, NUMBERS_MAX, SUBTASK, Origin, Subtask, read_subtask
 
 logger = get_logger(__name__)
@@ -46,12 +47,29 @@ def follow_sent_tasks() -> None:
     signals.before_task_publish.connect(_mark, weak=False, dispatch_uid=__name__)
 
 
-def as_parent(header: Header, policy: Policy, task_id: str) -> Subtask | None:
+def as_parent(header: Header, policy: Policy, task_id: str, *, has_claim: bool) -> Subtask | None:
     """Return what the subtasks of a run inherit from it, or None if its policy ignores them."""
     if policy.subtasks == "ignore":
         return None
-    origin = Origin(ns=header.ns, job=header.job, nominal=header.nominal, tolerated=policy.subtasks_may_fail)
+    origin = Origin(
+        ns=header.ns,
+        job=header.job,
+        nominal=header.nominal,
+        tolerated=policy.subtasks_may_fail,
+        timeout_s=policy.subtasks_timeout,
+        waits=policy.subtasks == "wait" and has_claim and header.asks,  # see `note_replacement`
+    )
     return Subtask(origin=origin, n=header.n, task_id=task_id, sender="", number=0, depth=0)
+
+
+def awaited(notes: Notes, done: Done, *, is_replaced: bool) -> Waiting | None:
+    """Return what a run must wait for whose task has succeeded, or None if `done` is its verdict."""
+    if notes.parent is None or not (notes.parent.origin.waits or is_replaced):
+        return None
+    waits, timeout_s = notes.parent.origin.waits, notes.parent.origin.timeout_s
+    if not waits:  # it holds up no other run, and its user has not asked for a limit
+        timeout_s = max(timeout_s, RERUN_PATIENCE.total_seconds())
+    return Waiting(done=done, workflow=is_replaced, subtasks=waits, sent=notes.sent, timeout_s=timeout_s)
 
 
 def _mark(headers: dict[str, Any], **_: object) -> None:
@@ -75,6 +93,7 @@ def _mark(headers: dict[str, Any], **_: object) -> None:
         logger.warning("jobguard: task %s is sent, but not counted as a subtask: %s", task_id, error)
         return
     if numbered:
+        notes.sent[numbered[0]] = numbered[1] + 1
         workflow = request.id if notes.parent and notes.workflow else parent.workflow
         place = {"sender": numbered[0], "number": numbered[1], "depth": parent.depth + 1}
         headers[SUBTASK] = encode(replace(parent, task_id=task_id, workflow=workflow, **place)).decode()

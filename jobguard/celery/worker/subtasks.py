@@ -4,13 +4,15 @@ Outcomes are noted in the main process, because only that sees all of them: also
 time limit, and an expired message. They wait in memory while the store is unreachable.
 
 Invariant: only a final outcome is reported. If another delivery follows, that one reports.
+
+Invariant: a subtask's outcome is stored no earlier than the count of the tasks that it has sent. So a run
+with no outstanding subtask has none to come.
 """
 
 import os
 import threading
 import time
 from collections import deque
-from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -26,9 +28,8 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError
 from jobguard.runs import subtasks
 from jobguard.runs.masking import error_text, kept_text
-from jobguard.runs.records.run import Attempt, Open
+from jobguard.runs.records.encoding import encode
 from jobguard.runs.subtasks import ERROR_TEXT_MAX, SUBTASK, Ended, Origin, Report, read_subtask
-from jobguard.runs.transaction_parts import Seen, see
 
 if TYPE_CHECKING:
     from jobguard.celery.protocols import Request
@@ -75,12 +76,14 @@ class SubtaskReports:
     def report(self, busy_s: float = _BUSY_S) -> float:
         """Store what is new, for up to `busy_s` seconds. Return the seconds until the next call."""
         with self._turn:
-            self._collect()
+            unread = self._collect()
             until = time.monotonic() + busy_s
             for origin in list(self._unsent):
                 if time.monotonic() > until:
                     return 0.0
                 report = self._unsent[origin] = self._unsent.pop(origin)  # the others come first next time
+                if unread and self._shared.directory.subtask_counter(encode(origin).decode()) in unread:
+                    continue
                 try:
                     if any(self._store(origin, report) for _ in range(_TRIES)):
                         del self._unsent[origin]
@@ -99,8 +102,8 @@ class SubtaskReports:
             jobs = ", ".join(sorted({each.job for each in self._unsent}))
             logger.warning("jobguard: some subtasks of %s could not be reported", jobs)
 
-    def _collect(self) -> None:
-        # Outcomes first. Then a subtask never counts as ended before the tasks that it has sent count.
+    def _collect(self) -> set[str]:
+        """Gather the outcomes, and then the counters. Return the paths of the counters that were in use."""
         room = _WAITING_MAX - sum(len(each.ended) for each in self._unsent.values())
         for count in range(len(self._noted)):
             origin, ended, ends_workflow = self._noted.popleft()
@@ -108,9 +111,16 @@ class SubtaskReports:
                 report = self._unsent.setdefault(origin, Report())
                 report.ended.append(ended)
                 report.workflow = report.workflow or (ended if ends_workflow else None)
+        unread = set()
         for path in self._shared.directory.subtask_counters():
-            with suppress(OSError, msgspec.DecodeError), locked(path, wait=False) as file:
-                self._read_counter(path, read_counter(file))
+            try:
+                with locked(path, wait=False) as file:
+                    self._read_counter(path, read_counter(file))
+            except BlockingIOError:
+                unread.add(path)
+            except (OSError, msgspec.DecodeError) as error:
+                logger.debug("jobguard: %s cannot be read: %r", path, error)
+        return unread
 
     def _read_counter(self, path: str, counter: Counter | None) -> None:
         known, since = self._counters.get(path, (None, time.monotonic()))
@@ -126,32 +136,15 @@ class SubtaskReports:
     def _store(self, origin: Origin, report: Report) -> bool:
         """Try to store a report. Return whether nothing of it is left to do."""
         shared, keys = self._shared, self._shared.keys
-        seen = shared.send(subtasks.look(keys, origin.occurrence))
-        if not (seen.open or seen.done_revision):
+        seen = shared.send(subtasks.look(keys, origin.occurrence, shared.client.store_time()))
+        if not (seen.is_open or seen.done_revision):
             # Its history is trimmed. Or it ran without the store, and its verdict is still on its way.
             since = self._unknown_since.pop(origin, time.monotonic())
             if time.monotonic() - since < _IDLE_S:
                 self._unknown_since[origin] = since
             return origin not in self._unknown_since
         self._unknown_since.pop(origin, None)
-        if report.sent or report.ended:
-            if not shared.send(subtasks.store(keys, origin, seen, report)):
-                return False
-            report.sent, report.ended = {}, []
-        return not (report.workflow and seen.open) or self._end_workflow(seen.open, report.workflow)
-
-    def _end_workflow(self, opened: Seen[Open], end: Ended) -> bool:
-        shared, record = self._shared, opened.record
-        if record.n != end.subtask.n:  # the attempt was lost, and its rerun decides
-            return True
-        if not record.workflow:  # the workflow was faster than the task that it replaces
-            return False
-        replaced = see(
-            shared.client.get(shared.keys.attempt(record.occurrence, record.n, record.r - 1)), Attempt
-        )
-        if replaced is None:
-            return True
-        return shared.send(subtasks.end_workflow(shared.keys, opened, replaced, end))
+        return shared.send(subtasks.store(keys, origin, seen, report))
 
 
 class ReportsSubtask(Request):

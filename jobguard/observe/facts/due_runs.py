@@ -4,7 +4,7 @@ Verdicts are stored under done/<job>/<due time>. So the runs of a window are one
 and the history outside of the window costs nothing.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -62,23 +62,19 @@ class DueRuns:
     revision: int = 0
 
     def page(
-        self, limit: int, cursor: str | None, verdicts: Collection[str]
+        self, limit: int, cursor: str | None, is_wanted: Callable[[Done], bool] | None
     ) -> tuple[list[Done], str | None]:
         """Return up to `limit` runs after `cursor`, and the cursor of the next page."""
         position = _read_cursor(cursor)
         found: list[Done] = []
         end = min(self.until, position[0] + _INSTANT) if position else self.until
         for _ in range(PARTS):
-            start = self._start_of_part(end, READ_MAX if verdicts else 4 * limit)
+            start = self._start_of_part(end, READ_MAX if is_wanted else 4 * limit)
             last = start <= self.since
             part = [*self._due(start, end), *(self._missed_across() if last else ())]
             part.sort(key=lambda done: done.job)
             part.sort(key=lambda done: done.nominal, reverse=True)
-            found += [
-                done
-                for done in part
-                if (not verdicts or done.verdict in verdicts) and (not position or _follows(done, position))
-            ]
+            found += [done for done in filter(is_wanted, part) if not position or _follows(done, position)]
             if len(found) > limit or (len(found) == limit and not last):
                 return found[:limit], _write_cursor(found[limit - 1].nominal, found[limit - 1].job)
             if last:

@@ -6,7 +6,7 @@ out between two pages.
 """
 
 import json
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
@@ -32,7 +32,7 @@ from jobguard.observe.consistent_reads import (
 from jobguard.observe.facts.due_runs import EARLIEST, DueRuns, in_reach, names_in_history
 from jobguard.observe.facts.locks import lock_id
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
-from jobguard.observe.facts.subtasks import RunSubtasks, subtasks_of
+from jobguard.observe.facts.subtasks import RunSubtasks, subtasks_of, with_failed_subtasks
 from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.masking import masked
 from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
@@ -54,6 +54,8 @@ from jobguard.runs.state import Phase, RunState, states_of
 UNENDED = tuple(str(phase) for phase in Phase)
 VERDICTS = (*UNENDED, *(str(verdict) for verdict in Verdict))
 WENT_WRONG = tuple(str(verdict) for verdict in Verdict if verdict not in FINE)
+SUBTASKS_FAILED = "subtasks failed"
+FILTERS = (*VERDICTS, SUBTASKS_FAILED)  # of lists; the last one finds runs whose verdict is "ran"
 REJECTED = NOT_STARTED - {Verdict.UNCLAIMED}
 DAY = timedelta(days=1)
 SCANNED_MAX = 2000  # verdicts read to fill one filtered page, whose cursor continues from there
@@ -123,7 +125,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     name the process that ran it, or that rejected it if it was skipped, missed, late or expired. `sent_at` is
     when the message of the current attempt was last sent, and is known until the run ends. `blocked_by`
     is the id of the run that was in progress when this one was skipped, or null if that is not known. `queue`
-    is where its message went. It is known for a run that has not ended or was late.
+    is where its message went. It is known for a run that has not ended or was late. `waits_for` is
+    "subtasks" or "workflow" if its task has ended, and the run stays open for these.
 
     Only a single run has the fields from `history` on. `arguments` are those that it was sent with, like
     JSON. If they were not recorded, they are the job's, or null if that has changed since, and
@@ -164,6 +167,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     abandoned: bool = False  # its host is gone, and only the job's next start will end it
     progress: RunProgress | None = None
     subtasks: RunSubtasks | None = None
+    waits_for: str = ""
     history: list[RunAttempt] | msgspec.UnsetType = msgspec.UNSET
     refusals: list[Refusal] | msgspec.UnsetType = msgspec.UNSET
     hanging: str | msgspec.UnsetType = msgspec.UNSET
@@ -188,17 +192,28 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         """The time that `why` names, if it names one."""
         if self.blocked_by:
             return occurrence_of(self.blocked_by).nominal
+        if self.waits_for:
+            return None
         return self.retry_at if self.verdict == Phase.RETRYING else None if self.ended else self.started_at
 
     @property
     def shown_as(self) -> str:
         """The verdict, unless that would make the run look like a success, which its subtasks are not."""
         its = self.subtasks
+        if self.waits_for:
+            return f"waiting for {self.waits_for}"
         if self.verdict != Verdict.RAN or its is None or its.succeeded == its.sent:
             return self.verdict
         if its.too_many_failed:
-            return "subtasks failed"
+            return SUBTASKS_FAILED
+        if its.not_reported:
+            return "subtasks not reported"
         return "subtasks outstanding" if its.outstanding else "ran with failures"
+
+    @property
+    def is_at_work(self) -> bool:
+        """Whether its task is running, or the subtasks that it waits for."""
+        return self.verdict == Phase.RUNNING or self.waits_for == "subtasks"
 
     @property
     def rejected(self) -> bool:
@@ -209,7 +224,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     def started(self) -> int:
         """How many attempts have started. The last one has not if it was rejected, or still waits."""
         waits = self.rejected or self.verdict == "waiting" or (self.verdict == "released" and not self.host)
-        return max(self.attempts - 1, 0) if waits and not self.retries else self.attempts
+        return max(self.attempts - 1, 0) if waits and not (self.retries or self.waits_for) else self.attempts
 
 
 # --- asking -------------------------------------------------------------------------------------
@@ -229,8 +244,8 @@ def runs(
 ) -> Page[Run]:
     """Return a page of runs. The first page has all runs that have not ended.
 
-    `containing` is a part of the job's name. `verdict` may be several verdicts. With `since` or `until`, only
-    runs count that were due from `since` on and before `until`.
+    `containing` is a part of the job's name. `verdict` may be several of FILTERS. With `since` or `until`,
+    only runs count that were due from `since` on and before `until`.
     """
     keys = Keys(client.namespace)
     verdicts = frozenset([verdict] if isinstance(verdict, str) else verdict or ())
@@ -245,14 +260,19 @@ def runs(
         and window[0] <= run.nominal_time < window[1]
     ]
     if verdicts and verdicts <= {*UNENDED}:
-        return Page(items=going, revision=revision, stale=stale)
+        return Page(items=with_subtasks(client, going, stale=stale), revision=revision, stale=stale)
+    failed = with_failed_subtasks(client, job, window[0], stale=stale) if SUBTASKS_FAILED in verdicts else ()
+
+    def is_wanted(done: Done) -> bool:
+        return done.verdict in verdicts or (done.verdict is Verdict.RAN and done.occurrence in failed)
+
     history: EndedRuns | DueRuns
     if text or since or until:
         names = [job] if job else names_in_history(client, stale=stale)
         history = DueRuns(client, [name for name in names if text in name.casefold()], *window, stale)
     else:
         history = EndedRuns(client, keys, job, stale)
-    ended, following = history.page(limit, cursor, verdicts)
+    ended, following = history.page(limit, cursor, is_wanted if verdicts else None)
     return Page(
         items=with_subtasks(client, [*going, *map(as_run, ended)], stale=stale),
         next_cursor=following,
@@ -359,12 +379,12 @@ def with_progress(client: Client, runs: Sequence[Run], *, stale: bool = False) -
 def with_subtasks(client: Client, runs: Sequence[Run], *, stale: bool = False) -> list[Run]:
     """Return the runs with their subtasks, which `why` then mentions."""
     found = subtasks_of(client, (run.occurrence for run in runs), stale=stale)
-    return [
-        msgspec.structs.replace(run, subtasks=its, why=f"{run.why.removesuffix('.')}; {its.text}.")
-        if (its := found.get(run.occurrence))
-        else run
-        for run in runs
-    ]
+
+    def with_its(run: Run, its: RunSubtasks) -> Run:
+        why = run.why if its.text in run.why else f"{run.why.removesuffix('.')}; {its.text}."
+        return msgspec.structs.replace(run, subtasks=its, why=why)
+
+    return [with_its(run, its) if (its := found.get(run.occurrence)) else run for run in runs]
 
 
 def _progress(run: Run, kvs: Iterable[KeyValue]) -> RunProgress | None:
@@ -377,6 +397,18 @@ def _progress(run: Run, kvs: Iterable[KeyValue]) -> RunProgress | None:
 def open_run(keys: Keys, state: RunState, record: Open) -> Run:
     held, claim = state.active, state.active or state.running
     holder = claim.record if claim else None
+    if (waiting := record.waiting) and state.phase is Phase.WAITING:
+        what = "subtasks" if waiting.subtasks else "workflow"
+        how = "replaced itself with a workflow" if waiting.workflow else "returned"
+        return msgspec.structs.replace(
+            as_run(waiting.done),
+            verdict=str(Phase.WAITING),
+            ended=False,
+            why=f"Its task has {how}, and the run stays open for its {what}.",
+            finished_at=None,
+            duration_seconds=None,
+            waits_for=what,
+        )
     return Run(
         id=run_id(record.occurrence),
         job=record.job,
@@ -449,8 +481,6 @@ def standing(record: Open, phase: Phase, holder: Active | None) -> str:
         return f"{who(holder)} has been running {attempt} since {clock(holder.since)}."
     if phase is Phase.LAPSED and holder:
         return f"{who(holder)} lost its claim on {attempt}; the leading beat decides."
-    if record.workflow:
-        return "Its task has replaced itself with a workflow, whose end no worker has reported yet."
     if phase is Phase.RETRYING and record.retry_at:
         return f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
     if record.unguarded:
@@ -478,17 +508,17 @@ class EndedRuns:
         self.revision = 0
 
     def page(
-        self, limit: int, cursor: str | None, verdicts: Collection[str]
+        self, limit: int, cursor: str | None, is_wanted: Callable[[Done], bool] | None
     ) -> tuple[list[Done], str | None]:
         """Return up to `limit` runs after `cursor`, and the cursor of the next page."""
         position = read_cursor(cursor)
         found: list[Done] = []
-        size = max(limit + 1, SCANNED_MAX // 4) if verdicts else limit + 1
+        size = max(limit + 1, SCANNED_MAX // 4) if is_wanted else limit + 1
         for _ in range(4):
             piece, last = self.piece(size, position)
             for kv in piece:
                 position = (int(kv.mod_revision), kv.key)
-                found += (each for each in readable([kv], Done) if not verdicts or each.verdict in verdicts)
+                found += filter(is_wanted, readable([kv], Done))
                 if len(found) == limit:
                     return found, None if last and kv is piece[-1] else write_cursor(position)
             if last:

@@ -1,57 +1,47 @@
 """Show how the tasks that a run has sent stand."""
 
-from collections.abc import Iterable
-from datetime import datetime
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
 
 import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import read_each
+from jobguard.observe.consistent_reads import read, read_each, under
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import readable
-from jobguard.runs.subtasks import SubtaskError, Tally
+from jobguard.runs.subtasks import FailedDays, SubtaskError, Tally
 
 
 class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
     """The tasks that a run has sent, and those that they have sent.
 
-    `outstanding` ones have not reported: they wait or run, were lost, or ran on a worker without jobguard.
+    `outstanding` ones may be waiting or running. After `subtasks_timeout` without any report, they count as
+    `not_reported` instead: they were lost, ran on a worker without jobguard, or take longer than that.
     `too_many_failed` goes by the policy `subtasks_may_fail`. `errors` has the first ten kinds of failure. If
-    `incomplete`, more tasks were sent than a run follows.
+    `incomplete`, more tasks were sent than a run follows. `text` says it in a few words.
     """
 
     sent: int
     succeeded: int
     failed: int
     outstanding: int
+    not_reported: int
+    text: str
     too_many_failed: bool = False
     incomplete: bool = False
     last_ended_at: datetime | None = None
     errors: list[SubtaskError] = []
 
     @property
-    def text(self) -> str:
-        """Say it in a few words: "3 of 412 subtasks failed, and 20 have not reported"."""
-        every = of_subtasks(self.sent)
-        waiting = f"{'has' if self.outstanding == 1 else 'have'} not reported"
-        if self.failed:
-            return f"{self.failed:,} {every} failed" + f", and {self.outstanding:,} {waiting}" * bool(
-                self.outstanding
-            )
-        return (
-            f"{self.outstanding:,} {every} {waiting}"
-            if self.outstanding
-            else f"{self.succeeded:,} {every} succeeded"
-        )
+    def counts(self) -> str:
+        left = self.not_reported or self.outstanding
+        word = "not reported" if self.not_reported else "outstanding"
+        return f"{self.succeeded:,} succeeded, {self.failed:,} failed, {left:,} {word}"
 
     @property
     def other_failures(self) -> int:
         return self.failed - sum(each.count for each in self.errors)
-
-
-def of_subtasks(sent: int) -> str:
-    return f"of {sent:,} subtask{'s' * (sent != 1)}"
 
 
 def subtasks_of(
@@ -62,16 +52,46 @@ def subtasks_of(
     for run in runs:
         by_job.setdefault(run.job, []).append(keys.subtasks(run))
     asked = [RangeRequest(key=min(each), range_end=max(each) + b"\0") for each in by_job.values()]
+    return {run: _shown(tally, client.store_time()) for run, tally in _tallies(client, asked, stale)}
+
+
+def with_failed_subtasks(
+    client: Client, job: str | None, since: datetime, *, stale: bool = False
+) -> set[Occurrence]:
+    """Return the runs from `since` on of which too many subtasks have failed.
+
+    It reads only the jobs that `FailedDays` knows, so it may miss runs whose verdict is *failed*.
+    """
+    keys = Keys(client.namespace)
+    (records,) = read(client, [under(keys.prefix("subtask-days"))], stale=stale).ranges
+    days = {keys.parts(kv.key)[1]: each.runs for kv in records for each in readable([kv], FailedDays)}
+    day = since.astimezone(UTC).date()
+    jobs = [name for name, runs in days.items() if job in (None, name) and runs and max(runs) >= day]
+    first = since.replace(microsecond=0) - timedelta(seconds=1)  # "00Z" follows "00.000001Z"
+    asked = [
+        msgspec.structs.replace(
+            under(keys.prefix("subtasks", name)), key=keys.subtasks(Occurrence(name, first))
+        )
+        for name in jobs
+    ]
+    return {run for run, tally in _tallies(client, asked, stale) if tally.has_too_many_failed}
+
+
+def _tallies(client: Client, asked: list[RangeRequest], stale: bool) -> Iterator[tuple[Occurrence, Tally]]:
+    keys = Keys(client.namespace)
     found = (kv for kvs in read_each(client, asked, stale=stale) for kv in kvs)
-    return {keys.occurrence(kv.key): _shown(each) for kv in found for each in readable([kv], Tally)}
+    return ((keys.occurrence(kv.key), each) for kv in found for each in readable([kv], Tally))
 
 
-def _shown(tally: Tally) -> RunSubtasks:
+def _shown(tally: Tally, now: datetime) -> RunSubtasks:
+    is_silent = tally.is_silent(now)
     return RunSubtasks(
         sent=tally.sent,
         succeeded=tally.succeeded,
         failed=tally.failed,
-        outstanding=tally.outstanding,
+        outstanding=0 if is_silent else tally.outstanding,
+        not_reported=tally.outstanding if is_silent else 0,
+        text=tally.text(is_silent=is_silent),
         too_many_failed=tally.has_too_many_failed,
         incomplete=tally.cut,
         last_ended_at=tally.last_ended,

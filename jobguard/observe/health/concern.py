@@ -138,6 +138,6 @@ def applies(said: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHealt
 
 
 def _has_lasted(job: JobHealth, since: datetime) -> bool:
-    if job.kind is Kind.HANGING:  # other runs may succeed next to it, and the next run that hangs is news
+    if job.state == Kind.HANGING:  # other runs may succeed next to it, and the next run that hangs is news
         return job.since is not None and job.since <= since
     return job.kind is Kind.SLOWER or job.succeeded_at is None or job.succeeded_at <= since

@@ -41,7 +41,7 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
         return (Kind.WAITING if job.kind is Kind.WAITING else Kind.NOT_STARTED).value, *_in_the_way(job.route)
     if job.kind in (Kind.NOT_PUBLISHED, Kind.UNCONFIRMED, Kind.NEVER_SENT):
         return Kind.NOT_PUBLISHED.value, essence(job.detail)
-    if job.kind in (Kind.HANGING, Kind.CRASHING, Kind.BLOCKED) or (job.error and not job.detail):
+    if job.state in (Kind.HANGING, Kind.CRASHING, Kind.BLOCKED) or (job.error and not job.detail):
         return job.state, job.job
     return job.state, essence(job.detail, job.job)
 

@@ -16,7 +16,6 @@ from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.job_summaries import JobSummaries
 from jobguard.observe.facts.runs import Run, clock, ending, open_ranges, open_runs
 from jobguard.observe.facts.schedules import no_such_job
-from jobguard.observe.facts.subtasks import of_subtasks
 from jobguard.observe.facts.workers import Route, route
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.observe.problems import KINDS, URGENT, Kind
@@ -26,7 +25,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, StoredSchedule
 from jobguard.runs.records.worker import Worker
-from jobguard.runs.subtasks import Failing
+from jobguard.runs.subtasks import Failing, of_subtasks
 
 KNOWN_MIN = 3
 """From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""
@@ -228,7 +227,7 @@ class HealthCheck:
         find: FindRoute,
         now: datetime,
     ) -> JobHealth:
-        going = [run for run in runs if run.verdict == "running"]
+        going = [run for run in runs if run.is_at_work]
         first = min(going, key=lambda run: run.started_at or now, default=None)
         control, last = self._lateness.controls.records.get(job, _NO_CONTROL), summary.last
         paused = control.pauses(now)
@@ -322,6 +321,10 @@ def _has_long_name(job: StoredSchedule | None, by_hosts: bool) -> bool:
 def _hanging(facts: JobHealth, summary: JobSummary, run: Run, now: datetime) -> JobHealth:
     assert run.started_at
     took = duration((now - run.started_at).total_seconds())
+    cause = Occurrence(run.job, run.nominal_time)
+    if run.waits_for:
+        why = f"Its run began {took} ago and still waits for its subtasks{_usually(summary)}."
+        return facts.having(Kind.SUBTASKS_HANGING, why, cause, since=run.started_at)
     why = f"{run.where} has been running it for {took}{_usually(summary)}."
     if run.progress:
         age = duration((now - run.progress.at).total_seconds())

@@ -166,7 +166,7 @@ class Lateness:
         sent = {run.job for run, state in states.items() if state.open and state.open.record.planner}
         self.unguarded = []
         for state in states.values():
-            if state.open is None or state.was_claimed or state.open.record.workflow:
+            if state.open is None or state.was_claimed or state.open.record.waiting:
                 continue
             record = state.open.record
             # If its job is gone, no beat may be able to send it, and no other run of the job will show that.

@@ -18,6 +18,7 @@ from jobguard.observe.health.job_health import is_slower
 from jobguard.runs.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import first_readable
+from jobguard.runs.subtasks import FailedDays
 
 LAST_RUNS = 30
 NEXT_TIMES = 5
@@ -37,6 +38,7 @@ class LastDays(msgspec.Struct, frozen=True, kw_only=True):
     today: date
     days: list[Day] = []
     pace: Pace | None = None
+    failed_subtasks: dict[date, int] = {}  # runs with too many of them, which `days` count by their verdict
 
     @property
     def longest(self) -> float:
@@ -49,11 +51,16 @@ class LastDays(msgspec.Struct, frozen=True, kw_only=True):
 
 def last_days(client: Client, job: str, *, stale: bool = False) -> LastDays:
     keys = Keys(client.namespace)
-    asked = [RangeRequest(key=keys.days(job)), RangeRequest(key=keys.summary(job))]
-    ended, summary = read(client, asked, stale=stale).ranges
+    asked = [RangeRequest(key=key(job)) for key in (keys.days, keys.summary, keys.subtask_days)]
+    ended, summary, failed = read(client, asked, stale=stale).ranges
     days = (first_readable(ended, JobDays) or JobDays()).days
     latest = (first_readable(summary, JobSummary) or JobSummary()).today
-    return compared(days, latest, datetime.now(UTC).date())
+    found = compared(days, latest, datetime.now(UTC).date())
+    failed_on = (first_readable(failed, FailedDays) or FailedDays()).runs
+    runs = {day: count for day, count in failed_on.items() if (found.today - day).days < DAYS}
+    # Subtasks may fail on a day on which no run has ended.
+    every = {day: Day(date=day) for day in runs} | {day.date: day for day in found.days}
+    return msgspec.structs.replace(found, days=[every[day] for day in sorted(every)], failed_subtasks=runs)
 
 
 def compared(ended: Sequence[Day], latest: Today | None, today: date) -> LastDays:
@@ -149,7 +156,7 @@ def _overlap(going: Sequence[Run], schedule: Schedule) -> str:
 
 def _started(unended: Iterable[Run]) -> list[Run]:
     """Return the runs that a worker has started, the first one first. Only these are in the way of others."""
-    return sorted((run for run in unended if run.lock_id), key=lambda run: run.nominal_time)
+    return sorted((run for run in unended if run.lock_id or run.is_at_work), key=lambda run: run.nominal_time)
 
 
 def _runs(client: Client, names: list[str], stale: bool) -> list[tuple[list[Run], list[Run]]]:

@@ -163,7 +163,7 @@ class FirstPage:
             jobs=len(health),
             well=sum(each.state in ("well", "new") for each in health),
             paused=sum(each.paused for each in health),
-            running_now=sum(run.verdict == "running" for run in runs),
+            running_now=sum(run.is_at_work for run in runs),
             locks_held=len(locks),
             workers=snapshot.counts[-1],
             leaders=with_leases(client, leaders, stale),
@@ -204,9 +204,7 @@ def _is_frequent(fingerprint: str) -> bool:
 
 def _longest(runs: Sequence[Run]) -> list[Run]:
     """Return the runs that have been running longest, and then those that wait."""
-    return nsmallest(
-        SHOWN, runs, key=lambda run: (run.verdict != "running", run.started_at or run.nominal_time)
-    )
+    return nsmallest(SHOWN, runs, key=lambda run: (not run.is_at_work, run.started_at or run.nominal_time))
 
 
 def overview(client: Client, *, stale: bool = False) -> Overview:

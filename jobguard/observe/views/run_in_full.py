@@ -64,10 +64,10 @@ def run_in_full(
 
 def _hanging(client: Client, found: Run, health: Callable[..., Page[JobHealth]], stale: bool) -> str:
     now = client.store_time()
-    if found.verdict != "running" or now - (found.started_at or now) < SHORTEST_HANG:
+    if not found.is_at_work or now - (found.started_at or now) < SHORTEST_HANG:
         return ""
     jobs = health(client, stale=stale).items
-    return next((each.why for each in jobs if each.kind is Kind.HANGING and each.run_id == found.id), "")
+    return next((each.why for each in jobs if each.state == Kind.HANGING and each.run_id == found.id), "")
 
 
 def _arguments(

@@ -5,6 +5,8 @@ from datetime import datetime, timedelta
 from enum import Enum, StrEnum, auto
 from typing import Any
 
+from msgspec.structs import replace
+
 from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record
@@ -41,7 +43,7 @@ class Open(Record, frozen=True, kw_only=True):
     queue: str = ""  # to which its message went, if that is known
     requested_at: datetime | None = None  # when an operator asked for it, which may be long after `nominal`
     send_error: str = ""  # why the beat could not build or publish the message of attempt n, masked
-    workflow: bool = False  # its task has replaced itself with a workflow, whose end is the run's
+    waiting: "Waiting | None" = None  # its task has ended, and the work that it has sent has not
     gave_way: bool = False  # at some retry or rerun; see `RunState.gave_way`
 
     @property
@@ -64,6 +66,8 @@ class Open(Record, frozen=True, kw_only=True):
 
     def ended(self, verdict: "Verdict", **how: Any) -> "Done":
         """Return the record of this run with a verdict. `how` has the further fields of `Done`."""
+        if self.waiting:
+            return replace(self.waiting.done, verdict=verdict, **how)
         known = ("job", "nominal", "task", "trigger", "n", "r", "lost")
         if verdict is Verdict.LATE:
             how = {"queue": self.queue, **how}
@@ -106,6 +110,8 @@ class Outcome(StrEnum):
     RETRY = "retry"  # the task asked for a retry; this is no loss, and no verdict either
     RELEASED = "released"  # an operator took the run from its worker
     HANDED_OVER = "handed over"  # at a checkpoint, because its worker was shutting down; this is no loss
+    RETURNED = "returned"  # and the run waits for its subtasks
+    REPLACED = "replaced"  # by a workflow, for which the run waits
 
 
 class Attempt(Active, frozen=True, kw_only=True):
@@ -277,6 +283,16 @@ class Done(Record, frozen=True, kw_only=True):
                 else None
             )
         return None
+
+
+class Waiting(Record, frozen=True, kw_only=True):
+    """What a run waits for after its task has ended. The leading beat then gives it its verdict."""
+
+    done: Done  # the verdict of the task alone
+    workflow: bool = False  # the end of the workflow that has replaced the task
+    subtasks: bool = False  # the end of all subtasks; only this holds up other runs of the job
+    sent: dict[str, int] = {}  # by sender, as in the tally: the worker may die before it reports them
+    timeout_s: float  # the run is lost after so long without a report
 
 
 build_decoders(*structs_in(globals()))

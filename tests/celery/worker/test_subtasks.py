@@ -1,20 +1,30 @@
 """Real workers count the tasks that a run sends, and a run that becomes a workflow ends with it."""
 
 import json
+from collections.abc import Iterator
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 from celery import Celery
 
-from jobguard import Client, observe
+from jobguard import Client, observe, schedules
 from jobguard.observe.facts.subtasks import RunSubtasks
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.subtasks import DEPTH_MAX
-from tests.harness.workers import Bench, until
+from tests.harness.beats import BeatProcess, Beats
+from tests.harness.beats import beats as started_beats
+from tests.harness.workers import Bench, WorkerProcess, until
 
 APP = "tests.celery.subtasks_app"
+
+
+@pytest.fixture
+def beats(bench: Bench) -> Iterator[Beats]:
+    with started_beats(bench) as found:
+        yield found
 
 
 def start(bench: Bench, job: str, task: str, *args: Any) -> Occurrence:
@@ -75,21 +85,84 @@ def test_subtasks_that_never_return_have_failed_unless_they_come_again(bench: Be
     until(lambda: counted(bench, endless, succeeded=DEPTH_MAX).incomplete, "the run has stopped following")
 
 
-def test_a_run_that_is_replaced_by_a_workflow_ends_with_it(bench: Bench) -> None:
-    bench.worker("-c", "2", app=APP)
-    gate = bench.gate("slow")
-    slow = start(bench, "slow", "workflow", "chain", "sends fails aside", f"becomes waits {gate}")
-    counted(bench, slow, succeeded=2, failed=1, waiting=1)
-    assert (shown(bench, slow).verdict, "workflow" in shown(bench, slow).why) == ("waiting", True)
-    assert bench.verdict(start(bench, "slow", "fan_out")).verdict is Verdict.RAN, "it holds up no other run"
-    gate.touch()
-    assert bench.verdict(slow).verdict is Verdict.RAN
+def test_a_task_that_is_sent_when_djangos_transaction_commits_is_a_subtask(bench: Bench) -> None:
+    bench.worker("-c", "1", app=APP)
+    counted(bench, start(bench, "committed", "in_transactions"), succeeded=1)
 
-    cases = [
-        (shape, *hows)
+
+class Project:
+    """A real beat and a real worker, whose jobs run only when they are triggered."""
+
+    def __init__(
+        self, bench: Bench, beats: Beats, policy: dict[str, Any], jobs: dict[str, list[str]]
+    ) -> None:
+        entries = {job: {"task": task, "args": args, "schedule": 1e9} for job, (task, *args) in jobs.items()}
+        self._settings = {"TEST_ENTRIES": json.dumps(entries), "TEST_JOBS": json.dumps({"*": policy})}
+        self._bench, self._beats = bench, beats
+        self.beat, self.worker = self.start_beat(), self.start_worker()
+
+    def start_beat(self) -> BeatProcess:
+        beat = self._beats.start(APP, **self._settings)
+        until(lambda: beat.leads, "the beat leads")
+        return beat
+
+    def start_worker(self) -> WorkerProcess:
+        return self._bench.worker("-c", "2", app=APP, **self._settings)
+
+    def trigger(self, job: str) -> Occurrence:
+        with Client([self._bench.store.url], namespace=self._bench.namespace) as client:
+            return schedules.trigger(client, job, actor=schedules.Actor(by="ann", via="test"))
+
+
+def test_a_run_that_is_replaced_by_a_workflow_ends_with_it(bench: Bench, beats: Beats) -> None:
+    gate = bench.gate("slow")
+    failing = {
+        " ".join((shape, *hows)): ["workflow", shape, *hows]
         for shape in ("chain", "chord")
         for hows in (("fails now", "works", "works"), ("works", "works", "retries fails"))
-    ]
-    for run in [start(bench, " ".join(each), "workflow", *each) for each in cases]:
+    }
+    slow_job = ["workflow", "chain", "sends fails aside", f"becomes waits {gate}"]
+    project = Project(bench, beats, {}, failing | {"slow": slow_job})
+    slow = project.trigger("slow")
+    counted(bench, slow, succeeded=2, failed=1, waiting=1)
+    found = until(lambda: (run := shown(bench, slow)).waits_for and run, "it waits")
+    assert (found.verdict, found.waits_for, found.retries) == ("waiting", "workflow", 0)
+    assert [each.outcome for each in found.history] == ["replaced"]
+    assert not bench.client.get(bench.keys.running(slow)), "it holds up no other run"
+    gate.touch()
+    assert (bench.verdict(slow).verdict, bench.verdict(slow).r) == (Verdict.RAN, 0)
+
+    for run in [project.trigger(job) for job in failing]:
         done = bench.verdict(run)
         assert (done.verdict, done.error[:10], "step failed" in done.reason) == ("failed", "ValueError", True)
+
+
+def test_a_run_that_waits_for_its_subtasks_outlives_its_worker_and_its_beat(
+    bench: Bench, beats: Beats
+) -> None:
+    gate = bench.gate("slow")
+    jobs = {"slow": ["fan_out", f"sends waits {gate}", "works"], "bad": ["fan_out", "works", "fails now"]}
+    project = Project(bench, beats, {"subtasks": "wait"}, jobs)
+    slow = project.trigger("slow")
+    counted(bench, slow, succeeded=2, waiting=1)
+    attempt = until(lambda: (each := bench.attempt(slow, 1)) and each.outcome and each, "its task has ended")
+    assert (attempt.outcome, bench.active(slow)) == ("returned", None)
+    assert bench.state(attempt.task_id) == "SUCCESS", "Celery's result does not wait"
+    skipped = bench.verdict(project.trigger("slow"))
+    assert (skipped.verdict, skipped.blocked_by) == (Verdict.SKIPPED, slow.nominal)
+    assert "waiting for the subtasks" in skipped.reason
+
+    project.beat.stop()
+    opened_at = datetime.now(UTC)
+    gate.touch()
+    project.worker.stop()
+    assert bench.done(slow) is None
+    project.start_beat()
+    done = bench.verdict(slow)
+    assert (done.verdict, done.n, done.r, done.started) == (Verdict.RAN, 1, 0, attempt.since)
+    assert opened_at < done.finished == counted(bench, slow, succeeded=3).last_ended_at
+
+    project.start_worker()
+    failed = bench.verdict(project.trigger("bad"))
+    assert (failed.verdict, failed.error) == (Verdict.FAILED, "1 of 2 subtasks failed: ValueError: now")
+    assert bench.state(task_id(bench.namespace, failed.occurrence, 1)) == "SUCCESS"

@@ -554,5 +554,22 @@ _BUGS = [
 """,
         Temper(faults=("lose_answers",), pause_s=4, habits=("returns",), every_s=5),
     ),
+    Bug(
+        "forgets_unreported_subtasks",
+        "A worker is killed before it reports what a body has sent. The run waits for nothing, and has run.",
+        "",
+        "jobguard.runs.recovery",
+        "_after_waiting",
+        r"""
+-    tally = added(tally, Report(sent=waiting.sent))
+""",
+        Temper(
+            faults=("kill",),
+            pause_s=1.5,
+            habits=("returns",),
+            policy={"subtasks": "wait", "subtasks_timeout": 20, "overlap": "allow"},
+            every_s=5,
+        ),
+    ),
 ]
 BUGS = {bug.name: bug for bug in _BUGS}

@@ -235,7 +235,7 @@ class History:
                 lost = decode(event.previous.value, Open).lost if event.previous else 0
                 if run.open.lost > lost and writer and writer.name.startswith("worker"):
                     raise Broken(f"{writer.name} has counted an attempt as lost, and only beats do: {run}")
-                if run.open.workflow:
+                if run.open.waiting and not run.open.waiting.subtasks:
                     run.replaced = min(run.replaced, now)
                 if run.open.unguarded:
                     start = run.open.occurrence, run.open.n, run.open.r
@@ -333,8 +333,9 @@ def _latest_end(world: "World", run: PlannedRun, others: list[PlannedRun]) -> fl
     opened = run.open
     if opened is None:
         return run.planned + MOMENT
-    if opened.workflow:  # a fault may have cost a step, or its report
-        return run.replaced + (SOON if run.nominal > CALM[0] else DAY)
+    if opened.waiting:  # a fault may have cost a subtask, or its report
+        last = max(opened.due.timestamp() - EPOCH, world.subtasks.last_news(opened.occurrence))
+        return last + SOON + (0 if run.nominal > CALM[0] else opened.waiting.timeout_s)
     if opened.unguarded:
         # No beat sends its message again, because an old worker may have run it.
         return run.planned + DAY if run.claims else run.latest_start + MOMENT

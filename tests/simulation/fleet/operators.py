@@ -191,7 +191,7 @@ class Operators:
 
 
 def _definition(job: PlannedJob) -> schedules.Definition:
-    of_code = ("on_suspect", "no_quorum")  # workers know no others
+    of_code = ("on_suspect", "no_quorum", "subtasks", "subtasks_timeout")  # workers know no others
     policy = {name: value for name, value in job.policy.items() if name not in of_code}
     kwargs = {"edition": job.edition}
     return schedules.Definition(

@@ -18,6 +18,7 @@ from tests.simulation.fleet.temper import Temper
 
 SESSION_TTL_S = 8.0
 BEAT_TTL_S = 4.0  # by default, if `jobguard_session_ttl` is not set
+WAITS = {"subtasks": "wait", "subtasks_timeout": 20}
 _OPTIONS = (
     {},
     {"expires": 100},
@@ -63,6 +64,8 @@ class Project:
         self.planned = [
             temper.job(some_job(random, each.name, number)) for number, each in enumerate(tasks)
         ]  # by the code
+        if (last := self.planned[-1]).every_s >= 10:  # only jobs in the code can have this policy
+            self.planned[-1] = replace(last, policy=WAITS | last.policy)
         self.jobs = {job.name: job for job in self.planned}
         self._editions: list[PlannedJob] = []
         self.beat_ttl_s = random.choice((BEAT_TTL_S, SESSION_TTL_S))

@@ -230,8 +230,8 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
     unstarted = run.began == float("inf")
     # A body that handed its message back needs the key again.
     has_no_key = _has_no_key(run, slack) and (not is_last or how == "handed back")
-    if run.open and run.open.workflow and done.verdict in ("ran", "failed"):  # see also subtasks.py
-        return last is not None and (last.run.attempt, last.retry + 1, how) == (done.n, done.r, "Ignore")
+    if run.open and run.open.waiting and done.verdict in ("ran", "failed", "lost"):  # see also subtasks.py
+        return is_last and how in ("returned", "Ignore")
     match str(done.verdict):
         case "ran":
             return (

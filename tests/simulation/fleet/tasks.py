@@ -34,6 +34,7 @@ CUSTOMERS = ("ann", "bob")
 NOTE = "note"  # a plain task, as for the body of a chord
 LINK = "link"  # a plain task, which is only called as a link
 BAD_PART = "bad part"  # a plain task that fails
+SLOW_PART = "slow part"  # a plain task that works for a while, and then sends another task
 RETRIES_MAX = 3
 STEPS_OF_RUN = 6
 
@@ -125,7 +126,11 @@ class Tasks:
         def note(*_: Any) -> str:
             return NOTE
 
+        def slow_part(task: Any) -> None:
+            self._slow_part(task)
+
         app.task(self._fails, name=BAD_PART, shared=False, acks_late=True)
+        app.task(slow_part, name=SLOW_PART, shared=False, bind=True)
         for name in (NOTE, LINK):
             app.task(note, name=name, shared=False)
         for planned in self.planned:
@@ -284,8 +289,18 @@ class Tasks:
             task.replace(again if self.random.random() < 0.7 else chain(note, note))
 
     def _sends_subtasks(self, task: Any) -> None:
-        if getattr(task.request, HEADER, None):
+        header = read_header(getattr(task.request, HEADER, None))
+        if header and self.policy_of(header.job).get("subtasks") == "wait":
+            fails = not self.calm and self.random.random() < 0.3
+            task.app.send_task(*((BAD_PART, (None,)) if fails else (SLOW_PART,)))
+        elif header:
             task.app.send_task(BAD_PART, (None,))
+
+    def _slow_part(self, task: Any) -> None:
+        assert standard_library.system is not None
+        time.sleep(self.random.uniform(0, 1 if self.calm else 6))
+        task.app.send_task(NOTE)
+        self.ended_at.setdefault(task.request.id, standard_library.system.kernel.now)
 
     def _only_works(self, _task: Any) -> None: ...
 

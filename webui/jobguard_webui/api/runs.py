@@ -24,7 +24,7 @@ bp = Blueprint("runs", __name__, url_prefix="/runs")
 Verdict = Annotated[
     str,
     msgspec.Meta(
-        pattern=f"^({'|'.join(observe.VERDICTS)})$", extra_json_schema={"enum": list(observe.VERDICTS)}
+        pattern=f"^({'|'.join(observe.FILTERS)})$", extra_json_schema={"enum": list(observe.FILTERS)}
     ),
 ]
 

@@ -51,7 +51,7 @@ def index() -> ResponseReturnValue:
         repeats=read(successful_repeats, page.items),
         troubled=read(first_page).troubled,
         jobs=read(observe.job_names, limit=SUGGESTED_MAX),
-        verdicts=observe.VERDICTS,
+        verdicts=observe.FILTERS,
     )
 
 
@@ -62,7 +62,9 @@ def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list
     for _ in range(SUMMED_PAGES):
         page = find(cursor=cursor, limit=500)
         for run in page.items:
-            causes.setdefault((run.verdict, essence(run.error or run.reason, run.job)), []).append(run)
+            errors = (each.error for each in (run.subtasks.errors if run.subtasks else ()))
+            why = run.error or run.reason or next(errors, "")
+            causes.setdefault((run.shown_as, essence(why, run.job)), []).append(run)
         if not (cursor := page.next_cursor):
             break
     return sorted(causes.values(), key=len, reverse=True), bool(cursor)
@@ -71,7 +73,8 @@ def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list
 @bp.get("/went-wrong")
 def went_wrong() -> ResponseReturnValue:
     since = f"{datetime.now(UTC) - DAY:%Y-%m-%dT%H:%MZ}"
-    return redirect(url_for("runs.index", verdict=observe.WENT_WRONG, since=since, summary=1))
+    wrong = (*observe.WENT_WRONG, observe.SUBTASKS_FAILED)
+    return redirect(url_for("runs.index", verdict=wrong, since=since, summary=1))
 
 
 @bp.get("/<id>")
