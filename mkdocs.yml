@@ -16,6 +16,7 @@ nav:
   - jobguard: README.md
   - Find an answer: docs/index.md
   - Get started:
+      - docs/django.md
       - docs/first-steps.md
       - docs/celery.md
       - docs/your-scheduler.md

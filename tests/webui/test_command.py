@@ -38,6 +38,11 @@ def test_an_address_without_host_and_port_is_rejected(address: str) -> None:
     assert (done.exit_code, "is not of the form HOST:PORT" in done.output) == (2, True)
 
 
+def test_the_address_can_come_from_a_variable() -> None:
+    done = CliRunner(env={"JOBGUARD_WEB_BIND": ' "8001"'}).invoke(main, ["web"])
+    assert "'8001' is not of the form HOST:PORT" in done.output
+
+
 def test_the_variable_comes_before_the_folders_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("JOBGUARD_WEB_TOKEN", raising=False)
     assert configured_token(str(tmp_path)) is None

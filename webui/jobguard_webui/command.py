@@ -11,6 +11,7 @@ from gunicorn.arbiter import Arbiter
 from jobguard.alarms.sender import WEB, senders
 from jobguard.cli.connection import read_settings, store_options
 from jobguard.errors import ConfigurationError
+from jobguard.variables import variable
 from jobguard_webui.app import build, client_for
 from jobguard_webui.configured_token import configured_token
 from jobguard_webui.generated_token import generate_token
@@ -29,8 +30,8 @@ def _check_address(_context: click.Context, _option: click.Parameter, address: s
 @click.command(epilog="Example: jobguard web --bind 0.0.0.0:8000")
 @click.option(
     "--bind",
-    default="127.0.0.1:8000",
-    show_default=True,
+    default=lambda: variable("JOBGUARD_WEB_BIND") or "127.0.0.1:8000",
+    show_default="JOBGUARD_WEB_BIND, or 127.0.0.1:8000",
     metavar="HOST:PORT",
     callback=_check_address,
     help="Where to listen. It serves plain HTTP, so put a proxy with TLS in front of any other address.",
