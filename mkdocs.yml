@@ -17,7 +17,6 @@ nav:
   - Find an answer: docs/index.md
   - Get started:
       - docs/django.md
-      - docs/first-steps.md
       - docs/celery.md
       - docs/your-scheduler.md
       - docs/production.md

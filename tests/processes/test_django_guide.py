@@ -21,7 +21,6 @@ from tests.harness.mailbox import Mailbox, mailbox
 from tests.harness.ports import free_ports
 from tests.harness.redis_broker import running as redis
 from tests.harness.stores import eventually
-from tests.processes.test_first_steps import Shell
 from tests.webui.test_behind_nginx import MAIN
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -57,6 +56,32 @@ def test_a_first_run_takes_five_steps_and_production_fifteen() -> None:
 def test_the_example_has_the_guides_view() -> None:
     (view,) = blocks(WEB_UI, "python")
     assert view in (EXAMPLE / "shop" / "urls.py").read_text()
+
+
+class Shell:
+    """One shell for all commands, because later ones use the variables and jobs of earlier ones."""
+
+    def __init__(self, folder: Path) -> None:
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        self.process = subprocess.Popen(
+            ["bash"],
+            cwd=folder,
+            env={**os.environ, "PATH": path},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+        )
+
+    def says(self, command: str, lines: list[str]) -> bool:
+        """Run `command`, and return whether it prints each of `lines`."""
+        assert self.process.stdin is not None
+        assert self.process.stdout is not None
+        self.process.stdin.write(f"{command}\necho; echo =done=\n")
+        self.process.stdin.flush()
+        printed = "".join(iter(self.process.stdout.readline, "=done=\n"))
+        return all(line in printed for line in lines)
 
 
 class Server:
