@@ -43,14 +43,12 @@ def kind() -> Kind:
 @pytest.fixture
 def port(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     """Return the port of an nginx in front of the web UI, which is set up as documented."""
-    (server,) = re.findall(r"```nginx\n(.*?)```", PAGE, re.DOTALL)
+    (location,) = re.findall(r"```nginx\n(.*?)```", PAGE, re.DOTALL)
     (variable,) = re.findall(r"(JOBGUARD_WEB_PROXIES)=1", PAGE)
     monkeypatch.setenv(variable, "1")
     (port,) = free_ports(1)
     with served(create_app(client, token=TOKEN)) as url:
-        server = server.replace("listen 80;", f"listen 127.0.0.1:{port};").replace(
-            "http://127.0.0.1:8000", url
-        )
+        server = f"server {{ listen 127.0.0.1:{port}; {location.replace('http://127.0.0.1:8000', url)} }}"
         (tmp_path / "nginx.conf").write_text(MAIN.format(server=server))
         command = [program(*NGINX), "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"]
         nginx = subprocess.Popen(command, env=environment("nginx"))
