@@ -1,9 +1,11 @@
 """Take the pictures in docs/images from the running demo: `make screenshots`.
 
-Besides the demo's own digest, an operator adds three jobs, one of which fails. Then a worker is killed in
-the middle of a digest. The pictures show what the web UI makes of that. Only this host's name is replaced.
+Besides the demo's own jobs, an operator adds three, and alarms go to a local mail server. A worker is killed
+in the middle of a digest, and at the end one job fails. The pictures show what the web UI makes of that.
+Only this host's name is replaced.
 """
 
+import os
 import socket
 import tempfile
 from pathlib import Path
@@ -15,6 +17,7 @@ from jobguard.demo.processes import DemoSystem, stopped_at_the_end
 from jobguard.demo.scenario import JOB, Scenario
 from jobguard.runs.keys import Occurrence
 from tests.harness.browser import launched
+from tests.harness.mailbox import Mailbox, mailbox
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 OPERATOR = schedules.Actor(by="ops", via="cli", reason="new newsletters")
@@ -48,7 +51,7 @@ def kill_a_worker(scenario: Scenario) -> Occurrence:
     return run
 
 
-def play(system: DemoSystem, client: Client, page: Page) -> None:
+def play(system: DemoSystem, client: Client, page: Page, mail: Mailbox) -> None:
     scenario = Scenario(system, client, print)
     page.goto("/sign-in")
     page.fill("[name=name]", OPERATOR.by)
@@ -58,8 +61,6 @@ def play(system: DemoSystem, client: Client, page: Page) -> None:
 
     for job, definition in JOBS.items():
         schedules.add(client, job, definition, actor=OPERATOR)
-    failing = schedules.trigger(client, FAILING, actor=OPERATOR)
-    scenario.until(lambda: scenario.verdict(failing), f"{FAILING} to fail")
     resumed = kill_a_worker(scenario)
     capture(page, f"/runs/{observe.run_id(resumed)}", "run")
 
@@ -68,10 +69,15 @@ def play(system: DemoSystem, client: Client, page: Page) -> None:
     scenario.until(scenario.half_sent, f"the next {JOB} to be half sent")
     capture(page, "/", "now")
 
+    schedules.trigger(client, FAILING, actor=OPERATOR)
+    scenario.until(lambda: FAILING in "".join(mail.subjects) or None, f"the alarm about {FAILING}")
+    capture(page, "/", "failed")
+
 
 def main() -> None:
     IMAGES.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, mailbox() as mail:
+        os.environ["JOBGUARD_NOTIFY"] = mail.url
         system = DemoSystem(folder=Path(folder), web_token="screenshots-of-the-demo")
         with stopped_at_the_end(system), launched() as browser:
             list(system.start())
@@ -79,7 +85,7 @@ def main() -> None:
                 base_url=system.web_url, timezone_id="UTC", viewport={"width": 1200, "height": 400}
             )
             with Client(list(system.endpoints.values()), namespace="demo") as client:
-                play(system, client, page)
+                play(system, client, page, mail)
     print("The pictures are in docs/images")
 
 
