@@ -81,6 +81,7 @@ class Shell:
         self.process.stdin.write(f"{command}\necho; echo =done=\n")
         self.process.stdin.flush()
         printed = "".join(iter(self.process.stdout.readline, "=done=\n"))
+        print(f"$ {command}\n{printed}")  # pytest shows it if the test fails
         return all(line in printed for line in lines)
 
 
