@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 import msgspec
 
-from jobguard.cli.connection import SETTING, SETTINGS, connect
+from jobguard.cli.connection import SETTING, SETTINGS, read_settings
 from jobguard.client import Client
 from jobguard.control_characters import escaped
 from jobguard.errors import JobguardError, Unavailable
 from jobguard.operate.audited import Actor, begin_request
+from jobguard.settings import Settings
 
 if TYPE_CHECKING:
     from jobguard.operate.import_schedules import OldSchedule
@@ -30,9 +31,10 @@ _COLUMN_MAX = 80  # a longer cell shifts only its own line
 
 @dataclass(frozen=True, slots=True)
 class Invocation:
-    """One invocation of a command: its connection to the store, and the output format that the user chose."""
+    """One invocation of a command: its connection to the store, its settings and its output format."""
 
     client: Client
+    settings: Settings
     output: str
     stale: bool = False
 
@@ -76,10 +78,11 @@ def command(
         @functools.wraps(function)
         def run(output: str, stale: bool = False, **given: Any) -> None:
             begin_request()
-            settings = {name: given.pop(name) for name in list(given) if name.startswith(SETTING)}
+            options = {name: given.pop(name) for name in list(given) if name.startswith(SETTING)}
             try:
-                with connect(settings) as client:
-                    function(Invocation(client, output, stale), **given)
+                settings = read_settings(options)
+                with Client.from_settings(settings) as client:
+                    function(Invocation(client, settings, output, stale), **given)
             except JobguardError as error:
                 print_error_and_exit(error, output, changes="reason" in given)
 

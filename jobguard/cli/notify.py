@@ -1,7 +1,6 @@
 """`jobguard notify` and `jobguard acknowledge`: check that alarms arrive, and say who is on a problem."""
 
 import sys
-from dataclasses import replace
 
 import click
 
@@ -10,7 +9,6 @@ from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, 
 from jobguard.errors import JobguardError
 from jobguard.observe.facts.alarms import alarms
 from jobguard.operate import acknowledge as operations
-from jobguard.settings import Settings
 
 _NO_SENDER = "No beat and no web UI sends alarms: start them with JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK."
 
@@ -26,8 +24,7 @@ def test(call: Invocation) -> None:
 
     The exit code is 1 if a receiver does not accept it.
     """
-    settings = replace(Settings.current(), namespace=call.client.namespace)
-    trials = send_test(settings, call.client, by_cli("").by)
+    trials = send_test(call.settings, call.client, by_cli("").by)
     rows = [(each.receiver, f"failed: {each.error}" if each.error else "accepted") for each in trials]
     call.answer({"items": trials}, lambda: print_table(("RECEIVER", "TEST MESSAGE"), rows, ""))
     try:

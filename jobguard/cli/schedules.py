@@ -30,7 +30,6 @@ from jobguard.operate.definition import Definition, likely_slips
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks
 from jobguard.runs.keys import Keys
-from jobguard.settings import Settings
 
 
 @click.group()
@@ -220,7 +219,7 @@ def install(call: Invocation, version: int | None, force: bool, reason: str) -> 
 
     The beats do this by themselves, but they never replace the schedule of a newer version.
     """
-    wanted = Settings.current().schedule_version if version is None else version
+    wanted = call.settings.schedule_version if version is None else version
     deploy = operations.install(call.client, wanted, actor=by_cli(reason), force=force)
     over = f" Other versions up to {deploy.over} stay inactive." if deploy else ""
     if force and not deploy:  # no beat of the version that was just deployed has led, so nobody knows it

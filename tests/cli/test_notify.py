@@ -1,5 +1,7 @@
 """`jobguard notify`, `jobguard acknowledge`, and the options that describe a job."""
 
+from pathlib import Path
+
 import pytest
 
 from jobguard import Client, schedules
@@ -30,6 +32,13 @@ def test_a_test_message_goes_to_each_receiver(
     assert refused.stdout.splitlines()[1:] == ["mmost     failed: it answered 403", "webhook   accepted"]
     assert TOKEN not in sent.output + refused.output
     assert "No beat and no web UI sends alarms" in run("notify", "status").stderr
+
+
+def test_a_test_message_goes_to_the_receivers_of_the_named_folder(run: Run, tmp_path: Path) -> None:
+    with receiver() as chat:
+        (tmp_path / "settings.toml").write_text(f'notify = ["{chat_url(chat)}"]')
+        assert run("notify", "test", "--config-dir", str(tmp_path)).exit_code == 0
+        assert titles(chat)[0].endswith("Test message")
 
 
 def test_status_shows_who_has_acknowledged_a_problem(client: Client, run: Run) -> None:
