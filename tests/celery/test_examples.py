@@ -146,6 +146,7 @@ def test_what_the_pages_show_in_python_runs(
         "send": lambda user, news_since: None,
     }
     written: list[int] = []
+    chosen = {}
     for page in PAGES:
         if page.name in WHOLE_PROGRAMS:
             continue
@@ -153,10 +154,12 @@ def test_what_the_pages_show_in_python_runs(
             if re.search(r"fencing\.(django|redis)", block):  # the tests of fencing run these
                 continue
             exec(compile(block.replace("http://127.0.0.1:2379", bench.store.url), page, "exec"), scope)
+        jobs = app.conf.get("jobguard_jobs", {})
+        chosen[page.name] = policies(jobs, [name for name in jobs if name != "*"])
 
     assert app.conf.beat_scheduler == "jobguard"
     assert Settings.from_app(app).endpoints == (bench.store.url,)
-    assert policies(app.conf.jobguard_jobs, ["nightly-digest"])["nightly-digest"].on_lost == 1
+    assert chosen["policies.md"]["nightly-digest"].on_lost == 1
     assert app.steps["worker"]
     (token,) = written
     assert token > 0

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 import requests
 
+from jobguard import observe
 from tests.harness.debian import NGINX, environment, program
 from tests.harness.mailbox import Mailbox, mailbox
 from tests.harness.ports import free_ports
@@ -27,14 +28,12 @@ ROOT = Path(__file__).resolve().parents[2]
 EXAMPLE = ROOT / "examples" / "django"
 _, TRY, PRODUCTION, WEB_UI = (ROOT / "docs" / "django.md").read_text().split("\n## ")
 OWN_SERVICES = {"shop-worker": "celery -A shop worker -c 1", "shop-beat": "celery -A shop beat"}
-PEOPLE_AND_A_BROKEN_JOB = """
+ADD_PEOPLE_AND_BREAK_THE_JOB = """
 from django.contrib.auth.models import User
-from django_celery_beat.models import IntervalSchedule, PeriodicTask
+from django.db import connection
 for name in ("ann", "zoë", "customer"):
     User.objects.create_user(name, password="secret", is_staff=name != "customer")
-PeriodicTask.objects.create(
-    name="broken", task="shop.send_digest", args="[1]", interval=IntervalSchedule.objects.get()
-)
+connection.cursor().execute("drop table shop_sent")
 """
 
 
@@ -177,9 +176,9 @@ def test_the_other_sections_lead_to_an_alarm_and_djangos_login(server: Server) -
     server.follow(switch_on)
     server.run(server.moved("jobguard runs list --config-dir /etc/jobguard/app"), "Ran on celery@")
 
-    (server.project / "add.py").write_text(PEOPLE_AND_A_BROKEN_JOB)
+    (server.project / "add.py").write_text(ADD_PEOPLE_AND_BREAK_THE_JOB)
     server.run("python manage.py shell < add.py")
-    eventually(lambda: "jobguard: broken failed" in server.mail.subjects, 180, "the alarm arrives")
+    eventually(lambda: "jobguard: digest failed" in server.mail.subjects, 180, "the alarm arrives")
 
     server.path("/etc/jobguard/web.env").write_text(server.moved(*blocks(WEB_UI, "ini")))
     server.follow(*blocks(WEB_UI, "console"))
@@ -209,5 +208,5 @@ def only_staff_get_in(site: str) -> None:
             form = {"username": name, "password": "secret", "csrfmiddlewaretoken": login.cookies["csrftoken"]}
             page = browser.post(login.url, form)
             assert (page.url == f"{site}/jobs/runs/" and name in page.text) == (name != "customer")
-            pause = f"{site}/jobs/schedules/broken/pause"
+            pause = f"{site}/jobs/schedules/{observe.job_id('digest')}/pause"
             assert browser.post(pause, {"reason": "test"}, allow_redirects=False).status_code == pausing
