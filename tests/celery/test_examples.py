@@ -151,7 +151,8 @@ def test_what_the_pages_show_in_python_runs(
         if page.name in WHOLE_PROGRAMS:
             continue
         for block in blocks(page, "python"):
-            if re.search(r"fencing\.(django|redis)", block):  # the tests of fencing run these
+            # The tests of fencing and of subtasks run such code.
+            if re.search(r"fencing\.(django|redis)|send_mail\.delay", block):
                 continue
             exec(compile(block.replace("http://127.0.0.1:2379", bench.store.url), page, "exec"), scope)
         jobs = app.conf.get("jobguard_jobs", {})
