@@ -20,8 +20,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from jobguard.celery.at import at
     from jobguard.celery.cron import cron
-    from jobguard.celery.current import Held, Run, current, held
+    from jobguard.celery.current import Held, ParentRun, Run, current, held
     from jobguard.celery.install import install
+    from jobguard.celery.task.subtasks import parent_run
     from jobguard.client import Client
     from jobguard.client import shared as client
     from jobguard.config import Config
@@ -67,6 +68,7 @@ __all__ = [
     "NotGuarded",
     "NotHolder",
     "OutcomeUnknown",
+    "ParentRun",
     "Run",
     "Semaphore",
     "ServerError",
@@ -85,12 +87,14 @@ __all__ = [
     "held",
     "holders",
     "install",
+    "parent_run",
 ]
 
 _HOME = {
     "celery.at": ("at",),
     "celery.cron": ("cron",),
-    "celery.current": ("Held", "Run", "current", "held"),
+    "celery.current": ("Held", "ParentRun", "Run", "current", "held"),
+    "celery.task.subtasks": ("parent_run",),
     "celery.install": ("install",),
     "client": ("Client",),
     "config": ("Config",),

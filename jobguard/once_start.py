@@ -49,7 +49,7 @@ from jobguard.jobs.about import NOTHING, About
 from jobguard.jobs.host_times import CLOCK_OFF_MAX
 from jobguard.progress import StoredProgress
 from jobguard.runs import once
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.keys import Keys, Occurrence, run_key
 from jobguard.runs.masking import error_text, kept_text, masked, masked_command
 from jobguard.runs.records.run import Done
 from jobguard.runs.records.schedule import HOSTS
@@ -299,6 +299,7 @@ class Turn:
         run = _OwnRun(
             job=self._start.name,
             nominal_time=self.planned,
+            key=run_key(self._start.client.namespace, Occurrence(self._start.name, self.planned)),
             attempt=self._me.holder.n,
             fencing_token=self.fencing_token,
             cluster_id=self.cluster_id,

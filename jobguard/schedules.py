@@ -154,8 +154,9 @@ def trigger(client: "Client", job: str, *, actor: Actor, key: str = "") -> Occur
         if known := once.runs():
             return occurrence_of(known[0])
         schedule, now = defined(client, job), store_time(client)
-        # No schedule plans a time with microseconds, so this run cannot be taken for a planned one.
-        nominal = now.replace(microsecond=now.microsecond or 1)
+        # With a fraction of a second, this run cannot be taken for a planned one or its repeat. A whole
+        # millisecond leaves room for its own repeats: see `Occurrence.original`.
+        nominal = now.replace(microsecond=max(now.microsecond // 1000, 1) * 1000)
         opened = started_by_hand(schedule.record, nominal, now, client.cluster_id())
         occurrence = opened.occurrence
         seen = [

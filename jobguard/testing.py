@@ -39,6 +39,7 @@ from jobguard.client import Client
 from jobguard.commits import Commits, commit_in_tests
 from jobguard.errors import ConfigurationError, JobguardError, LockLost
 from jobguard.runs.checkpoints import Position
+from jobguard.runs.keys import Occurrence, run_key
 
 __all__ = ["FakeRun", "fake_run", "jobguard_client", "jobguard_run", "jobguard_store", "node"]
 
@@ -155,7 +156,7 @@ def fake_run(
     attempt: int = 1,
     fencing_token: int | None = None,
 ) -> Iterator[FakeRun]:
-    """Make `jobguard.current()` return a run of `job` within the `with` block.
+    """Make `jobguard.current()` and `jobguard.parent_run()` return a run of `job` within the `with` block.
 
     Each run has a larger fencing token than the one before. `jobguard.held()` works too, with the same token.
     """
@@ -165,9 +166,11 @@ def fake_run(
         if lost.is_set():
             raise LockLost(f"{job} was lost: the test said so")
 
+    nominal_time = nominal_time or datetime.now(UTC).replace(microsecond=0)
     run = FakeRun(
         job=job,
-        nominal_time=nominal_time or datetime.now(UTC).replace(microsecond=0),
+        nominal_time=nominal_time,
+        key=run_key("testing", Occurrence(job, nominal_time)),
         attempt=attempt,
         fencing_token=next(_tokens) if fencing_token is None else fencing_token,
         cluster_id=1,

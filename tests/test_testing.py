@@ -35,6 +35,21 @@ def test_an_eager_body_has_a_run_and_loses_it(app: Celery) -> None:
         app.tasks["digest"].apply().get()
 
 
+def test_an_eager_subtask_has_the_fake_run_as_its_parent(app: Celery) -> None:
+    def body() -> jobguard.ParentRun:
+        return jobguard.parent_run()
+
+    subtask = app.task(name="mail", shared=False)(body)
+    with fake_run("digest") as run:
+        assert subtask.apply().get() == jobguard.ParentRun(
+            job="digest", nominal_time=run.nominal_time, key=run.key
+        )
+    with fake_run("news") as other:
+        assert other.key != run.key
+    with pytest.raises(jobguard.NotGuarded, match="no scheduled run has sent"):
+        subtask.apply().get()
+
+
 def test_an_eager_body_of_a_task_with_an_option_holds_its_key(app: Celery) -> None:
     """Of a worker alone it asks the store; a test's call holds what the test says."""
 

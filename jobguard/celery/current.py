@@ -48,6 +48,7 @@ class Run:
 
     job: str
     nominal_time: datetime  # when it should have happened, UTC: the same for every attempt
+    key: str = ""  # a UUID for all its attempts and repeats, for the idempotency keys of other services
     attempt: int  # counts dispatches from 1; Celery's own retries stay within one
     fencing_token: int  # only grows, so a resource that saw a larger one rejects this run
     cluster_id: int  # the cluster in which the token means something
@@ -92,6 +93,15 @@ class Run:
         tokens.
         """
         self.check_held()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ParentRun:
+    """The scheduled run that has sent a task, as that subtask sees it. The fields are those of `Run`."""
+
+    job: str
+    nominal_time: datetime
+    key: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,13 +19,14 @@ from jobguard.history.one_offs import remove_finished
 from jobguard.history.weigh import JobHistory, weigh_audit
 from jobguard.runs import history_transactions
 from jobguard.runs.history_budget import is_routine, needed
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.keys import SUBTASKS_ONCE, Keys, Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import TOGETHER
 
 _LOWERED = 0.8  # each round cuts the largest histories at least to this part of their size
 _AUDIT_SHARE = 1 / 4
+_CALLS_AT_ONCE = 500  # a run may have 100,000, and the store serves no other write while it deletes
 _SOON, _NEVER = timedelta(minutes=1), timedelta.max
 
 
@@ -43,6 +44,18 @@ _STAGES = (
     _Stage(routine_only=True, spared=1),
     _Stage(routine_only=False, spared=1, one_offs=(_SOON, _SOON)),
 )
+
+
+def forget_completed_calls(client: EtcdClient, keys: Keys, runs: Sequence[Occurrence]) -> None:
+    """Delete what `"window": "run"` has recorded for these runs of one job, if their history is gone."""
+
+    def first_calls(prefix: bytes, limit: int) -> Sequence[KeyValue]:
+        return client.range(prefix, prefix_end(prefix), limit=limit, keys_only=True).kvs
+
+    for run in runs if first_calls(keys.prefix(SUBTASKS_ONCE, runs[0].job), 1) else ():
+        while calls := first_calls(keys.completed_within(run), _CALLS_AT_ONCE):
+            if not history_transactions.forget_calls_within(keys, run, calls[-1].key).send(client):
+                break
 
 
 @dataclass
@@ -110,6 +123,7 @@ class Shrink:
             count -= len(gone)
             runs = [run for run, _ in gone]
             history_transactions.trim(self._keys, None, runs, forget_job=not count).send(self.client)
+            forget_completed_calls(self.client, self._keys, runs)
             self.deleted += len(gone)
             self.unsummarised += sum(is_unsummarised for _, is_unsummarised in gone)
             if count <= keep:

@@ -8,7 +8,7 @@ from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import name_of, prefix_end
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs.history_budget import weight
-from jobguard.runs.keys import RUN_RECORDS, Keys
+from jobguard.runs.keys import RUN_RECORDS, SUBTASKS_ONCE, Keys
 
 _SAMPLE = 20  # keys from each end of a job's history
 _PAGE_MAX = 1000
@@ -27,7 +27,7 @@ class JobHistory:
 def weigh_jobs(client: EtcdClient) -> list[JobHistory]:
     keys = Keys(client.namespace)
     found: dict[str, JobHistory] = defaultdict(JobHistory)
-    for part in RUN_RECORDS:
+    for part in (*RUN_RECORDS, SUBTASKS_ONCE):
         for job, count, sample in _by_job(client, keys.prefix(part)):
             history = found[job]
             history.job = job

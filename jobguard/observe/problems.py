@@ -162,7 +162,7 @@ class Kind(StrEnum):
             "{job}: {subtasks}",
             "Subtasks of {jobs} failed for one reason",
         ),
-        fix="{show}, with the errors and task ids. If you start a run again, it sends all its subtasks again",
+        fix='{repeat}. That repeats all subtasks, or only the failed ones if their task has "window": "run"',
     )
     LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason")
     LATE = _job("late", URGENT, "late", "{job} did not run", "{jobs} did not run")

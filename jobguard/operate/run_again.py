@@ -24,6 +24,7 @@ from jobguard.observe.facts.runs import WENT_WRONG, RunProgress, occurrence_of
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.health.job_concerns import cause_of
 from jobguard.observe.health.job_health import HealthCheck, JobHealth
+from jobguard.observe.problems import Kind
 from jobguard.observe.views.repeats import latest_repeat
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.backfill import NotConfirmed
@@ -64,7 +65,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
         return (
             self.job in ("", job.job)
             and self.containing.casefold() in job.job.casefold()
-            and job.state in (self.verdict or WENT_WRONG)
+            and job.state in (self.verdict or (*WENT_WRONG, Kind.SUBTASKS_FAILED))
             and self.error.casefold() in job.error.casefold()
             and (not self.problem or self.problem == cause_of(job))
             and (not self.since or (due is not None and due >= self.since))
@@ -158,9 +159,10 @@ def next_repeat(client: Client, run_id: str, *, actor: Actor, start_over: bool =
     last = latest_repeat(client, occurrence_of(run_id))
     if last and not last.ended:
         return occurrence_of(last.id)
-    if last and last.verdict == Verdict.RAN:
+    if last and last.verdict == Verdict.RAN and not (last.subtasks and last.subtasks.failed):
+        how = f"but {last.subtasks.text}" if last.subtasks and last.subtasks.outstanding else "and succeeded"
         again = f"jobguard runs again {quote(last.job)} {stamp(last.nominal_time)}"
-        raise NotFound(f"this run was already repeated, and succeeded; `{again}` starts it once more")
+        raise NotFound(f"this run was already repeated, {how}; `{again}` starts it once more")
     return repeat_of(client, last.id if last else run_id, actor=actor, start_over=start_over)
 
 

@@ -28,7 +28,7 @@ from jobguard.etcd.txn import (
 )
 from jobguard.etcd.wire import Compare, TxnResponse
 from jobguard.host.struct_types import build_decoders
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
 
@@ -64,7 +64,9 @@ class Turn(Record, frozen=True, kw_only=True):
 class Completed(Record, frozen=True, kw_only=True):
     """A call that has returned. No other call with the same lock name starts before `until`.
 
-    It is stored under completed/<name>, on a lease that lasts longer than `until`.
+    It is stored under completed/<name>, on a lease that lasts longer than `until`. If its window is a run, it
+    is stored under subtasks-once/<job>/<nominal>/<digest of the name>, as long as that run's history. Then it
+    has neither `name` nor `result`, which may be secret.
     """
 
     name: str
@@ -112,7 +114,13 @@ class TurnQueue:
 
 
 def enter(
-    keys: Keys, turn: Turn, *, lease: int, only_if_free: bool, old_completion: int | None = None
+    keys: Keys,
+    turn: Turn,
+    *,
+    lease: int,
+    only_if_free: bool,
+    old_completion: int | None = None,
+    within: Occurrence | None = None,
 ) -> Transaction[TurnQueue]:
     """Put a call in the queue of its lock. With `only_if_free`, do so only if the queue is empty.
 
@@ -123,7 +131,7 @@ def enter(
     In the result, `ours` is None if the call did not enter.
     """
     place = keys.turn(turn.name, lease, turn.nonce)
-    line, completed = keys.turns(turn.name), keys.completed(turn.name)
+    line, completed = keys.turns(turn.name), keys.completed(turn.name, within)
     unused: tuple[Compare, ...] = ()
     if old_completion is not None:
         unused = (compare_mod(completed, old_completion) if old_completion else compare_absent(completed),)
@@ -137,9 +145,9 @@ def enter(
     )
 
 
-def look(keys: Keys, name: str, place: bytes) -> Transaction[TurnQueue]:
+def look(keys: Keys, name: str, place: bytes, within: Occurrence | None = None) -> Transaction[TurnQueue]:
     """Read the queue of the lock `name`. `place` is the key of the caller's own entry, if it has one."""
-    reads = (get_prefix_op(keys.turns(name)), get_op(keys.completed(name)))
+    reads = (get_prefix_op(keys.turns(name)), get_op(keys.completed(name, within)))
     return Transaction(compare=(), success=reads, failure=(), read=lambda answer: _read_queue(answer, place))
 
 
@@ -165,13 +173,12 @@ def withdraw(place: bytes) -> Transaction[bool]:
     return only_if((), delete_op(place))
 
 
-def complete(keys: Keys, place: bytes, token: int, completed: Completed, *, lease: int) -> Transaction[bool]:
-    """Record that a call has returned, and delete its entry from the queue. `place` is the entry's key.
+def complete(key: bytes, place: bytes, token: int, completed: Completed, *, lease: int) -> Transaction[bool]:
+    """Record under `key` that a call has returned, and delete its entry `place` from the queue.
 
     Returns False, and records nothing, if the entry was gone already, for example because its lease had
     expired.
     """
-    key = keys.completed(completed.name)
 
     def read(answer: TxnResponse) -> bool:
         if answer.succeeded:

@@ -2,11 +2,19 @@
 
 from collections.abc import Mapping, Sequence
 
-from jobguard.etcd.txn import compare_mod, compare_none, delete_op, delete_prefix_op, prefix_end, put_op
+from jobguard.etcd.txn import (
+    compare_absent,
+    compare_mod,
+    compare_none,
+    delete_op,
+    delete_prefix_op,
+    prefix_end,
+    put_op,
+)
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.job_summary import JobDays, JobSummary, Summarised
-from jobguard.runs.keys import RUN_RECORDS, Keys, Occurrence
+from jobguard.runs.keys import REPEATS, RUN_RECORDS, Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.transaction_parts import Fence, Led, Seen, Transaction, nested, only_if, put_as_leader
 
@@ -81,6 +89,16 @@ def _put_summaries(
 def forget(fence: Fence, entries: Sequence[bytes]) -> Transaction[bool]:
     """Delete up to 120 keys, such as entries of the audit log."""
     return only_if((fence.holds(),), *(delete_op(each) for each in entries))
+
+
+def forget_calls_within(keys: Keys, run: Occurrence, last: bytes) -> Transaction[bool]:
+    """Delete a run's completed calls up to the key `last`, if it and all its repeats are trimmed."""
+    gone: list[Compare] = []
+    for of in (keys.open, keys.done):
+        # A whole second has no fraction in its key. All other times of one millisecond share a prefix.
+        repeats = of(Occurrence(run.job, run.original.nominal + REPEATS / 2))[: -len("500Z")]
+        gone += compare_absent(of(run.original)), compare_none(repeats, prefix_end(repeats))
+    return only_if(gone, delete_op(keys.completed_within(run), last + b"\0"))
 
 
 def forget_call(keys: Keys, fence: Fence, seen: Seen[Completed]) -> Transaction[bool]:

@@ -4,6 +4,7 @@ Invariant: older and newer code use the same keys, so their formats never change
 percent-encoded, so a job may have any name. Times are in UTC.
 """
 
+import hashlib
 import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -21,6 +22,9 @@ RUN_RECORDS = ("done", "attempts", "checkpoints", "subtasks")
 """The keys that a run leaves behind are <one of these>/<job>/<nominal>, or below that. They count against the
 history's budget, and are deleted together."""
 
+SUBTASKS_ONCE = "subtasks-once"
+"""Also counts against the budget. But a run shares these keys with its repeats, so they go with the last."""
+
 
 @dataclass(frozen=True, slots=True, order=True)
 class Occurrence:
@@ -32,6 +36,11 @@ class Occurrence:
     @property
     def stamp(self) -> str:
         return stamp(self.nominal)
+
+    @property
+    def original(self) -> "Occurrence":
+        """What a run has in common with its repeats: the job, and the millisecond of the planned time."""
+        return Occurrence(self.job, self.nominal.replace(microsecond=self.nominal.microsecond // 1000 * 1000))
 
 
 @lru_cache(maxsize=256)  # keys ask for the same one again and again
@@ -56,6 +65,11 @@ def task_id(namespace: str, occurrence: Occurrence, n: int) -> str:
     too.
     """
     return str(uuid.uuid5(_TASK_IDS, "\n".join((namespace, occurrence.job, occurrence.stamp, str(n)))))
+
+
+def run_key(namespace: str, run: Occurrence) -> str:
+    """Return `Run.key`. Other systems store it, so its derivation never changes."""
+    return str(uuid.uuid5(_TASK_IDS, "\n".join((namespace, run.job, run.original.stamp, "key"))))
 
 
 def cluster_name(cluster_id: int) -> str:
@@ -193,8 +207,14 @@ class Keys:
     def turn(self, name: str, lease: int, nonce: str) -> bytes:
         return self.key("locks", name, f"{lease:x}", nonce)
 
-    def completed(self, name: str) -> bytes:
-        return self.key("completed", name)
+    def completed(self, name: str, within: Occurrence | None = None) -> bytes:
+        """Return the key of a completed call, whose option `once` holds for a time or `within` a run."""
+        if within is None:
+            return self.key("completed", name)
+        return self.completed_within(within) + hashlib.sha256(name.encode()).hexdigest()[:32].encode()
+
+    def completed_within(self, run: Occurrence) -> bytes:
+        return self.prefix(SUBTASKS_ONCE, run.job, run.original.stamp)
 
     def summary(self, job: str) -> bytes:
         return self.key("summaries", job)

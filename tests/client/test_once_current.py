@@ -43,6 +43,7 @@ def test_each_try_of_a_function_has_its_own_token(client: Client, is_async: bool
 
     job = client.once("report", tries=2, **YEARLY)
     asyncio.run(job(work_async)()) if is_async else job(work)()
+    assert seen[0].key == seen[1].key != ""
     first, second = seen
     (stored,) = runs(client).items
     assert (first.job, first.attempt, second.attempt) == ("report", 1, 2)

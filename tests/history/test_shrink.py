@@ -10,12 +10,13 @@ from jobguard.celery.beat.trim_history import BudgetKeeper
 from jobguard.client import Client, put_op
 from jobguard.history.budget import weighed
 from jobguard.history.one_offs import REMEMBERED, remove_finished
+from jobguard.history.shrink import forget_completed_calls
 from jobguard.history.summarise import catch_up
 from jobguard.observe.facts.due_runs import names_in_history
 from jobguard.operate.definition import Definition
 from jobguard.runs.history_budget import budget, weight
 from jobguard.runs.job_summary import JobSummary
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
@@ -233,3 +234,41 @@ def test_the_last_resort_counts_only_the_verdicts_that_no_summary_has(client: Cl
     shrink.unsummarised_too = True
     shrink.to(0)
     assert (left(client, "job"), shrink.deleted, shrink.unsummarised) == ([39], 39, 9)
+
+
+def completed(client: Client, run: Occurrence, count: int) -> None:
+    writes = [put_op(Keys(client.namespace).completed(f"mail({n})", run), "{}") for n in range(count)]
+    for position in range(0, count, 100):
+        client.txn(success=writes[position : position + 100])
+
+
+def test_completed_subtasks_count_against_the_budget_and_go_with_their_run(client: Client) -> None:
+    planned(client, "digest")
+    ended(client, "digest", range(2))
+    without = weighed(client).size
+    completed(client, Occurrence("digest", THEN), 600)
+    completed(client, Occurrence("digest", THEN + MINUTE), 1)
+    assert weighed(client).size > without + 600 * 150
+    shrunk(client, 0.1)
+    assert left(client, "digest") == left(client, "digest", "subtasks-once") == [1]
+
+
+@pytest.mark.parametrize("microsecond", [0, 123_000])
+@pytest.mark.parametrize("part", ["open", "done"])
+def test_completed_subtasks_stay_until_the_last_repeat_is_gone(
+    client: Client, part: str, microsecond: int
+) -> None:
+    keys = Keys(client.namespace)
+    key = getattr(keys, part)
+    run, repeat, other = (
+        Occurrence("digest", THEN + timedelta(microseconds=microsecond + n)) for n in (0, 2, 1000)
+    )
+    completed(client, run, 1)
+    client.put(key(other), "{}")
+    for kept in (run, repeat):
+        client.put(key(kept), "{}")
+        forget_completed_calls(client, keys, [run, repeat])
+        assert names(client, "subtasks-once") == ["digest"]
+        client.delete(key(kept))
+    forget_completed_calls(client, keys, [repeat])
+    assert names(client, "subtasks-once") == []

@@ -12,6 +12,7 @@ from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
 from jobguard.runs import call_limits
 from jobguard.runs.call_limits import Completed, Turn, TurnQueue
+from jobguard.runs.keys import Occurrence, run_key
 from jobguard.runs.transaction_parts import Transaction
 from tests.celery.stage import Stage, operators
 
@@ -46,6 +47,15 @@ def completed(nonce: str, until: datetime) -> Completed:
     )
 
 
+def test_the_key_of_a_run_never_changes_and_is_that_of_its_repeats() -> None:
+    def key(microseconds: int, job: str = "digest", namespace: str = "default") -> str:
+        return run_key(namespace, Occurrence(job, NOW + timedelta(microseconds=microseconds)))
+
+    assert key(0) == key(1) == key(2) == "282917ed-1d99-59b1-b791-3e97478a445b"
+    assert key(123_000) == key(123_002)
+    assert len({key(0), key(1000), key(0, "news"), key(0, namespace="staging")}) == 4
+
+
 def test_calls_wait_in_the_order_in_which_they_came(stage: Stage) -> None:
     lines = [enter(stage, nonce) for nonce in ("a", "b", "c")]
     assert [len(line.before) for line in lines] == [0, 1, 2]
@@ -71,10 +81,22 @@ def test_a_completion_uses_the_key_up_until_it_is_over(stage: Stage) -> None:
     first, second = enter(stage, "a", used=0), enter(stage, "b", used=0)
     assert first.ours is not None
     assert second.ours is not None
-    step = call_limits.complete(stage.keys, first.ours.key, first.ours.token, completed("a", NOW), lease=0)
+    step = call_limits.complete(
+        stage.keys.completed("invoice(customer=7)"),
+        first.ours.key,
+        first.ours.token,
+        completed("a", NOW),
+        lease=0,
+    )
     assert send(stage.client, step)
     assert send(stage.client, step), "its own twin's answer"
-    late = call_limits.complete(stage.keys, first.ours.key, first.ours.token, completed("late", NOW), lease=0)
+    late = call_limits.complete(
+        stage.keys.completed("invoice(customer=7)"),
+        first.ours.key,
+        first.ours.token,
+        completed("late", NOW),
+        lease=0,
+    )
     assert not send(stage.client, late), "it does not have the key any more"
     refused = enter(stage, "c", used=0)
     assert refused.ours is None
@@ -83,7 +105,13 @@ def test_a_completion_uses_the_key_up_until_it_is_over(stage: Stage) -> None:
     # The caller saw that it is over, and nobody has completed since.
     entered = enter(stage, "d", used=refused.completed.mod_revision)
     assert entered.ours is not None
-    step = call_limits.complete(stage.keys, second.ours.key, second.ours.token, completed("b", NOW), lease=0)
+    step = call_limits.complete(
+        stage.keys.completed("invoice(customer=7)"),
+        second.ours.key,
+        second.ours.token,
+        completed("b", NOW),
+        lease=0,
+    )
     assert send(stage.client, step)
     assert enter(stage, "e", used=refused.completed.mod_revision).ours is None
 
@@ -119,7 +147,12 @@ def test_what_completed_is_read_as_written(stage: Stage) -> None:
     line = enter(stage, "a", used=0)
     assert line.ours is not None
     record = completed("a", NOW + timedelta(hours=1))
-    send(stage.client, call_limits.complete(stage.keys, line.ours.key, line.ours.token, record, lease=0))
+    send(
+        stage.client,
+        call_limits.complete(
+            stage.keys.completed("invoice(customer=7)"), line.ours.key, line.ours.token, record, lease=0
+        ),
+    )
     again = enter(stage, "b", used=0)
     assert again.completed is not None
     assert again.completed.record == record

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from flask.testing import FlaskClient
+from msgspec.structs import replace
 
 from jobguard import Client, observe
 from jobguard.alarms.incidents import is_alarming
@@ -159,6 +160,32 @@ def test_a_job_recovers_only_when_the_subtasks_of_a_later_run_are_known(scene: S
     assert (is_cured(), is_cured(3600)) == (False, True)
     ended(scene.client, done("digest", 3))
     assert (is_cured(), is_cured(15)) == (False, True)
+
+
+def test_a_run_with_failed_subtasks_can_run_again_until_they_succeed(
+    scene: Scene, pages: FlaskClient
+) -> None:
+    def ends(run: Occurrence, error: str) -> None:
+        scene.client.delete(scene.keys.open(run))
+        ended(scene.client, replace(done("digest", 10), nominal=run.nominal))
+        origin = Origin(ns=scene.keys.namespace, job=run.job, nominal=run.stamp)
+        seen = subtasks.look(scene.keys, run, NOW).send(scene.client)
+        subtasks.store(scene.keys, origin, seen, Report(ended=[outcome(0, error)])).send(scene.client)
+
+    first = fan_out(scene, 60, good=1, bad=1)
+    second, third = (Occurrence("digest", first.nominal + timedelta(microseconds=n)) for n in (1, 2))
+    again = f"jobguard runs again digest {first.stamp}"
+    assert again in observe.status(scene.client).attention[0].fix
+    assert "Run it again…" in pages.get("/").text
+    for query in ("job=" + observe.schedule(scene.client, "digest").id, "run=" + observe.run_id(first)):
+        assert "All subtasks are sent again" in pages.get(f"/again/?{query}").text
+    assert second.stamp in scene.paste("jobguard runs again digest").stdout
+    ends(second, "boom")
+    assert "fixed by a repeat" not in pages.get("/runs", follow_redirects=True).text
+    assert third.stamp in scene.paste(again).stdout
+    ends(third, "")
+    assert "already repeated, and succeeded" in scene.paste(again).stderr
+    assert pages.get("/runs", follow_redirects=True).text.count("fixed by a repeat") == 2
 
 
 def test_a_tally_ends_with_its_runs_history(scene: Scene) -> None:

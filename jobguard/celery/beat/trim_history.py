@@ -15,10 +15,12 @@ from jobguard.etcd.txn import compare_mod, delete_op, prefix_end
 from jobguard.etcd.wire import KeyValue
 from jobguard.history.budget import Budget
 from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs, remove_finished
+from jobguard.history.shrink import forget_completed_calls
 from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.runs import checkpoints, history_transactions, subtasks
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.history_budget import needed
+from jobguard.runs.keys import SUBTASKS_ONCE
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import only_if, see
@@ -90,6 +92,7 @@ class HistoryTrimmer:
                 self._trim_completed_calls()
                 self._trim_orphans("checkpoints")
                 self._trim_orphans("subtasks")
+                self._trim_orphaned_calls()
                 self._forget_failed_subtasks()
             if has_deleted:
                 return 0.0
@@ -117,6 +120,7 @@ class HistoryTrimmer:
         if gone:
             ended, forget = [keys.occurrence(kv.key) for kv in gone], len(gone) == oldest.count
             leader.send(history_transactions.trim(keys, leader.fence, ended, forget_job=forget))
+            forget_completed_calls(leader.client, keys, ended)
         # More may be left. Take the same job again, because a frequent job may add verdicts fast.
         if len(gone) == _STEP:
             self._from = prefix
@@ -158,6 +162,15 @@ class HistoryTrimmer:
         self._orphans_from[part] = some[-1].key + b"\0" if len(some) == _STEP else b""
         if runs := [leader.keys.occurrence(kv.key) for kv in some]:
             leader.send(checkpoints.forget_orphans(leader.keys, leader.fence, runs))
+
+    def _trim_orphaned_calls(self) -> None:
+        """Look at the next run with completed calls. An older beat may have trimmed it, or they came late."""
+        leader, prefix = self.leader, self.leader.keys.prefix(SUBTASKS_ONCE)
+        start = self._orphans_from.pop(SUBTASKS_ONCE, prefix)
+        for kv in leader.client.range(start, prefix_end(prefix), limit=1, keys_only=True).kvs:
+            run = leader.keys.occurrence(kv.key)
+            self._orphans_from[SUBTASKS_ONCE] = prefix_end(leader.keys.completed_within(run))
+            forget_completed_calls(leader.client, leader.keys, [run])
 
     def _trim_completed_calls(self) -> None:
         """Delete old records of completed calls that have no lease, because the store granted none."""

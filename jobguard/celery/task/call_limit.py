@@ -19,7 +19,7 @@ Invariant: a body that lost its key never counts as completed.
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -38,8 +38,12 @@ from jobguard.celery.task.stopping import StoppableBody
 from jobguard.errors import LeaseNotFound, LockLost, OutcomeUnknown, Skipped, Unavailable
 from jobguard.runs import call_limits
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.subtasks import SUBTASK, read_subtask
 
 logger = get_logger(__name__)
+
+_FOREVER = datetime.max.replace(tzinfo=UTC)
 
 
 def run(
@@ -49,12 +53,20 @@ def run(
     notes = notes_of(request)
     stoppable = notes.claimed[0] if notes.claimed else StoppableBody(secrets.token_hex(16))
     nonce = stoppable.nonce + KEY_OF_RUN if notes.claimed else stoppable.nonce
-    call = Call(process, option, task, request, key, nonce, unscheduled=notes.claimed is None)
+    within = _sending_run(process, request) if option.per_run else None
+    name = f"{key} in {within.job} {within.stamp}" if within else key
+    call = Call(process, option, task, request, name, nonce, unscheduled=notes.claimed is None, within=within)
     try:
         return _run(call, stoppable, body)
     finally:
         if call.unscheduled:
             process.report_end(nonce)
+
+
+def _sending_run(process: PoolProcess, request: Context) -> Occurrence | None:
+    subtask = read_subtask(getattr(request, SUBTASK, None), request.id)
+    is_ours = subtask and subtask.origin.ns == process.keys.namespace
+    return subtask.origin.occurrence.original if subtask and is_ours else None
 
 
 def _run(call: Call, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
@@ -129,7 +141,7 @@ class _HeldRun:
         """Give the key up after the body has returned. Raises LockLost if the key was lost before that."""
         call, held = self.call, self.held
         notes = notes_of(call.request)
-        if call.option.window and not notes.retry_at and not notes.told_to_leave:
+        if call.is_once and not notes.retry_at and not notes.told_to_leave:
             kept = self._complete(result)
         else:
             kept = call.leave(held.key, held.token, held.lease)
@@ -139,17 +151,18 @@ class _HeldRun:
     def _complete(self, result: Any) -> bool:
         call, now = self.call, self.call.process.client.store_time()
         completed = Completed(
-            name=call.name,
+            name="" if call.within else call.name,
             host=HOST,
             pid=call.process.pid,
             nonce=call.nonce,
             finished=now,
-            until=now + timedelta(seconds=call.option.window),
+            until=_FOREVER if call.within else now + timedelta(seconds=call.option.window),
             task_id=call.request.id,
-            result=saved_results.encode_result(call.task, call.request, result),
+            result=None if call.within else saved_results.encode_result(call.task, call.request, result),
         )
         try:
-            known = self._record(completed, call.process.completion_leases.lease(call.option.window))
+            lease = 0 if call.within else call.process.completion_leases.lease(call.option.window)
+            known = self._record(completed, lease)
         except LeaseNotFound:  # it was revoked, or the store was unreachable until it expired
             call.process.completion_leases.forget(call.option.window)
             known = self._record(completed, 0)
@@ -161,5 +174,6 @@ class _HeldRun:
 
     def _record(self, completed: Completed, lease: int) -> bool | None:
         call, held = self.call, self.held
-        step = call_limits.complete(call.process.keys, held.key, held.token, completed, lease=lease)
+        key = call.process.keys.completed(call.name, call.within)
+        step = call_limits.complete(key, held.key, held.token, completed, lease=lease)
         return call.process.send_or_leave(call.nonce, step, held.lease)

@@ -3,6 +3,7 @@
     {"lock": names}                     one call runs at a time
     {"limit": names, "at_most": n}      up to n calls run at a time
     {"once": names, "window": seconds}  one call runs at a time, and none within `window` after one completed
+    {"once": names, "window": "run"}    one call completes among the subtasks of a run and of its repeats
 
 `names` are names of the task's arguments. Their values and the task's name make the key that a call must
 hold. A call that does not get the key within `wait` seconds is skipped.
@@ -13,8 +14,9 @@ not shown.
 
 import hashlib
 import inspect
+import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
@@ -33,7 +35,7 @@ _SHOWN_BYTES_MAX = 64  # of one argument; a longer one appears as its digest
 _NEEDED = {"once": "window", "lock": None, "limit": "at_most"}
 _COMMON = ("wait", "on_skip")
 _WINDOW_MAX_S = 100 * 365 * 86400  # the end of a longer window may be no valid date
-_WINDOW = "a number of seconds above zero, and 100 years at most,"
+_WINDOW = '"run", or a number of seconds above zero and 100 years at most,'
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +45,7 @@ class TurnOption:
     signature: inspect.Signature
     at_most: int = 1
     window: float = 0.0  # seconds for which a completion uses the key up; 0: it does not
+    per_run: bool = False  # instead, a completion uses the key up for the run that has sent the call
     wait: float = 0.0  # seconds a call waits for its turn before it is skipped
     raises: bool = False  # a skipped call raises Skipped; otherwise it returns None
 
@@ -86,14 +89,22 @@ def _parse(task: Task, options: Mapping[str, Any]) -> TurnOption:
         if need and (need in options) != (other == kind):
             raise ValueError(f'"{other}" needs "{need}"' if other == kind else f'"{need}" is for "{other}"')
     signature = inspect.signature(compat.own_body(task))
-    return TurnOption(
+    common = TurnOption(
         task=task.name,
         names=_names(options[kind], signature),
         signature=signature,
+        raises=_choice(options.get("on_skip", "return")) == "raise",
+    )
+    if options.get("window") == "run":
+        # A call that gave up would count as a success, although the call before it may still fail.
+        if "wait" in options:
+            raise ValueError('remove "wait": with the window "run", a call waits until its key is free')
+        return replace(common, per_run=True, wait=math.inf)
+    return replace(
+        common,
         at_most=_number(options, "at_most", 1, int, lambda n: n >= 1, "a whole number, 1 or more,"),
         window=_number(options, "window", 0.0, (int, float), lambda s: 0 < s <= _WINDOW_MAX_S, _WINDOW),
         wait=_number(options, "wait", 0.0, (int, float), lambda s: s >= 0, "a number of seconds"),
-        raises=_choice(options.get("on_skip", "return")) == "raise",
     )
 
 

@@ -26,7 +26,7 @@ from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Skipped,
 from jobguard.lock_queue import RECORD_TURN_S, SHORT_WAIT_S, wait_in_queue
 from jobguard.runs import call_limits
 from jobguard.runs.call_limits import Completed, QueuedTurn, Turn, TurnQueue
-from jobguard.runs.keys import stamp, task_id
+from jobguard.runs.keys import Occurrence, stamp, task_id
 from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.transaction_parts import Seen
 from jobguard.watch import Watch
@@ -57,6 +57,7 @@ class Call:
     name: str  # of its key
     nonce: str
     unscheduled: bool  # it belongs to no scheduled run, whose guard would report to the main process
+    within: Occurrence | None = None  # the run that has sent it, if that is the window of its option `once`
 
     def __str__(self) -> str:
         return f"{self.task.name}[{self.request.id}]"
@@ -64,6 +65,11 @@ class Call:
     @property
     def r(self) -> int:
         return int(self.request.retries or 0)
+
+    @property
+    def is_once(self) -> bool:
+        """Whether its completion keeps later calls from running."""
+        return bool(self.option.window or self.within)
 
     def take(self) -> HeldKey | Completed:
         """Wait for the key and return it. Returns a record instead if this very call has completed already.
@@ -113,7 +119,8 @@ class Call:
             self._turn(),
             lease=lease.id,
             only_if_free=option.at_most == 1 and not option.wait,
-            old_completion=old_completion if option.window else None,
+            old_completion=old_completion if self.is_once else None,
+            within=self.within,
         )
         try:
             return process.send(step, time.monotonic() + process.settings.claim_timeout)
@@ -140,7 +147,7 @@ class Call:
 
     def _look(self, lease: WorkerLease) -> TurnQueue:
         own = self.process.keys.turn(self.name, lease.id, self.nonce)
-        step = call_limits.look(self.process.keys, self.name, own)
+        step = call_limits.look(self.process.keys, self.name, own, self.within)
         return self.process.send(step, time.monotonic() + self.process.settings.claim_timeout)
 
     # --- in line ---
@@ -270,8 +277,7 @@ class Call:
 
     def _is_valid(self, completed: Seen[Completed] | None) -> bool:
         """Whether a call has completed so recently that the option `once` forbids another one now."""
-        used = self.option.window and completed is not None
-        return bool(used and completed and completed.record.until > self.process.client.store_time())
+        return bool(self.is_once and completed and completed.record.until > self.process.client.store_time())
 
     def _completed_already(self, completed: Seen[Completed] | None) -> Completed | None:
         """Return the record of this very call if it has completed and Celery has not stored its result.
@@ -291,7 +297,8 @@ class Call:
                 return done
         when, until = done.finished.replace(microsecond=0), done.until.replace(microsecond=0)
         by = f"{done.host} pid {done.pid}"
-        raise Skipped(f"{self.name} was completed by {by} at {stamp(when)}, once until {stamp(until)}")
+        window = "" if self.within else f", once until {stamp(until)}"
+        raise Skipped(f"{self.name} was completed by {by} at {stamp(when)}{window}")
 
     def _taken_by(self, stood: tuple[QueuedTurn, ...]) -> str:
         waited = f", after {self.option.wait:g} s" if self.option.wait else ""

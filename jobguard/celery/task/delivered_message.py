@@ -15,7 +15,7 @@ from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.message_fate import Death, Event, Fate, Message, Spread, decide
 from jobguard.celery.task.pool_process import HOST
 from jobguard.runs import claims
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.keys import Keys, Occurrence, run_key
 from jobguard.runs.masking import arguments_text
 from jobguard.runs.records.header import HEADER, Header, read_header
 from jobguard.runs.records.run import Attempt, Done, Verdict
@@ -82,6 +82,7 @@ class Delivery:
         return current.Run(
             job=self.header.job,
             nominal_time=self.occurrence.nominal,
+            key=run_key(self.header.ns, self.occurrence),
             attempt=self.header.n,
             fencing_token=token,
             cluster_id=cluster_id,

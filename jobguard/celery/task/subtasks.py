@@ -20,10 +20,13 @@ from celery.utils.log import get_logger
 from msgspec.structs import replace
 
 from jobguard.celery import compat
+from jobguard.celery.current import RUN, ParentRun
 from jobguard.celery.protocols import Context
 from jobguard.celery.task.notes import Notes, noted, notes_of
 from jobguard.celery.task.shared_files import WorkerDirectory
+from jobguard.errors import NotGuarded
 from jobguard.jobs.policy import Policy
+from jobguard.runs.keys import run_key
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import HEADER, Header
 from jobguard.runs.records.run import RERUN_PATIENCE, Done, Waiting
@@ -41,6 +44,21 @@ class Counter(Record, frozen=True, kw_only=True):
     sender: str
     sent: int = 0
     cut: bool = False
+
+
+def parent_run() -> ParentRun:
+    """Return the scheduled run that has sent the calling task, directly or through other subtasks.
+
+    In a run's own body, and so in its direct and eager calls, that is the run itself. Raises NotGuarded if no
+    run has sent the task, or if the job's policy ignores subtasks.
+    """
+    request = compat.delivered_request()
+    if subtask := request and read_subtask(getattr(request, SUBTASK, None), request.id):
+        run = subtask.origin.occurrence
+        return ParentRun(job=run.job, nominal_time=run.nominal, key=run_key(subtask.origin.ns, run))
+    if own := RUN.get(None):
+        return ParentRun(job=own.job, nominal_time=own.nominal_time, key=own.key)
+    raise NotGuarded("no scheduled run has sent this task: catch NotGuarded if it is also called by hand")
 
 
 def follow_sent_tasks() -> None:

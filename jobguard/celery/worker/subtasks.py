@@ -25,7 +25,7 @@ from jobguard.celery.compat import context_of
 from jobguard.celery.task.dropped import Dropped, Revoked
 from jobguard.celery.task.subtasks import Counter, leads_to, locked, read_counter
 from jobguard.celery.worker.shared import Shared
-from jobguard.errors import JobguardError
+from jobguard.errors import JobguardError, Skipped
 from jobguard.runs import subtasks
 from jobguard.runs.masking import error_text, kept_text
 from jobguard.runs.records.encoding import encode
@@ -157,7 +157,7 @@ class ReportsSubtask(Request):
     def note_body_end(self, error: BaseException | None) -> None:
         """Note what the pool has returned: the error of the body, or None."""
         match error:
-            case None | Revoked():  # by its own `jobguard` option, because another call does the work
+            case None | Revoked() | Skipped():  # by its `jobguard` option: another call does the work
                 self._note("")
             case Retry() | Dropped() | Reject(requeue=True) | SystemExit() | KeyboardInterrupt():
                 pass

@@ -52,7 +52,7 @@ def run_in_full(
     repeat = latest_repeat(client, occurrence, stale=stale)
     return msgspec.structs.replace(
         full,
-        repeated=f"as the run of {stamp(repeat.nominal_time)} ({repeat.verdict})" if repeat else "",
+        repeated=f"as the run of {stamp(repeat.nominal_time)} ({repeat.shown_as})" if repeat else "",
         arguments=arguments,
         arguments_note=note,
         started_by=request.by if request else "",

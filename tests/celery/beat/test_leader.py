@@ -1152,6 +1152,17 @@ def test_the_history_is_cut_to_a_bounded_length(stage: Stage) -> None:
     assert left(stage) == list(reversed(range(25)))
 
 
+def test_the_completed_calls_of_trimmed_runs_go_also_if_an_older_beat_has_trimmed(stage: Stage) -> None:
+    ended(stage, [5, 70])
+    calls = [
+        stage.keys.completed("a()", Occurrence("work", START - timedelta(minutes=n))) for n in (5, 70, 1)
+    ]
+    for key in calls:
+        stage.client.put(key, b"{}")
+    trimmed(stage, age=timedelta(minutes=60))
+    assert [bool(stage.client.get(key)) for key in calls] == [True, False, False]
+
+
 def test_the_history_of_a_job_that_runs_often_is_cut_as_fast_as_it_grows(stage: Stage) -> None:
     """It has more old verdicts than one round deletes, so the next round takes it again, and at once."""
     ended(stage, range(300))

@@ -68,6 +68,8 @@ def test_what_the_others_say(app: Celery) -> None:
         ({"lock": ["customer"], "window": 3}, '"window" is for "once"'),
         ({"once": ["customer"]}, '"once" needs "window"'),
         ({"once": ["customer"], "window": 0}, '"window"'),
+        ({"once": ["customer"], "window": "job"}, '"run", or a number of seconds'),
+        ({"once": ["customer"], "window": "run", "wait": 5}, 'remove "wait"'),
         ({"once": ["customer"], "window": float("inf")}, "100 years at most"),
         ({"limit": ["customer"]}, '"limit" needs "at_most"'),
         ({"limit": ["customer"], "at_most": True}, '"at_most"'),

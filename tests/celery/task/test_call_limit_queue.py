@@ -210,7 +210,7 @@ def test_a_window_that_is_over_lets_a_call_wait(stage: Stage, process: PoolProce
     before = stands(stage, "before", ttl=60)
     over = datetime.now(UTC) - timedelta(seconds=1)
     done = Completed(name=NAME, host="h", pid=1, nonce="before", finished=over, until=over)
-    step = call_limits.complete(stage.keys, before.key, before.token, done, lease=0)
+    step = call_limits.complete(stage.keys.completed(NAME), before.key, before.token, done, lease=0)
     assert step.read(stage.client.txn(step.compare, step.success, step.failure))
     stands(stage, "holder", ttl=60)
     began = time.monotonic()

@@ -35,7 +35,7 @@ def _page(job: str, concern: object, jobs: list[JobHealth], left: int = 0) -> st
 def _preview_one(run: observe.Run) -> str:
     ended = JobHealth(
         job=run.job,
-        state=run.verdict,
+        state=run.shown_as,
         run_id=run.id,
         nominal_time=run.nominal_time,
         error=run.error or run.reason,
