@@ -134,12 +134,20 @@ def test_an_outage_delays_only_the_runs_that_are_due(one: Site) -> None:
 def test_a_lost_disk_costs_what_was_stored_since_the_backup(one: Site) -> None:
     backup, data = one.folder / "copied.jobguard", one.folder / "data" / NODE
     recorded = {run.nominal_time for run in runs(one, "tick", "ran")}
+    assert recorded
     one.succeeds("schedules", "add", "earlier", "--task", "proj.touch", "--cron", "0 0 29 2 *")
     one.succeeds("store", "backup", backup, user="admin")
     one.succeeds("schedules", "add", "later", "--task", "proj.touch", "--cron", "0 0 29 2 *")
     keeps_ticking(one)
     crash(one)
     forgotten = ticks(one)[-1]
+    shutil.rmtree(data)
+
+    start_node(one, NODE)  # empty, as a container is restarted before the operator has done anything
+    keeps_ticking(one)
+    assert "earlier" not in one.succeeds("schedules", "list")
+    assert not recorded & {run.nominal_time for run in runs(one, "tick", "ran")}
+    assert one.stop(NODE) == 0
     shutil.rmtree(data)
 
     one.succeeds("store", "restore", backup, "--config-dir", one.out / NODE, "--data-dir", data)
@@ -151,13 +159,6 @@ def test_a_lost_disk_costs_what_was_stored_since_the_backup(one: Site) -> None:
     assert recorded <= ran
     assert forgotten not in ran
     assert runs(one, "tick", "missed")
-
-    crash(one)
-    shutil.rmtree(data)
-    start_node(one, NODE)  # without any backup
-    keeps_ticking(one)
-    assert "earlier" not in one.succeeds("schedules", "list")
-    assert not ran & {run.nominal_time for run in runs(one, "tick", "ran")}
 
 
 def test_one_node_grows_to_three_while_jobs_run(one: Site) -> None:
