@@ -17,14 +17,13 @@ CHART = Path(__file__).resolve().parents[2] / "examples" / "deploy" / "chart"
 IMAGE = "registry.example.org/jobguard"
 
 
-@cache
 def program() -> Path:
     """Return where helm is. Raises MissingProgram."""
-    fetched = Path(sys.prefix, "helm")
     if installed := shutil.which("helm"):
         return Path(installed)
-    if not fetched.exists():
-        _fetch(fetched)
+    fetched = Path(sys.prefix, "helm")
+    if not fetched.exists() and (failure := _fetch(fetched)):
+        raise MissingProgram(f"helm is not on the PATH, and cannot be fetched from conda-forge: {failure}")
     return fetched
 
 
@@ -51,9 +50,11 @@ def by_name(manifests: str) -> dict[str, Any]:
     return {f"{each['kind']} {each['metadata']['name']}": each for each in yaml.safe_load_all(manifests)}
 
 
-def _fetch(target: Path) -> None:
+@cache
+def _fetch(target: Path) -> str:
+    """Try once in this process, and return why that failed, or an empty string."""
     if shutil.which("micromamba") is None:
-        raise MissingProgram("Neither helm nor micromamba, which could fetch it, is on the PATH")
+        return "this machine has no micromamba"
     print("Fetching helm from conda-forge, which the tests need (once)", flush=True)
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=".fetching-") as workplace:
         prefix = Path(workplace, "helm")
@@ -62,9 +63,9 @@ def _fetch(target: Path) -> None:
         try:
             subprocess.run(create, check=True, capture_output=True, text=True, timeout=280)
         except subprocess.SubprocessError as error:
-            reason = " ".join(str(getattr(error, "stderr", None) or error).split())
-            raise MissingProgram(f"helm cannot be fetched from conda-forge: {reason}") from None
+            return " ".join(str(getattr(error, "stderr", None) or error).split())
         (prefix / "bin" / "helm").replace(target)  # it needs no other file
+    return ""
 
 
 if __name__ == "__main__":
