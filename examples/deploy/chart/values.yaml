@@ -1,5 +1,7 @@
 # The chart needs the Secrets from `jobguard cluster init`: jobguard-app, and jobguard-0 and so on for the nodes.
 # Its names are fixed, because the certificates contain them. So install it once in a Kubernetes namespace.
+# To adopt a store from the manifests of 0.2.0, install with --take-ownership. With Helm 4, add --server-side=false,
+# or upgrades will conflict with the fields that kubectl has set.
 
 # Required: your build of examples/deploy/Containerfile, with its tag.
 image: ""
@@ -12,9 +14,12 @@ listen: 0.0.0.0
 # run `jobguard cluster add-host jobguard-N=jobguard-N.jobguard`, create its Secret, update jobguard-app, and add 1 here.
 nodes: 3
 
-# Keeps the nodes' pods and volumes, but starts no node. Then `kubectl exec` can run `jobguard store restore` or `recover`,
-# with the data in /data/node and the config folder in /etc/jobguard/POD. After each change of this value, run
+# Keeps the nodes' pods and volumes, but starts no node. After each change of this value, run
 # `kubectl delete pod -l app=jobguard-store`, because Kubernetes does not replace pods while one is not ready.
+# In between, recover or restore each node as docs/operations.md says:
+#   kubectl exec jobguard-0 -- mv /data/node /data/old
+#   kubectl exec jobguard-0 -- jobguard store restore FILE --config-dir /etc/jobguard/jobguard-0 --data-dir /data/node
+# A backup's name ends with its cluster's id. After a lost volume, the newest may be from a new, empty cluster.
 maintenance: false
 
 store:
