@@ -13,6 +13,7 @@ import msgspec
 from jobguard.commits import Commits
 from jobguard.errors import LockLost, OutcomeUnknown, Unavailable
 from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.wire import KeyValue
 from jobguard.runs import checkpoints
 from jobguard.runs.checkpoints import Position, Refused
 from jobguard.runs.job_summary import JobSummary
@@ -41,9 +42,8 @@ class StoredProgress:
     revision: int = 0  # of the checkpoint's key; 0 if there is none
     after_resumable: Callable[[], None] = lambda: None  # called whenever another attempt could continue
     on_read: Callable[[], None] = lambda: None  # called when the body turns out to be resumable
-    is_optional: Callable[[], bool] = lambda: (
-        False
-    )  # whether the body continues if a checkpoint is not stored
+    token_now: Callable[[KeyValue | None], int] = lambda _: 0  # if the key `claim` has changed; 0: it is lost
+    is_spared: bool = False  # the body may outlive its lease
     may_resume: bool = True
     was_read: bool = False
     was_refused: bool = False  # because the claim is gone
@@ -62,6 +62,11 @@ class StoredProgress:
         except LockLost:
             return True
         return self.was_refused
+
+    @property
+    def _is_optional(self) -> bool:
+        """Whether checkpoints only show progress, so that the body need not wait until one is stored."""
+        return self.is_spared and not self.was_read
 
     def last_checkpoint(self) -> Any:
         self.was_read = self.may_resume
@@ -83,13 +88,13 @@ class StoredProgress:
         now = self.client.store_time()
         new = checkpoints.following(self._latest, position, resumable=self.was_read, lost=self.lost, now=now)
         new = msgspec.structs.replace(new, opened=int(self.opened))
-        while not self._store(new) and not self.is_optional():
+        while not self._store(new) and not self._is_optional:
             sleep(_PAUSE_S)
         if new.resumable and may_leave:
             self.after_resumable()
 
     def _store(self, new: Checkpoint) -> bool:
-        """Try to write a checkpoint. While the store is unreachable, the lease limits how often."""
+        """Try to write a checkpoint. While the store is unreachable, `check` limits how often."""
         self.check()
         step = checkpoints.store(
             self.keys, self.run, new, claim=self.claim, token=self.token, revision=self.revision
@@ -101,7 +106,9 @@ class StoredProgress:
         if not isinstance(answer, Refused):
             self._latest, self.revision = new, answer.mod_revision
             return True
-        if not answer.holds and not self.is_optional():
+        if not answer.holds and (token := self.token_now(answer.claim)):
+            self.token = token
+        elif not answer.holds and not self._is_optional:
             self.was_refused = True
             raise LockLost(f"{self.run.job} {self.run.stamp}: its claim is gone, so no checkpoint was stored")
         self.revision = answer.there.mod_revision if answer.there else 0

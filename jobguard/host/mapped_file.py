@@ -10,6 +10,7 @@ import os
 import struct
 import zlib
 from pathlib import Path
+from typing import Any
 
 
 class MappedRecord:
@@ -37,7 +38,7 @@ class MappedRecord:
         self._memory[: self._size] = whole
         self._memory[self._size :] = whole
 
-    def unpack(self) -> tuple[object, ...] | None:
+    def unpack(self) -> tuple[Any, ...] | None:
         """Return the record that was written last; None if neither copy is whole."""
         for start in (0, self._size) * self._READS_MAX:
             copy = self._memory[start : start + self._size]

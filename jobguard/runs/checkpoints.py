@@ -86,6 +86,7 @@ class Refused:
 
     holds: bool
     there: Seen[Checkpoint] | None
+    claim: KeyValue | None
 
 
 def store(
@@ -102,7 +103,7 @@ def store(
             return Seen(checkpoint, answer.revision)
         held, there = first(answer, 0), see(first(answer, 1), Checkpoint)
         holds = held is not None and held.create_revision == token
-        return there if holds and there and there.record == checkpoint else Refused(holds, there)
+        return there if holds and there and there.record == checkpoint else Refused(holds, there, held)
 
     return Transaction(
         compare=(compare_created(claim, token), compare_mod(key, revision)),

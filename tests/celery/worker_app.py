@@ -48,6 +48,7 @@ app.conf.update(
     jobguard_timeout=float(os.environ.get("TEST_TIMEOUT", "5")),
     task_track_started=bool(os.environ.get("TEST_TRACK_STARTED")),
     worker_soft_shutdown_timeout=float(os.environ.get("TEST_SOFT_SHUTDOWN", "0")),
+    worker_enable_remote_control=not os.environ.get("TEST_NO_CONTROL"),
     jobguard_jobs=json.loads(os.environ.get("TEST_JOBS", "{}")),
 )
 if os.environ.get(
@@ -128,6 +129,17 @@ def run_once(gate: str | None = None) -> str:
 @app.task(name="run_late", acks_late=True)
 def run_late(gate: str | None = None) -> str:
     return run_once.run(gate)
+
+
+@app.task(name="resume")
+def resume(gate: str) -> None:
+    run = jobguard.current()
+    note("started")
+    step = run.last_checkpoint or 0
+    while not Path(gate).exists():
+        run.checkpoint(step := step + 1)
+        time.sleep(0.2)
+    note("finished")
 
 
 @app.task(name="retry_once", bind=True, max_retries=3)

@@ -1,37 +1,78 @@
-"""Ask a worker whose lease has expired whether it is dead, or only cut off from the store.
+"""Talk to workers without the store, whose bodies may outlive their leases: see worker/spared_bodies.py.
 
-A body that no rerun can follow may outlive its lease: see worker/spared_bodies.py. If its worker answers
-through the broker, this beat does in the store what the worker cannot. It holds the claim for another TTL, so
-the job's `overlap` policy still applies, or it records how the body has ended.
+While this beat has no store either, it promises them to start no rerun. While it has the store and leads, it
+asks a worker whose lease has expired whether it is dead. If the worker answers, this beat does in the store
+what the worker cannot. It holds the claim for another TTL, so the job's `overlap` policy still applies, or it
+records how the body has ended.
 
-Invariant: an attempt is given up only after its worker has been asked in vain for `Active.spared_s`. By then,
-a worker that remote control does not reach has stopped the body.
+Invariant: an attempt is given up only after its body must have stopped. Either its worker has been asked in
+vain for `Active.spared_s`, or the body needed this beat's promise, and has not had it for so long.
 """
 
+import math
+import os
+import socket
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-from threading import Thread
 
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import PATIENCE_S, ask
-from jobguard.celery.worker.spared_bodies import SPARED
-from jobguard.client import Client
-from jobguard.errors import JobguardError
+from jobguard.celery.ask_workers import PATIENCE_S, ask, can_be_asked
+from jobguard.celery.beat.leader import Leader
+from jobguard.celery.worker.spared_bodies import CLOCK, PROMISE, SPARED
+from jobguard.errors import JobguardError, ServerError
 from jobguard.etcd import wire
 from jobguard.etcd.txn import compare_absent, delete_op
+from jobguard.host.background import Work
 from jobguard.runs import claim_endings
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Active
-from jobguard.runs.transaction_parts import Fence
 
 logger = get_logger("jobguard.beat")
 
 _SILENCE_MAX_S = 2 * PATIENCE_S  # for one question, because this beat itself may have been frozen
 _IF_UNASKED = 0.1  # how much the time counts in which the broker took no question; every run needs a verdict
+
+
+class Promises:
+    """Tells workers that this beat has no store either, so it starts no rerun for a TTL."""
+
+    def __init__(
+        self, app: Celery, ttl: float, store_answers: Callable[[float], bool], joined_at: Callable[[], float]
+    ) -> None:
+        """`joined_at` returns when this beat last entered the election, by which workers know it."""
+        self._app, self._ttl, self._store_answers, self._joined_at = app, ttl, store_answers, joined_at
+        self._unanswered_at = self._promised_at = -math.inf
+        self._are_possible = can_be_asked(app)
+
+    def quiet_s(self) -> float:
+        """Return for how long this beat has been in the election without making a promise."""
+        since = max(self._joined_at(), self._promised_at) if self._are_possible else -math.inf
+        return time.monotonic() - since
+
+    def renew(self) -> float | None:
+        if not self._are_possible:
+            return None
+        with suppress(ServerError):  # such as a refused login, which the tick reports
+            if not self._store_answers(self._ttl / 15):
+                self._unanswered_at = time.monotonic()
+        if time.monotonic() < self._unanswered_at + self._ttl / 3:  # workers need time to get new leases
+            try:
+                self._promise()
+            except Exception as error:  # noqa: BLE001 - each transport has errors of its own
+                logger.info("jobguard: cannot tell the workers that this beat has no store: %s", error)
+        return self._ttl / 10
+
+    def _promise(self) -> None:
+        answers = ask(self._app, "ping", None, **{CLOCK: True})
+        if clocks := {worker: told[CLOCK] for worker, told in answers.items() if CLOCK in told}:
+            self._promised_at = time.monotonic()
+            arguments = {"beat": f"{socket.gethostname()} pid {os.getpid()}", "clocks": clocks}
+            self._app.control.broadcast(PROMISE, arguments=arguments, destination=sorted(clocks))
 
 
 @dataclass(slots=True)
@@ -43,18 +84,26 @@ class _Question:
 
 
 class CutOffWorkers:
-    """Asks in a thread, so that planning never waits for the broker."""
+    """Hands its questions to `in_background`, so that planning never waits for the broker."""
 
-    def __init__(self, app: Celery, client: Client, keys: Keys, fence: Fence) -> None:
-        self._app, self._client, self._keys, self._fence = app, client, keys, fence
+    def __init__(
+        self, app: Celery, leader: Leader, quiet_s: Callable[[], float], in_background: Callable[[Work], None]
+    ) -> None:
+        self._app, self._client, self._keys, self._fence = app, leader.client, leader.keys, leader.fence
+        self._quiet_s, self._in_background = quiet_s, in_background
         self._asked: dict[str, _Question] = {}  # by nonce, in the last round
         self._wanted: dict[str, _Question] = {}  # in this round
-        self._thread: Thread | None = None
+        self._is_asking = False
 
-    def may_still_run(self, run: Occurrence | None, claim: Active) -> bool:
+    def may_still_run(self, run: Occurrence | None, claim: Active, *, has_rerun: bool = False) -> bool:
         """Return whether the body of a lapsed attempt may be running. If so, `ask` asks its worker."""
+        # The worker knew of this beat when it lost the store, so a body with a rerun has stopped in time.
+        if has_rerun and self._quiet_s() > 2 * claim.spared_s and claim.nonce not in self._asked:
+            return False
         question = self._asked.get(claim.nonce) or _Question(claim, run, time.monotonic())
         question.run, self._wanted[claim.nonce] = run, question
+        if has_rerun:  # a worker that lives on the promises of other beats answers at once
+            return self._quiet_s() < claim.spared_s or question.silent_s < claim.spared_s / 5
         return question.silent_s < claim.spared_s
 
     def ask(self, stops: Iterable[wire.KeyValue]) -> None:
@@ -63,12 +112,12 @@ class CutOffWorkers:
             if not self.may_still_run(None, claim):
                 self._client.txn(success=(delete_op(self._keys.stop(claim.nonce)),))
         self._asked, self._wanted = self._wanted, {}
-        if self._asked and not (self._thread and self._thread.is_alive()):
-            questions = list(self._asked.values())
-            self._thread = Thread(target=self._ask, args=(questions,), name="jobguard-cut-off", daemon=True)
-            self._thread.start()
+        if self._asked and not self._is_asking:
+            self._is_asking = True
+            self._in_background(self._ask)
 
-    def _ask(self, questions: list[_Question]) -> None:
+    def _ask(self) -> None:
+        self._is_asking, questions = False, list(self._asked.values())
         workers, weight = sorted({each.claim.worker for each in questions}), 1.0
         nonces = [each.claim.nonce for each in questions]
         stop = [each.claim.nonce for each in questions if each.run is None]

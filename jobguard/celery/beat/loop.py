@@ -20,7 +20,7 @@ from jobguard.alarms.sender import BEAT, senders
 from jobguard.celery.beat import answer_callers, give_way, heartbeat, overdue_log, unsent_entries
 from jobguard.celery.beat.campaign import Campaign
 from jobguard.celery.beat.check_namespace import NamespaceOwner
-from jobguard.celery.beat.cut_off_workers import CutOffWorkers
+from jobguard.celery.beat.cut_off_workers import CutOffWorkers, Promises
 from jobguard.celery.beat.install_definitions import Definitions
 from jobguard.celery.beat.job_source import JobSource
 from jobguard.celery.beat.leader import Leader
@@ -81,6 +81,11 @@ class Loop:
         self._sent_offline: dict[str, set[datetime]] = {}
         self._leftovers = unsent_entries.Leftovers(app, self._leader)
         self._give_way = give_way.GiveWay(app, self._client, self._campaign, self._leader)
+        self._promises = Promises(
+            app, settings.session_ttl, self._store_answers, lambda: self._campaign.campaigning_since
+        )
+        self._cut_off_work = BackgroundWork("cut-off")
+        self._cut_off_work.add(self._promises.renew)
         self._pulse = Pulse(settings.namespace)
         self._registered: dict[float, datetime] = {}  # by the source's `loaded_at`
         self._ticks_led = 0
@@ -98,6 +103,7 @@ class Loop:
             store.every(1.0, budget.round).every(1.0, self._trim),
             BackgroundWork("callers").every(answer_callers.ROUND_S, callers.round),
             BackgroundWork("broker").every(give_way.LOOK_S, self._give_way.look),
+            self._cut_off_work,
             *senders(settings, BEAT, may_send=lambda: not self._campaign.stands_back),
         ]
         if self.source.name == CODE and self._leftovers.are_possible():
@@ -215,9 +221,9 @@ class Loop:
             self._offline.send_due()
             self.publisher.without_store = False
 
-    def _store_answers(self) -> bool:
+    def _store_answers(self, timeout: float = _ANSWER_S) -> bool:
         try:
-            self._client.txn(success=[get_op(self._keys.deploy())], timeout=_ANSWER_S)
+            self._client.txn(success=[get_op(self._keys.deploy())], timeout=timeout)
         except (Unavailable, OutcomeUnknown):
             return False
         return True
@@ -270,7 +276,7 @@ class Loop:
         leader = Leader(definitions, publish, clock, self._sent_offline, publisher.queues, publisher.errors)
         self._fleet.begin_term(fence)
         trimmer = HistoryTrimmer(leader, HistoryLimits.of(settings))
-        cut_off = CutOffWorkers(self._app, leader.client, leader.keys, fence)
+        cut_off = CutOffWorkers(self._app, leader, self._promises.quiet_s, self._cut_off_work.add)
         term = Term(leader, Upkeep(leader, self._fleet, self.pace, cut_off), trimmer)
         unsent = unsent_entries.UnsentReport(leader, source, publisher.allowed, self._leftovers)
         term.duties["the report of entries that are not sent"] = unsent.round

@@ -161,10 +161,9 @@ class Upkeep:
             checkpoint = checkpoints.of_run(first(answer, 1), opened.create_revision)
         attempt = state.attempt.record if state.attempt else None
         if attempt is not None and not attempt.outcome:
-            may_be_spared = attempt.spared_s and is_last(opened.record, checkpoint)
-            is_asked = (
-                may_be_spared and self.cut_off and self.cut_off.may_still_run(occurrence, attempt.as_active())
-            )
+            cut_off = self.cut_off if attempt.spared_s else None
+            has_rerun = not is_last(opened.record, checkpoint)
+            is_asked = cut_off and cut_off.may_still_run(occurrence, attempt.as_active(), has_rerun=has_rerun)
             if is_asked or self._store_was_away:
                 return
         if opened.record.waiting:

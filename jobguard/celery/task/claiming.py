@@ -102,7 +102,7 @@ def _send_claim(
             lease = process.lease_to_claim_on(_patience(process, delivery, process.lease(), give_up_at))
         except (Unavailable, ServerError) as error:
             return _without_store(process, delivery, error)
-        spared_s = lease.ttl if _may_spare(process, delivery) else 0.0
+        spared_s = lease.spared_s if _may_spare(process, delivery) else 0.0
         attempt = delivery.attempt(process.pid, process.incarnation, spared_s)
         # Report the nonce before the claim is sent. The worker's main process frees every claim whose nonce
         # no process reports.
@@ -140,14 +140,15 @@ def _send_claim(
             _take_back(process, delivery, attempt, lease.id)
             _leave_unclaimed(delivery, Unavailable("the worker's lease ended while it waited for the store"))
         checkpoint = checkpoints.of_run(answer.checkpoint, answer.open.create_revision)
-        body = StoppableBody(attempt.nonce, spared=spared_s > 0 and is_last(answer.open.record, checkpoint))
+        has_rerun = not is_last(answer.open.record, checkpoint)
+        body = StoppableBody(attempt.nonce, spared=spared_s > 0, has_rerun=has_rerun)
         return Claim(
             attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at, answer.checkpoint
         )
 
 
 def _may_spare(process: PoolProcess, delivery: Delivery) -> bool:
-    """Whether the body may outlive its lease, if the claim shows that no rerun can follow."""
+    """Whether the body may outlive its lease: see worker/spared_bodies.py."""
     job = delivery.header.job
     must_stop = process.policy(job).on_suspect == "stop" and is_set(process.settings.jobs, job, "on_suspect")
     # The key of a `jobguard` option, such as `lock`, passes to the next call when the lease expires.

@@ -40,11 +40,13 @@ from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory
 from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted
 from jobguard.errors import JobguardError, LockLost, NotGuarded
 from jobguard.etcd.txn import get_prefix_op
+from jobguard.etcd.wire import KeyValue
 from jobguard.host.boot_clock import boottime
 from jobguard.progress import StoredProgress
 from jobguard.runs import checkpoints, claim_endings
 from jobguard.runs.keys import Keys, Occurrence, cluster_name
 from jobguard.runs.masking import traceback_text
+from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Active, Done, Open, Outcome, Verdict, Waiting
 from jobguard.runs.recovery import DEADLINE_GRACE
 from jobguard.runs.restore import RESTORED, is_from_backup
@@ -221,8 +223,9 @@ class ClaimedRun:
             revision=claim.checkpoint.mod_revision if claim.checkpoint else 0,
             may_resume=not self.in_batch,
             after_resumable=self._leave_if_shutting_down,
-            on_read=partial(process.stop_sparing, claim.stoppable),
-            is_optional=lambda: claim.stoppable.spared,
+            on_read=partial(process.expect_rerun, claim.stoppable),
+            is_spared=claim.stoppable.spared,
+            token_now=self._token_now,
         )
         run = self.delivery.as_run(claim.token, process.client.cluster_id(), check, self.progress)
         watched = process.watched(claim.stoppable, claim.lease, may_stop=claim.may_stop)
@@ -230,6 +233,14 @@ class ClaimedRun:
         logged = self.output.collected(process, claim.attempt.nonce)
         with current.within(current.RUN, run), readable, logged, watched:
             return claim.stoppable.call(body)
+
+    def _token_now(self, stored: KeyValue | None) -> int:
+        """Return the token for checkpoints after the claim's key has expired, or 0 if the claim is gone."""
+        if not self.claim.stoppable.spared or self.process.holds(self.claim.lease):
+            return 0
+        if stored is None:  # the main process will write the key again, or else stop the body
+            return self.claim.token
+        return stored.create_revision if decode(stored.value, Active) == self.claim.attempt.as_active() else 0
 
     def _leave_if_shutting_down(self) -> None:
         notes = notes_of(self.delivery.request)

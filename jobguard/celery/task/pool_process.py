@@ -158,7 +158,8 @@ class PoolProcess:
         """Raise LockLost if the claim or the key of a running body may be gone. The text names `call`."""
         if body.flagged or self.directory.is_asked_to_stop(body.nonce):
             raise LockLost(f"{call}: {body.flagged or CLAIM_TAKEN}")
-        if not (self.holds(lease) or (body.spared and boottime() < self.lease().spared_until)):
+        instead = self.lease().for_spared(lease.id, lease.ttl, has_rerun=body.has_rerun)
+        if not (self.holds(lease) or (body.spared and boottime() < instead.expires_at)):
             body.warned = True
             raise LockLost(f"{call}: the worker's lease has ended")
 
@@ -166,7 +167,8 @@ class PoolProcess:
     def watched(self, body: StoppableBody, lease: WorkerLease, *, may_stop: bool = True) -> Iterator[None]:
         """Report the body of a `with` block to the main process, and let the watchdog thread stop it."""
         stops = may_stop and self.can_be_stopped()
-        self.report(Activity.STOPPABLE if stops else Activity.UNSTOPPABLE, body.nonce, lease.id, body.spared)
+        activity = Activity.STOPPABLE if stops else Activity.UNSTOPPABLE
+        self.report(activity, body.nonce, lease.id, body.spared, body.has_rerun)
         if stops:
             self.watchdog.watch(body, lease)
         try:
@@ -174,13 +176,11 @@ class PoolProcess:
         finally:
             self.body_ended(body.nonce, lease)
 
-    def stop_sparing(self, body: StoppableBody) -> None:
-        """Tie a running body to its lease again, because a rerun may follow now."""
-        if not body.spared:
-            return
-        body.spared = False
+    def expect_rerun(self, body: StoppableBody) -> None:
+        """Note that a rerun may follow a running body, because it has turned out to be resumable."""
+        body.has_rerun = True
         if now := self.report_file.read() if self.report_file else self._reports.get(body.nonce):
-            self.report(now.activity, now.nonce, now.lease)
+            self.report(now.activity, now.nonce, now.lease, now.spared, has_rerun=True)
 
     def body_ended(self, nonce: str, lease: WorkerLease) -> None:
         """Tell the watchdog and the main process that the body has ended, so neither kills this process."""
@@ -188,12 +188,14 @@ class PoolProcess:
             self.watchdog.unwatch()
         self.report(Activity.NOTHING, nonce, lease.id)
 
-    def report(self, activity: Activity, nonce: str, lease: int, spared: bool = False) -> None:
+    def report(
+        self, activity: Activity, nonce: str, lease: int, spared: bool = False, has_rerun: bool = False
+    ) -> None:
         """Tell the main process what a delivery does next. `nonce` is the random name of its claim."""
         if self.report_file:
-            self.report_file.write(activity, nonce, lease, spared)
+            self.report_file.write(activity, nonce, lease, spared, has_rerun)
         else:
-            self._reports[nonce] = ActivityReport("", activity, nonce, lease, spared)
+            self._reports[nonce] = ActivityReport("", activity, nonce, lease, spared, has_rerun)
 
     def report_end(self, nonce: str) -> None:
         """Tell the main process that a delivery is over, so that it frees a claim that is still stored."""

@@ -15,7 +15,7 @@ import struct
 import tempfile
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from enum import IntEnum
 from pathlib import Path
 
@@ -44,7 +44,9 @@ class WorkerLease:
     expires_at: float = 0.0  # by `boottime`; the lease lives at least until then
     ttl: float = 0.0
     answer_due_at: float = math.inf  # the store's next renewal or grant; in the past while it is unreachable
+    spared_s: float = 0.0  # as in Active
     spared_until: float = 0.0  # no beat gives up a spared body of this worker before then
+    no_rerun_until: float = 0.0  # and none starts a rerun
 
     @property
     def stop_at(self) -> float:
@@ -61,16 +63,16 @@ class WorkerLease:
     def may_start(self) -> bool:
         return self.id != 0 and boottime() < self.stop_at
 
-    def for_spared(self, claimed_on: int, ttl: float) -> "WorkerLease":
+    def for_spared(self, claimed_on: int, ttl: float, *, has_rerun: bool) -> "WorkerLease":
         """Return what stands in for the lease `claimed_on` of a spared body, also after that has ended."""
         own = self.expires_at if self.id == claimed_on else 0.0
-        return WorkerLease(claimed_on, max(own, self.spared_until), ttl)
+        return WorkerLease(claimed_on, max(own, self.no_rerun_until if has_rerun else self.spared_until), ttl)
 
 
 class LeaseFile:
     """The file in which the main process notes the worker's lease at each renewal. Pool processes read it."""
 
-    _RECORD = struct.Struct("<qdddd")
+    _RECORD = struct.Struct("<qdddddd")
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
         self._mapped = MappedRecord(path, self._RECORD, create=create)
@@ -78,13 +80,10 @@ class LeaseFile:
             self.write(WorkerLease())
 
     def write(self, lease: WorkerLease) -> None:
-        self._mapped.pack(lease.id, lease.expires_at, lease.ttl, lease.answer_due_at, lease.spared_until)
+        self._mapped.pack(*astuple(lease))
 
     def read(self) -> WorkerLease:
-        match self._mapped.unpack():
-            case (int(id), float(expires_at), float(ttl), float(answer_due_at), float(spared_until)):
-                return WorkerLease(id, expires_at, ttl, answer_due_at, spared_until)
-        return WorkerLease()
+        return WorkerLease(*self._mapped.unpack() or ())
 
 
 class Activity(IntEnum):
@@ -103,6 +102,7 @@ class ActivityReport:
     nonce: str
     lease: int  # of the claim
     spared: bool = False  # the body may outlive that lease
+    has_rerun: bool = False  # if it is lost
 
     @property
     def has_body(self) -> bool:
@@ -123,7 +123,7 @@ class ReportFile:
     The file also has a name of the process, its incarnation. Unlike a process id, it is never used again.
     """
 
-    _RECORD = struct.Struct("<32sB32sq?")
+    _RECORD = struct.Struct("<32sB32sq??")
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
         self._mapped = MappedRecord(path, self._RECORD, create=create)
@@ -136,13 +136,22 @@ class ReportFile:
         self.incarnation = f"{os.getpid()}-{secrets.token_hex(6)}"
         self.write(Activity.NOTHING)
 
-    def write(self, activity: Activity, nonce: str = "", lease: int = 0, spared: bool = False) -> None:
-        self._mapped.pack(self.incarnation.encode(), activity, nonce.encode(), lease, spared)
+    def write(
+        self,
+        activity: Activity,
+        nonce: str = "",
+        lease: int = 0,
+        spared: bool = False,
+        has_rerun: bool = False,
+    ) -> None:
+        self._mapped.pack(self.incarnation.encode(), activity, nonce.encode(), lease, spared, has_rerun)
 
     def read(self) -> ActivityReport | None:
         match self._mapped.unpack():
-            case (bytes(name), int(activity), bytes(nonce), int(lease), bool(spared)) if name.strip(b"\0"):
-                return ActivityReport(_text(name), Activity(activity), _text(nonce), lease, spared)
+            case (bytes(name), int(activity), bytes(nonce), int(lease), spared, has_rerun) if name.strip(
+                b"\0"
+            ):
+                return ActivityReport(_text(name), Activity(activity), _text(nonce), lease, spared, has_rerun)
         return None
 
 

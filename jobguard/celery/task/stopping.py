@@ -49,7 +49,8 @@ class StoppableBody:
     frame: FrameType | None = field(default=None, repr=False)
     flagged: str | None = None
     flagged_at: float = 0.0
-    spared: bool = False  # no rerun can follow, so it may outlive its lease
+    spared: bool = False  # it may outlive its lease
+    has_rerun: bool = False  # if it is lost
     warned: bool = False  # `check()` has raised, so it may have left work undone
 
     def flag(self, reason: str, at: float) -> None:
@@ -153,13 +154,13 @@ class Watchdog:
         """Stop the body if its lease or claim is lost. Kill the process if the body does not stop in time."""
         now, current = boottime(), self._lease_file.read()
         if body.spared:
-            current = current.for_spared(lease.id, lease.ttl)
+            current = current.for_spared(lease.id, lease.ttl, has_rerun=body.has_rerun)
         if current.id != lease.id:
             body.flag("the worker's lease was lost, so the job may start elsewhere", now)
         elif now >= current.stop_at:
             # The body's time to stop began at `stop_at`, even if we notice later, because the body must be
             # gone before the lease expires.
-            body.flag(UNREACHABLE if body.spared else NOT_RENEWED, current.stop_at)
+            body.flag(UNREACHABLE if body.spared and not body.has_rerun else NOT_RENEWED, current.stop_at)
         elif self._directory.is_asked_to_stop(body.nonce):
             body.flag(CLAIM_TAKEN, now)
         if body.flagged is None:

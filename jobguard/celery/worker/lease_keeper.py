@@ -6,7 +6,6 @@ the lease lives, and kills those whose tasks would outlive it. Background work g
 
 import threading
 from collections.abc import Iterable
-from dataclasses import replace
 
 from celery.utils.log import get_logger
 
@@ -14,6 +13,7 @@ from jobguard.celery.task.shared_files import Activity, ActivityReport, WorkerLe
 from jobguard.celery.task.stopping import NOT_RENEWED, UNREACHABLE, kill_group
 from jobguard.celery.worker.reaper import is_running
 from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.spared_bodies import with_time_for_spared
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import START_OR_ASK, JobguardError, Unavailable
 from jobguard.host.background import AGAIN_S, LOOK_S
@@ -72,9 +72,7 @@ class LeaseKeeper:
             held = WorkerLease(session.lease_id, deadline, ttl, deadline - ttl * 2 / 3)  # as Session renews
             if session.state is not State.LOST:  # read last, because a lost session has no valid end
                 now = held
-        regained_until = now.expires_at if now.id == self._shared.regained_on else 0.0
-        spared_until = max(self._shared.lease.spared_until, self._shared.reachable_until, regained_until)
-        now = replace(now, spared_until=spared_until)
+        now = with_time_for_spared(self._shared, now)
         if now == self._shared.lease:
             return
         gone = self._shared.lease
@@ -92,18 +90,23 @@ class LeaseKeeper:
         shared = self._shared
         ttl = shared.session.ttl if shared.session else 0.0
 
+        def has_no_rerun(report: ActivityReport) -> bool:
+            return report.spared and not report.has_rerun
+
         def is_late(report: ActivityReport) -> bool:
             if report.spared:
-                return moment >= shared.lease.for_spared(report.lease, ttl).kill_at
+                return (
+                    moment >= shared.lease.for_spared(report.lease, ttl, has_rerun=report.has_rerun).kill_at
+                )
             return report.lease in late
 
-        if not late and moment < shared.lease.for_spared(0, ttl).kill_at:
+        if not late and moment < shared.lease.for_spared(0, ttl, has_rerun=True).kill_at:
             return
         for pid, report in shared.directory.reports().items():
             if report.activity is Activity.STOPPABLE and is_late(report) and is_running(pid):
-                shared.directory.note_kill(pid, UNREACHABLE if report.spared else NOT_RENEWED)
+                shared.directory.note_kill(pid, UNREACHABLE if has_no_rerun(report) else NOT_RENEWED)
                 kill_group(pid)
-        outliving = (each for each in shared.reports_here() if is_late(each) and not each.spared)
+        outliving = (each for each in shared.reports_here() if is_late(each) and not has_no_rerun(each))
         self.log_unstoppable(outliving, "outlives its lease")
         self._kill_at = {lease: at for lease, at in self._kill_at.items() if at > moment - 60}
 

@@ -36,6 +36,7 @@ _STOP_PATIENCE_S = 1.0
 class MainProcess:
     def __init__(self, shared: Shared, worker: Worker) -> None:
         self.shared, self._pid = shared, os.getpid()
+        shared.has_remote_control = bool(worker.answers)
         self.outbox, self.unclaimed_runs = Outbox(shared), UnclaimedRuns(shared)
         self.entry = WorkerEntry(shared, worker, self.unclaimed_runs)
         self.keeper = LeaseKeeper(shared, self.entry)
@@ -67,6 +68,7 @@ class MainProcess:
         if (lease := shared.lease.id) not in (0, shared.regained_on):
             spared_bodies.regain_claims(shared, lease)
             shared.regained_on, shared.clock_offset = lease, shared.client.clock_offset()
+            spared_bodies.read_beats(shared)
         return LOOK_S
 
     def _audit(self) -> float:
@@ -75,6 +77,7 @@ class MainProcess:
         if lease := self.shared.lease.id:
             self.keeper.log_unstoppable(claim_audit.compare_claims(self.shared, lease), "has lost its claim")
             self.shared.clock_offset = self.shared.client.clock_offset()
+            spared_bodies.read_beats(self.shared)
         return self.shared.settings.session_ttl / 3
 
     def stop(self) -> None:

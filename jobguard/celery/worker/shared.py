@@ -32,6 +32,8 @@ class Shared:
         self.clock_offset: float | None = None  # as the client knows it, for code that must not ask the store
         self.regained_on = 0  # the lease that has the claims of all spared bodies
         self.reachable_until = 0.0  # a TTL after remote control has last reached this worker
+        self.has_remote_control = True
+        self.promises: dict[str, float] = {}  # by each beat in the election: until when it starts no rerun
 
     def send(self, step: Transaction[T]) -> T:
         return step.send(self.client)

@@ -91,7 +91,7 @@ class Active(Record, frozen=True, kw_only=True):
     child: str = ""  # the pool process, as its key under children/<lease>/ names it
     task_id: str = ""
     arguments: str | None = None  # of the message, masked and cut; None in a retry, and from older code
-    # If no rerun can follow, the body may outlive its lease, until its worker has been silent for so long.
+    # The body may outlive its lease, at most until its worker has been silent for so long.
     spared_s: float = 0.0
 
     @property

@@ -1,6 +1,7 @@
 """What the leading beat does with a lapsed attempt whose body may have outlived its lease."""
 
 import itertools
+import math
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -12,6 +13,7 @@ from jobguard.celery.beat.cut_off_workers import CutOffWorkers
 from jobguard.celery.beat.recover_runs import Upkeep
 from jobguard.etcd import wire
 from jobguard.etcd.txn import put_op
+from jobguard.host.background import Work
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.records.run import Attempt, Verdict
 from tests.celery.stage import Stage, job
@@ -36,14 +38,16 @@ class Lapsed:
         stage.lapse(1)
         monkeypatch.setattr(cut_off_workers, "time", SimpleNamespace(monotonic=itertools.count().__next__))
         monkeypatch.setattr(cut_off_workers, "ask", lambda *_, **__: self.answer())
-        self.asking = CutOffWorkers(None, stage.client, stage.keys, self.leader.fence)
+        self.quiet_s = math.inf
+        self.asking = CutOffWorkers(None, self.leader, lambda: self.quiet_s, self._at_once)
         self.upkeep = Upkeep(self.leader, stage.fleet, cut_off=self.asking)  # type: ignore[arg-type]
+
+    def _at_once(self, work: Work) -> None:
+        work()
 
     def rounds(self, count: int) -> None:
         for _ in range(count):
             self.upkeep.round()
-            if self.asking._thread:
-                self.asking._thread.join()
 
 
 @pytest.fixture
@@ -76,6 +80,31 @@ def test_a_beat_without_the_broker_waits_longer_but_not_forever(lapsed: Lapsed) 
 
 def test_a_rerun_waits_for_no_answer(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     Lapsed(stage, monkeypatch, reruns=1).rounds(1)
+    assert stage.sent[-1] == ("02:01:00", 2, 0)
+
+
+def test_a_beat_that_the_worker_may_not_know_asks_before_a_rerun(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lapsed = Lapsed(stage, monkeypatch, reruns=1)
+    lapsed.quiet_s = 2 * SPARED_S
+    lapsed.rounds(1)
+    lapsed.quiet_s = math.inf
+    lapsed.rounds(1)
+    assert stage.sent[-1] == ("02:01:00", 1, 0)
+    lapsed.rounds(1)
+    assert stage.sent[-1] == ("02:01:00", 2, 0)
+
+
+def test_a_beat_keeps_its_promise_however_long_the_worker_is_silent(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lapsed = Lapsed(stage, monkeypatch, reruns=1)
+    lapsed.quiet_s = SPARED_S - 1
+    lapsed.rounds(3 * SPARED_S)
+    assert stage.sent[-1] == ("02:01:00", 1, 0)
+    lapsed.quiet_s = SPARED_S
+    lapsed.rounds(1)
     assert stage.sent[-1] == ("02:01:00", 2, 0)
 
 

@@ -1,5 +1,6 @@
 """What a body's checkpoints do, in this process and without a worker."""
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -22,6 +23,7 @@ from jobguard.celery.task.delivered_message import Delivery
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.run_without_store import UnguardedRun
+from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, OutcomeUnknown, Unavailable
@@ -130,6 +132,26 @@ def test_a_body_whose_claim_is_gone_cannot_move_the_checkpoint(bench: Bench, wor
     with pytest.raises(LockLost, match="no checkpoint was stored"):
         worker.deliver(occurrence, body)
     assert worker.value(occurrence) == "1"
+
+
+def test_a_spared_body_stores_checkpoints_under_the_claim_that_its_worker_wrote_again(
+    bench: Bench, worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    occurrence = bench.plan("digest", "t")
+    key = bench.keys.active(occurrence)
+
+    def body(run: jobguard.Run) -> None:
+        run.checkpoint(run.last_checkpoint or 1)
+        claim = bench.client.get(key)
+        assert claim
+        bench.client.delete(key)
+        monkeypatch.setattr(worker.process, "lease", lambda: WorkerLease(no_rerun_until=math.inf))
+        monkeypatch.setattr("jobguard.progress.sleep", lambda _: bench.client.put(key, claim.value))
+        run.checkpoint(2)
+        assert worker.value(occurrence) == "2"
+
+    worker.deliver(occurrence, body, asks=True)
+    assert bench.verdict(occurrence).verdict is Verdict.RAN
 
 
 def test_a_body_that_outlives_its_lease_is_left_to_the_next_attempt(

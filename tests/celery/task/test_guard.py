@@ -394,7 +394,8 @@ def test_an_outcome_counts_after_the_lease_if_the_body_has_noticed_nothing(
         if case == "resumable":
             assert current().last_checkpoint is None
         (report,) = guard.reports()
-        assert report.spared == (case in ("default", "continue", "warned"))
+        assert report.spared == (case not in ("stop", "stop for all", "older beat"))
+        assert report.has_rerun == (case in ("rerun", "resumable"))
         bench.client.delete(bench.keys.active(run))  # its lease has expired
         if case in ("default", "continue"):
             current().checkpoint(1, done=1)

@@ -1,4 +1,4 @@
-"""A body that no rerun can follow outlives its worker's lease, and no other start comes alongside it."""
+"""A body outlives its worker's lease, and no other start comes alongside it."""
 
 import json
 import os
@@ -7,10 +7,14 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from jobguard import Client, schedules
+from jobguard.celery.task.shared_files import WorkerLease
+from jobguard.celery.worker import spared_bodies
 from jobguard.observe import NotFound
 from jobguard.observe.consistent_reads import run_id
 from jobguard.operate.audited import Actor
@@ -46,6 +50,10 @@ class Project:
         claim = self.bench.client.get(self.bench.keys.active(run))
         return claim.lease if claim else 0
 
+    def checkpoint_of(self, run: Occurrence) -> bytes:
+        stored = self.bench.client.get(self.bench.keys.checkpoint(run))
+        return stored.value if stored else b""
+
 
 @contextmanager
 def project(
@@ -63,10 +71,37 @@ def project(
         yield Project(bench, client, beat, app)
 
 
+@pytest.mark.parametrize(
+    ("promises", "left_s", "remote_control", "expected"),
+    [
+        pytest.param({"a": 109, "b": 108}, 2, True, (108, 108), id="every beat has promised"),
+        pytest.param({"a": 109, "b": 0}, 2, True, (102, 102), id="one beat is silent"),
+        pytest.param({}, 2, True, (102, 102), id="no beat is known"),
+        pytest.param({"a": 109}, -1, True, (99, 99), id="the promise comes after the lease"),
+        pytest.param({}, 2, False, (102, 152), id="without remote control"),
+    ],
+)
+def test_until_when_bodies_with_and_without_a_rerun_may_run(
+    monkeypatch: pytest.MonkeyPatch,
+    promises: dict[str, float],
+    left_s: float,
+    remote_control: bool,
+    expected: tuple[float, float],
+) -> None:
+    monkeypatch.setattr(spared_bodies, "boottime", lambda: 100.0)
+    lease = WorkerLease(7, 100 + left_s, 10)
+    shared: Any = SimpleNamespace(lease=lease, session=lease, regained_on=7, reachable_until=0.0)
+    shared.promises, shared.has_remote_control = promises, remote_control
+    now = spared_bodies.with_time_for_spared(shared, lease)
+    assert (now.no_rerun_until, now.spared_until) == expected
+
+
 def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: Node) -> None:
     tasks = {"during": "run_once", "after": "run_once", "checks": "check", "stops": "cling_to_all"}
-    with project(bench, {"stops": {"on_suspect": "stop"}}, **tasks) as our:
-        worker = bench.worker("-c", "4", "--prefetch-multiplier", "1", **our.app)
+    tasks |= {"acks_late": "run_late", "resumable": "resume", "unasked": "run_once"}
+    with project(bench, {"stops": {"on_suspect": "stop"}}, queues=True, **tasks) as our:
+        worker = bench.worker("-c", "6", "-Q", ",".join(tasks.keys() - {"unasked"}), **our.app)
+        bench.worker("-Q", "unasked", TEST_NO_CONTROL="1", **our.app)
         runs = {job: our.start(job) for job in tasks}
         started = {job: bench.started(run) for job, run in runs.items()}
 
@@ -81,10 +116,12 @@ def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: No
         finally:
             store.start()
 
-        until(lambda: "kept running without the store" in worker.log, "the worker has its claim again")
-        assert bench.verdict(our.start("after")).verdict is Verdict.SKIPPED
-        bench.gate("after").touch()
-        for job in ("during", "after", "checks"):
+        until(lambda: worker.log.count("kept running without") == 3, "the worker has its claims again")
+        saved = our.checkpoint_of(runs["resumable"])
+        until(lambda: our.checkpoint_of(runs["resumable"]) != saved, "checkpoints are stored again")
+        assert bench.verdict(our.start("acks_late")).verdict is Verdict.SKIPPED
+        for job in tasks.keys() - {"stops"}:
+            bench.gate(job).touch()
             done = bench.verdict(runs[job])
             assert (done.verdict, done.n, done.token) == (Verdict.RAN, 1, started[job]["token"]), job
         killed = bench.verdict(runs["stops"])
@@ -92,7 +129,8 @@ def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: No
         assert "jobguard killed its process, because the worker's lease was" in killed.reason
         errors = [line for line in worker.log.splitlines() if "ERROR" in line]
         assert any("jobguard killed its process" in line for line in errors)
-        assert not [line for line in errors if "run_once" in line or "during" in line or "after 2" in line]
+        assert not [line for line in errors for job in runs if job != "stops" and f"{job} 2" in line]
+        assert not [line for line in errors if "run_once" in line or "run_late" in line or "resume" in line]
 
 
 def test_in_the_other_pools_the_outcome_counts_too(bench: Bench, store: Node) -> None:

@@ -46,6 +46,21 @@ _REGRESSIONS = [
     ),
     Regression(
         Bug(
+            "stops_a_body_that_no_beat_would_replace",
+            "The store restarts. A task with acks_late is stopped, although no beat could start a rerun.",
+            "",
+            "jobguard.celery.beat.cut_off_workers",
+            "Promises.renew",
+            r"""
+-                self._promise()
++                pass
+""",
+        ),
+        "store-restart-acks-late",
+        Worse.STOPPED,
+    ),
+    Regression(
+        Bug(
             "sends_prerun_for_what_it_drops",
             "A message that is dropped reaches task_prerun, so the application shows its task as started.",
             "868d62f6 Drop messages cheaply and unseen, and refuse eventlet",

@@ -14,7 +14,11 @@ SCENES = {
         Event(Kind.EDIT, at=70, lasts_s=25, jobs=(replace(_NIGHTLY, at=60), ADDED)),
     ),
     "store-restart": Day(Project((_LONG,)), Event(Kind.STORE, at=32, lasts_s=60)),
-    "store-restart-acks-late": Day(Project((replace(_LONG, acks_late=True),)), Event(Kind.STORE, 32, 20)),
+    "store-restart-acks-late": Day(Project((replace(_LONG, acks_late=True),)), Event(Kind.STORE, 32, 60)),
+    "store-restart-no-control": Day(
+        Project((_LONG, replace(_LONG, name="sync", acks_late=True)), remote_control=False),
+        Event(Kind.STORE, 32, 60),
+    ),
     "store-restart-expires": Day(Project((replace(_POLL, expires=600),), beats=2), Event(Kind.STORE, 30, 20)),
     "database-restart": Day(
         Project((replace(_POLL, retries=True),), pool="solo", broker="amqp"), Event(Kind.DATABASE, 35, 25)

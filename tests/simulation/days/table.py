@@ -105,12 +105,12 @@ def _late(seen: Seen, difference: Difference) -> bool:
 def _aborted(seen: Seen, difference: Difference) -> bool:
     """Cover a body that was stopped in time for its lease, its ERROR lines, and what becomes of its run."""
     project, event = seen.day.project, seen.day.event
-    if event.kind is not Kind.STORE or project.pool != "prefork":
+    if event.kind is not Kind.STORE or project.pool != "prefork" or project.remote_control:
         return False
     stopped = [
         (run, body)
         for run in seen.runs.values()
-        if run.job != ORDINARY and (seen.day.job(run.job).acks_late or not project.remote_control)
+        if run.job != ORDINARY and seen.day.job(run.job).acks_late
         for body in run.ended(How.STOPPED)
         if project.session_ttl / 3 < body.ended - event.at < project.session_ttl
     ]
@@ -119,11 +119,7 @@ def _aborted(seen: Seen, difference: Difference) -> bool:
         return "jobguard stopped it" in text and any(run.notes[0].task_id in text for run, _ in stopped)
     if not any(run is difference.run and len(run.ended(How.STOPPED)) == 1 for run, _ in stopped):
         return False
-    assert difference.run is not None
-    reruns = seen.day.job(difference.run.job).acks_late
-    return difference.worse is Worse.STOPPED or difference.worse is (
-        Worse.RESULT if reruns else Worse.NOT_DONE
-    )
+    return difference.worse in (Worse.STOPPED, Worse.RESULT)
 
 
 def _store_down(seen: Seen, difference: Difference) -> bool:

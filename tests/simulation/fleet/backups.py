@@ -33,7 +33,7 @@ class Backups:
             backup.compact_revision = backup.revision
             self.world.ledger.replaced_at[store.cluster_id] = EPOCH + kernel.now
             store.become(backup, store.cluster_id + 1)
-            store.quorum = True
+            store.quorum = not store.is_down
             self.world.history.restore(backup)
             self.world.faults.operators.forget_since(taken)
 

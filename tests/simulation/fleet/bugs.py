@@ -571,5 +571,24 @@ _BUGS = [
             every_s=5,
         ),
     ),
+    Bug(
+        "trusts_one_beat",
+        "A worker and one beat have lost the store. The other beat starts a rerun alongside the body.",
+        "",
+        "jobguard.celery.worker.spared_bodies",
+        "with_time_for_spared",
+        r"""
+-        no_rerun_until = max(no_rerun_until, min(shared.promises.values(), default=0.0))
++        no_rerun_until = max(no_rerun_until, max(shared.promises.values(), default=0.0))
+""",
+        Temper(
+            faults=("cut_off_from_store",),
+            pause_s=20,
+            habits=("resumes",),
+            options={"soft_time_limit": None, "time_limit": None, "jobguard": None, "acks_late": True},
+            policy={"on_lost": "rerun", "no_quorum": "skip"},
+            every_s=5,
+        ),
+    ),
 ]
 BUGS = {bug.name: bug for bug in _BUGS}

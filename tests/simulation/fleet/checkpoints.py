@@ -4,7 +4,7 @@ import json
 
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Checkpoint
+from jobguard.runs.records.run import Active, Checkpoint
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.results import ChangeEvent
 from tests.simulation.fleet.ledger import Body, Broken
@@ -31,7 +31,10 @@ class Checkpoints:
         """Check that only the body with the claim moves a checkpoint, and only to the next step."""
         run = KEYS.occurrence(event.record.key)
         (step, token), claim = _value(event.record.value), store.keys.get(KEYS.active(run))
-        if claim is None or claim.create_revision != token:
+        # A claim that was written again after its lease had expired has a new key, but the same attempt.
+        held = claim and decode(claim.value, Active)
+        attempt = held and store.keys.get(KEYS.attempt(run, held.n, held.r))
+        if not attempt or attempt.create_revision != token:
             raise Broken(f"the checkpoint of {run} was moved with the token {token}, which has no claim")
         before = _value(event.previous.value)[0] if event.previous else 0
         if step <= before or (step > before + 1 and not restored):  # a backup lacks the latest steps

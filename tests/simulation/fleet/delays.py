@@ -153,8 +153,9 @@ def death_before_body(moment: str, site: Site) -> float:
     return site.wait_for(lambda: site.bodies)
 
 
-def death_in_body(site: Site, *, of_worker: bool = False) -> float:
+def death_in_body(site: Site, *, of_worker: bool = False, after_s: float = 0.0) -> float:
     """Return the seconds until the rerun begins."""
+    time.sleep(after_s)
     site.start_run()
     (process,) = site.bodies
     site.kill(process.parent.pid if of_worker else process.pid)
@@ -219,7 +220,10 @@ EVENTS = {
     "a pool process is killed after its claim": Event(partial(death_before_body, project.CLAIMED), workers=1),
     "a pool process is killed in a body": Event(death_in_body, workers=1),
     "a pool process is killed with a lock": Event(death_with_lock, beats=0, workers=1),
-    "a worker is killed": Event(partial(death_in_body, of_worker=True), workers=2),
+    "a worker is killed": Event(partial(death_in_body, of_worker=True, after_s=15), workers=2),
+    "a worker is killed just after the beat's start": Event(
+        partial(death_in_body, of_worker=True), workers=2
+    ),
     "a worker hangs": Event(partial(lease_ends, hangs=True, deaf=False), workers=1, tries=1),
     "a worker hangs, and a body ignores RunAborted": Event(
         partial(lease_ends, hangs=True, deaf=True), workers=1, tries=1

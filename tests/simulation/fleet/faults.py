@@ -50,6 +50,7 @@ class Faults:
             self.cut_off_from_broker,
             self.lose_answers,
             self.lose_quorum,
+            self.restart_store,
             self.set_clock,
             self.lose_messages,
             self.lose_confirmations,
@@ -185,10 +186,25 @@ class Faults:
         self.world.deploys.note_hidden_workers()
 
         def elect() -> None:
-            store.quorum = True
+            store.quorum = not store.is_down
             self.world.deploys.note_hidden_workers()
 
         self._after(20, elect)
+
+    def restart_store(self) -> None:
+        """Refuse all connections for up to several TTLs, as a store of one node does."""
+        store, deploys = self.world.store, self.world.deploys
+        if store.is_down:
+            return
+        store.shut_down()
+        self.overlook_unguarded_workers()
+        deploys.note_hidden_workers()
+
+        def start() -> None:
+            store.start_again()
+            deploys.note_hidden_workers()
+
+        self._after(40, start)
 
     # --- the broker ---
 

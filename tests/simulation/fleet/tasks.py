@@ -249,8 +249,7 @@ class Tasks:
         claim, opened, last = (keys.get(key(occurrence)) for key in (KEYS.active, KEYS.open, KEYS.running))
         same = claim is not None and claim.create_revision == run.fencing_token
         if opened and last and decode(last.value, Active).spared_s:
-            record = decode(opened.value, Open)
-            same |= record.n == run.attempt and record.lost >= record.reruns
+            same |= decode(opened.value, Open).n == run.attempt
         if (
             not same
             and run.cluster_id == cluster.cluster_id

@@ -23,6 +23,7 @@ LIMITS_S = {
     "a pool process is killed in a body": 1.1,  # the pool and then the beat look twice a second
     "a pool process is killed with a lock": 1,
     "a worker is killed": 17,  # its lease has 15 seconds
+    "a worker is killed just after the beat's start": 21,  # the beat first asks it for three seconds
     # These four count from the end of the worker's lease, by which the body must have ended.
     "a worker hangs": 0,
     "a worker hangs, and a body ignores RunAborted": 0,
