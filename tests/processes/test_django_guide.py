@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -183,19 +184,25 @@ def test_the_other_sections_lead_to_an_alarm_and_djangos_login(server: Server) -
     server.path("/etc/jobguard/web.env").write_text(server.moved(*blocks(WEB_UI, "ini")))
     server.follow(*blocks(WEB_UI, "console"))
     server.run(f"python manage.py runserver --noreload 127.0.0.1:{server.django} > django.log 2>&1 &")
-    site = f"server {{ listen 127.0.0.1:{server.nginx}; location / {{ proxy_pass http://127.0.0.1:8000; }}"
+    block = f"server {{ listen 127.0.0.1:{server.nginx}; location / {{ proxy_pass http://127.0.0.1:8000; }}"
     locations = (EXAMPLE / "nginx.conf").read_text()
-    (server.root / "nginx.conf").write_text(MAIN.format(server=server.moved(f"{site}\n{locations}}}")))
+    (server.root / "nginx.conf").write_text(MAIN.format(server=server.moved(f"{block}\n{locations}}}")))
     command = [program(*NGINX), "-p", server.root, "-c", "nginx.conf", "-e", "stderr"]
     with subprocess.Popen(command, env=environment("nginx")) as nginx:
         try:
-            for port, path in ((server.nginx, "admin/login/"), (server.web, "readyz")):
-                server.run(
-                    f"python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:{port}/{path}')\""
-                )
-            only_staff_get_in(f"http://127.0.0.1:{server.nginx}")
+            site = f"http://127.0.0.1:{server.nginx}"
+            eventually(lambda: answers(f"{site}/admin/login/"), 120, "Django answers through nginx")
+            eventually(lambda: answers(f"http://127.0.0.1:{server.web}/readyz"), 120, "the web UI is ready")
+            only_staff_get_in(site)
         finally:
             nginx.terminate()
+
+
+def answers(url: str) -> bool:
+    with requests.Session() as browser, suppress(requests.ConnectionError):
+        browser.trust_env = False
+        return browser.get(url).ok
+    return False
 
 
 def only_staff_get_in(site: str) -> None:

@@ -18,7 +18,8 @@ from tests.harness.ports import REFUSING
 def test_it_serves_at_the_printed_address_with_the_printed_token() -> None:
     drop = ("JOBGUARD_WEB_TOKEN", "PYTHONHASHSEED")
     environment = {name: value for name, value in os.environ.items() if name not in drop}
-    command = [JOBGUARD, "web", "--bind", "127.0.0.1:0", "--endpoints", REFUSING]
+    environment["JOBGUARD_WEB_BIND"] = "127.0.0.1:0"
+    command = [JOBGUARD, "web", "--endpoints", REFUSING]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as server:
         try:
             assert server.stdout

@@ -47,7 +47,7 @@ from jobguard_webui.viewer_zone import viewer_zone
 
 VERSION = version("jobguard")  # which is slow to find
 
-VARIABLES = ("token", "proxies", "sign_on_header", "sign_on_from", "log_url")
+VARIABLES = ("bind", "token", "proxies", "sign_on_header", "sign_on_from", "log_url")
 """What may follow JOBGUARD_WEB_ in the environment."""
 
 STORE_TIMEOUT_S = 1.5
