@@ -6,7 +6,7 @@ from playwright.sync_api import Page, expect
 from jobguard import Client, observe
 from tests.harness.browser import overflow, violations
 from tests.webui.test_problems import Scene
-from tests.webui.test_subtasks import fan_out
+from tests.webui.test_subtasks import fan_out, report
 
 
 def test_the_failed_subtasks_of_a_run_can_be_read(
@@ -19,3 +19,18 @@ def test_the_failed_subtasks_of_a_run_can_be_read(
     for width in (1280, 360):
         tab.set_viewport_size({"width": width, "height": 800})
         assert (overflow(tab), violations(tab)) == ([], [])
+
+
+def test_an_operator_stops_the_waiting_for_subtasks(
+    client: Client, tab: Page, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scene = Scene(client, monkeypatch)
+    scene.awaits(600)
+    tab.goto(f"/runs/{observe.run_id(report(scene, 600, good=9000, silent=1000, waits=True))}")
+    tab.get_by_text("Stop waiting…").click()
+    for width in (1280, 360):
+        tab.set_viewport_size({"width": width, "height": 800})
+        assert (overflow(tab), violations(tab)) == ([], [])
+    tab.get_by_label("Reason").fill("the mail server is gone")
+    tab.get_by_role("button", name="Stop this run").click()
+    expect(tab.locator("#run .badge")).to_have_text("released")
