@@ -86,7 +86,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
         "delay": delay_text(schedule),
         "from": _origin(schedule),
         "policy": _policy(schedule),
-        "last success": utc(health.succeeded_at),
+        "last success": utc(health.succeeded_at) + " (of the task alone)" * bool(health.subtasks),
         "usually takes": duration(health.usual_seconds),
     }
     for name, value in facts.items():
@@ -94,7 +94,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
             click.echo(f"  {name + ':':15}{one_line(value)}")
     click.echo()
     last = job.runs[-_LAST_RUNS:]
-    latest = [*(run for run in job.going if run not in last), *last]
+    latest = [*(run for run in job.going if run.id not in {each.id for each in last}), *last]
     rows = [
         (stamp(run.nominal_time), run.shown_as, duration(run.duration_seconds), run.why) for run in latest
     ]

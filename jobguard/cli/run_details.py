@@ -42,8 +42,9 @@ def _longest_running(call: Invocation, job: str) -> datetime:
 
 def print_details(run: observe.Run) -> None:
     because = f": {run.started_because}" if run.started_because else ""
+    where = "" if run.waits_for else " `jobguard runs stack` shows where."
     facts = {
-        "Hanging": run.hanging and f"{run.hanging} `jobguard runs stack` shows where.",
+        "Hanging": run.hanging and f"{run.hanging}{where}",
         "Started by": run.started_by and f"{run.started_by}{because}",
         "Repeated": run.repeated,
         "Arguments": " ".join(each for each in (run.arguments, run.arguments_note) if each),

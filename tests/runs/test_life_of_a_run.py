@@ -14,7 +14,7 @@ from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import header, read_header
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict
+from jobguard.runs.records.run import Active, Attempt, Done, Open, Verdict, Waiting
 from jobguard.runs.records.schedule import Cursor
 from jobguard.runs.transaction_parts import Deposed, Moved, Transaction, Written
 from tests.runs.world import TWO, World, retry
@@ -553,3 +553,28 @@ def test_active_is_what_the_pages_show(world: World) -> None:
     active = world.read(world.keys.active(world.occurrence), Active)
     assert active
     assert active.holder == "h1 pid 7"
+
+
+# --- waiting after the task has ended ---
+
+
+@pytest.mark.parametrize("is_workflow", [False, True])
+def test_a_run_is_held_open_once_and_its_task_does_not_start_again(world: World, is_workflow: bool) -> None:
+    keys, run, done = world.keys, world.plan(expires=TWO).record.occurrence, world.done()
+    world.plan(minute=1)
+    claimed, done = world.claimed("n1"), msgspec.structs.replace(done, n=1, result="42")
+    world.client.put(keys.checkpoint(run), b"{}")
+    waiting = Waiting(done=done, workflow=is_workflow, subtasks=not is_workflow, timeout_s=60)
+    held = claim_endings.held_open(claimed.open.record, waiting, TWO)
+    step = claim_endings.finish(
+        keys, run, token=claimed.token, done=done, attempt=world.attempt("n1"), has_checkpoint=True, held=held
+    )
+    assert isinstance(world.do_twice(step), Written)
+    assert (world.open().record, held.expires, world.exists(keys.done(run))) == (held, None, False)
+    assert world.exists(keys.checkpoint(run)) is is_workflow, "a repeat must send the subtasks again"
+    assert world.rejected("n2").done == (None if is_workflow else done), "a redelivery passes the result on"
+    assert isinstance(world.claim("n3", minute=1), Claimed) is is_workflow
+
+    assert isinstance(world.do(beat_transactions.close(keys, world.fence, world.open(), done)), Written)
+    assert not world.exists(keys.checkpoint(run))
+    assert not world.client.prefix(keys.prefix("unanswered")).kvs

@@ -188,6 +188,14 @@ def test_a_run_with_failed_subtasks_can_run_again_until_they_succeed(
     assert pages.get("/runs", follow_redirects=True).text.count("fixed by a repeat") == 2
 
 
+def test_an_acknowledgement_lasts_while_the_subtasks_of_later_runs_fail_too(scene: Scene) -> None:
+    fan_out(scene, 600, good=1, bad=1)
+    (concern,) = observe.status(scene.client).attention
+    assert scene.paste(f"jobguard acknowledge {concern.cause} --reason known").exit_code == 0
+    fan_out(scene, -3600, good=1, bad=1)
+    assert [bool(each.acknowledged) for each in observe.status(scene.client).attention] == [True]
+
+
 def test_a_tally_ends_with_its_runs_history(scene: Scene) -> None:
     run = fan_out(scene, 60, good=1)
     history_transactions.trim(scene.keys, None, [run]).send(scene.client)
@@ -273,6 +281,7 @@ def test_an_operator_sees_what_a_run_waits_for_and_can_stop_the_waiting(
     for path in ("/", "/runs", f"/schedules/{observe.schedule(client, 'digest').id}", f"/runs/{id}"):
         page = pages.get(path, follow_redirects=True).text
         assert ("waiting for subtasks" in page, re.findall(r"\bretry\b", page)) == (True, []), path
+    assert scene.paste("jobguard jobs digest").stdout.count("waiting for subtasks") == 1
     (lock,) = observe.locks(client).items
     with pytest.raises(ConfigurationError, match="end it, and then run it again"):
         release(client, lock.id, revision=lock.revision, actor=ANN, then=Then.RERUN)

@@ -12,6 +12,7 @@ from flask import Flask
 from jobguard import observe
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.runs import RunAttempt
+from jobguard.runs.records.run import Outcome
 
 _HOUR = 3600
 _TOPS = (
@@ -113,8 +114,9 @@ def steps(run: observe.Run, now: datetime) -> Steps:
         outcome = attempt.outcome or (run.verdict if last else "ended")
         attempts.append((attempt, Step(attempt.started_at, ended, outcome)))
         done = ended
-    if not run.ended and run.verdict != "running":
-        waits.append(Step(done, now))
+    has_waited = bool(history) and history[-1].outcome in (Outcome.RETURNED, Outcome.REPLACED)
+    if has_waited or (not run.ended and run.verdict != "running"):
+        waits.append(Step(done, end))
     return Steps(due=run.nominal_time, end=end, waits=waits, attempts=attempts)
 
 

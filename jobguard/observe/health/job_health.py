@@ -323,7 +323,7 @@ def _hanging(facts: JobHealth, summary: JobSummary, run: Run, now: datetime) -> 
     took = duration((now - run.started_at).total_seconds())
     cause = Occurrence(run.job, run.nominal_time)
     if run.waits_for:
-        why = f"Its run began {took} ago and still waits for its subtasks{_usually(summary)}."
+        why = f"The run is still waiting for its subtasks after {took}{_usually(summary)}."
         return facts.having(Kind.SUBTASKS_HANGING, why, cause, since=run.started_at)
     why = f"{run.where} has been running it for {took}{_usually(summary)}."
     if run.progress:
