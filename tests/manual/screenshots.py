@@ -13,9 +13,11 @@ from pathlib import Path
 from playwright.sync_api import Page
 
 from jobguard import Client, observe, schedules
+from jobguard.alarms.trial import send_test
 from jobguard.demo.processes import DemoSystem, stopped_at_the_end
 from jobguard.demo.scenario import JOB, Scenario
 from jobguard.runs.keys import Occurrence
+from jobguard.settings import Settings
 from tests.harness.browser import launched
 from tests.harness.mailbox import Mailbox, mailbox
 
@@ -59,6 +61,7 @@ def play(system: DemoSystem, client: Client, page: Page, mail: Mailbox) -> None:
     page.press("[name=token]", "Enter")
     page.wait_for_url("/")
 
+    send_test(Settings.from_environment(), client, OPERATOR.by)
     for job, definition in JOBS.items():
         schedules.add(client, job, definition, actor=OPERATOR)
     resumed = kill_a_worker(scenario)
