@@ -23,11 +23,10 @@ from jobguard.etcd.clocks import AGREE_S, offset_text
 from jobguard.etcd.http import NotConnected
 from jobguard.etcd.loopback import is_loopback
 from jobguard.etcd.space import read_space
-from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Member
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times
-from jobguard.observe.consistent_reads import read_records
+from jobguard.observe.consistent_reads import last_written, read, read_records
 from jobguard.observe.duration_text import duration
 from jobguard.observe.duration_text import named as named
 from jobguard.observe.facts.alarms import alarms
@@ -153,7 +152,7 @@ def check_store(client: Client) -> Iterator[Finding]:
 
 
 def _try_to_read(client: Client) -> Iterator[Finding]:
-    client.get(client.key(""))
+    observe.confirm(client)
     return iter(())
 
 
@@ -439,9 +438,8 @@ def longest_runs(client: Client) -> dict[str, float]:
 
 
 def latest_verdicts(client: Client) -> Iterator[Done]:
-    prefix = Keys(client.namespace).prefix("done")
-    found = client.range(prefix, prefix_end(prefix), limit=_RUNS_MAX, sort_target="MOD", sort_order="DESCEND")
-    return readable(found.kvs, Done)
+    (found,) = read(client, [last_written(Keys(client.namespace).prefix("done"), _RUNS_MAX)]).ranges
+    return readable(found, Done)
 
 
 def tasks_of_made(client: Client) -> dict[str, str]:

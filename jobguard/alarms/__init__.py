@@ -1,6 +1,6 @@
 """Send alarms to people and to a webhook, from a beat or from the web UI's process. None of it needs Celery.
 
-    sender ── every 5 s ──▶ webhook: job_events ──────────┐                      ┌─▶ call_url
+    sender ── every 5 s ──▶ webhook ──────────────────────┐                      ┌─▶ call_url
     (elected)           └─▶ notify: causes, routing, ─────┴─▶ store ──▶ outbox ──┴─▶ apprise_service, on_call
                                     message_text
 

@@ -1,6 +1,6 @@
 """Decide whether a problem is new, is due for a reminder, or has recovered. Reads no clock.
 
-People get one incident for each cause (`causes`), and the webhook one for each job (`job_events`). Both
+People get one incident for each cause (`causes`), and the webhook one for each job (`webhook`). Both
 follow this state machine:
 
     none ── NEW ──▶ reported ── RECOVERED ──▶ none

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from jobguard.alarms.job_events import news
+from jobguard.alarms.webhook import news
 from jobguard.observe import run_id
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.runs.keys import Occurrence

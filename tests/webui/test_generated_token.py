@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from jobguard.errors import ConfigurationError
-from jobguard_webui import create_app, generated_token
+from jobguard_webui import create_app, shared_token
 from tests.harness.gateway import Gateway
 from tests.harness.ports import free_ports
 from tests.harness.stores import eventually
 
 FORKED = """
 import os
-from jobguard_webui.generated_token import generate_token
+from jobguard_webui.shared_token import generate_token
 def child():
     read, write = os.pipe()
     if os.fork() == 0:
@@ -52,7 +52,7 @@ def test_no_token_is_generated_if_the_hash_key_is_known(monkeypatch: pytest.Monk
     monkeypatch.setenv("PYTHONHASHSEED", "0")
     monkeypatch.delenv("JOBGUARD_WEB_TOKEN", raising=False)
     with pytest.raises(ConfigurationError, match="JOBGUARD_WEB_TOKEN"):
-        generated_token.generate_token()
+        shared_token.generate_token()
     with pytest.raises(SystemExit, match="JOBGUARD_WEB_TOKEN"):
         create_app()
 

@@ -23,7 +23,7 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, observe
 from jobguard.alarms.causes import Causes, Problem
-from jobguard.alarms.job_events import news
+from jobguard.alarms.webhook import news
 from jobguard.celery.beat.heartbeat import Heartbeat
 from jobguard.cli import main
 from jobguard.doctor import check_store

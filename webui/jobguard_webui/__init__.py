@@ -24,8 +24,7 @@ def create_app(client: "Client | None" = None, *, token: str | None = None) -> "
         from jobguard.alarms.sender import WEB, senders
         from jobguard.errors import ConfigurationError
         from jobguard.settings import Settings
-        from jobguard_webui.app import build
-        from jobguard_webui.send_alarms import send_alarms
+        from jobguard_webui.app import build, send_alarms
     except ModuleNotFoundError as missing:
         if missing.name != "flask":
             raise

@@ -3,6 +3,8 @@
 Everything that must outlive a request is in the store.
 """
 
+import atexit
+from collections.abc import Iterable
 from importlib.metadata import version
 from typing import Any
 
@@ -11,15 +13,14 @@ from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.wrappers import Response
 
 from jobguard import Client, config_dir
+from jobguard.alarms.sender import Sender
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.time_zones import zone_name
 from jobguard.settings import Settings
 from jobguard.variables import misspelt_variable, variable
 from jobguard_webui import api, auth, charts, compression, errors, formats, health, metrics
 from jobguard_webui.auth import Visitor
-from jobguard_webui.configured_token import configured_token
 from jobguard_webui.freshness import Store, stale_because, store
-from jobguard_webui.generated_token import generate_token, print_once
 from jobguard_webui.log_links import log_url_from_environment
 from jobguard_webui.pages import (
     acknowledge,
@@ -43,6 +44,7 @@ from jobguard_webui.pages import (
 from jobguard_webui.people import People
 from jobguard_webui.proxy_sign_on import ProxySignOn
 from jobguard_webui.shared_reading import expire_after_change
+from jobguard_webui.shared_token import configured_token, generate_token, print_once
 from jobguard_webui.viewer_zone import viewer_zone
 
 VERSION = version("jobguard")  # which is slow to find
@@ -50,6 +52,7 @@ VERSION = version("jobguard")  # which is slow to find
 VARIABLES = ("bind", "token", "proxies", "sign_on_header", "sign_on_from", "log_url")
 """What may follow JOBGUARD_WEB_ in the environment."""
 
+_EXIT_S = 5.0  # for a sender of alarms to resign
 STORE_TIMEOUT_S = 1.5
 """How long a page waits for a leader before it shows what one node remembers."""
 
@@ -161,3 +164,10 @@ def _values_for_every_page() -> dict[str, Any]:
         "may_change": may_change,
         "locked": bool(stale_because()) or not may_change,
     }
+
+
+def send_alarms(senders: Iterable[Sender]) -> None:
+    """Send alarms while no beat does. Call it in the serving process, because no thread survives a fork."""
+    for sender in senders:
+        sender.start()
+        atexit.register(sender.close, _EXIT_S)

@@ -12,10 +12,8 @@ from jobguard.alarms.sender import WEB, senders
 from jobguard.cli.connection import read_settings, store_options
 from jobguard.errors import ConfigurationError
 from jobguard.variables import variable
-from jobguard_webui.app import build, client_for
-from jobguard_webui.configured_token import configured_token
-from jobguard_webui.generated_token import generate_token
-from jobguard_webui.send_alarms import send_alarms
+from jobguard_webui.app import build, client_for, send_alarms
+from jobguard_webui.shared_token import configured_token, generate_token
 
 THREADS = 8
 

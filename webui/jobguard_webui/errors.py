@@ -18,7 +18,7 @@ from jobguard.observe import NotFound, to_json
 from jobguard.operate.audited import begin_request
 from jobguard_webui.auth import OPEN, SAFE, SignedOut, is_api
 from jobguard_webui.freshness import sentence, store
-from jobguard_webui.sent_once import form_key
+from jobguard_webui.hidden_fields import form_key
 
 STORE_IS_DOWN = "The store does not answer in time. If it is down, no job can start."
 TOO_LARGE = "nothing was changed, because a request may have 64 KiB at most"

@@ -13,7 +13,7 @@ from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.overdue import LATE
 from jobguard.runs.masking import MASK, masked
 from jobguard_webui.freshness import sentence
-from jobguard_webui.sent_once import form_key
+from jobguard_webui.hidden_fields import form_key
 from jobguard_webui.viewer_zone import viewer_zone
 
 

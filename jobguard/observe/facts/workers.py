@@ -51,23 +51,8 @@ def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
     held: dict[str, list[Lock]] = {}
     for lock in held_locks(keys, contended, active):
         held.setdefault(lock.worker, []).append(lock)
-    items = [
-        WorkerAtWork(
-            worker=each.worker,
-            host=each.host,
-            pid=each.pid,
-            since=each.since,
-            version=each.version,
-            pool=each.pool,
-            concurrency=each.concurrency,
-            queues=None if each.queues is None else list(each.queues),
-            shutting_down=each.shutting_down,
-            full=each.full,
-            escaping=list(each.escaping),
-            holds=held.get(each.worker, []),
-        )
-        for each in readable(found, Worker)
-    ]
+    listed = (msgspec.convert(each, WorkerAtWork, from_attributes=True) for each in readable(found, Worker))
+    items = [msgspec.structs.replace(each, holds=held.get(each.worker, [])) for each in listed]
     return Page(items=items, revision=snapshot.revision, stale=stale)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from jobguard.alarms.job_events import news
+from jobguard.alarms.webhook import news
 from jobguard.etcd import wire
 from jobguard.etcd.txn import get_prefix_op
 from jobguard.observe import Cluster, run_id

@@ -11,7 +11,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.operate.requests_once import KeyReused
 from jobguard_webui.auth import actor, by_form, own_key
 from jobguard_webui.freshness import read, sentence, store
-from jobguard_webui.hidden_numbers import seen_revision
+from jobguard_webui.hidden_fields import seen_revision
 from jobguard_webui.pause_form import end_of_pause, in_words, pause_ends
 
 bp = Blueprint("maintenance", __name__, url_prefix="/maintenance")

@@ -10,7 +10,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.operate.config import ValueChanged, put_config
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.freshness import read, sentence, store
-from jobguard_webui.hidden_numbers import hidden_number
+from jobguard_webui.hidden_fields import hidden_number
 
 bp = Blueprint("config", __name__, url_prefix="/config")
 

@@ -20,7 +20,7 @@ from jobguard.runs.records.schedule import HOSTS, RUN_TIME, StoredSchedule
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.formats import in_zone, wall
 from jobguard_webui.freshness import read, store
-from jobguard_webui.hidden_numbers import hidden_number, seen_revision
+from jobguard_webui.hidden_fields import hidden_number, seen_revision
 from jobguard_webui.schedule_form import WEEKDAYS, WrongField, empty_fields, fields_of, read_definition
 from jobguard_webui.viewer_zone import viewer_zone
 

@@ -12,7 +12,7 @@ from jobguard.operate import release_holders
 from jobguard.runs.keys import stamp
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.freshness import read, stale_because, store
-from jobguard_webui.hidden_numbers import hidden_number
+from jobguard_webui.hidden_fields import hidden_number
 from jobguard_webui.shared_reading import first_page
 
 bp = Blueprint("locks", __name__, url_prefix="/locks")

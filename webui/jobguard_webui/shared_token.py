@@ -1,11 +1,11 @@
-"""Generate this server's token when JOBGUARD_WEB_TOKEN is not set, and print it once.
+"""Find the token that opens the web UI: in JOBGUARD_WEB_TOKEN, in the config folder, or else generate it.
 
 gunicorn builds the application in each worker process, and every worker must accept the printed token. All
 workers are forked from one process, which drew a secret 128-bit key for Python's string hash when it started.
-So the token is a digest of the hashes of a few fixed strings. It is the same in all workers, and a different
-one after each start.
+So a generated token is a digest of the hashes of a few fixed strings. It is the same in all workers, and a
+different one after each start.
 
-Invariant: the token is in no file, and no token is made from a key that can be guessed.
+Invariant: a generated token is in no file, and is never made from a key that can be guessed.
 """
 
 import os
@@ -13,8 +13,31 @@ import sys
 import tempfile
 from base64 import urlsafe_b64encode
 from hashlib import sha256
+from typing import NamedTuple
 
+from jobguard import config_dir
 from jobguard.errors import ConfigurationError
+from jobguard.variables import variable
+
+
+class Token(NamedTuple):
+    value: str
+    source: str
+
+
+def configured_token(folder: str | None) -> Token | None:
+    if value := variable("JOBGUARD_WEB_TOKEN"):
+        return Token(value, "JOBGUARD_WEB_TOKEN")
+    if not folder:
+        return None
+    path = config_dir.absolute(folder) / config_dir.WEB_TOKEN_FILE
+    try:
+        value = path.read_text().strip()
+    except FileNotFoundError:
+        return None
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigurationError(f"the token file {path} cannot be read: {error}") from None
+    return Token(value, str(path)) if value else None
 
 
 def generate_token() -> str:

@@ -1,0 +1,41 @@
+"""Read the hidden fields of a form: numbers such as the revision that its page has shown, and its key.
+
+Each page gives its form a key of its own. So it is carried out once, although a double click or the browser's
+history may send it again. A form without a key, as programs send it, is always carried out.
+"""
+
+import secrets
+from collections.abc import Mapping
+
+from flask import request
+from werkzeug.exceptions import BadRequest
+
+from jobguard.operate.requests_once import Once
+from jobguard_webui.auth import own_key
+from jobguard_webui.freshness import store
+
+DIGITS_MAX = 18  # so a number fits into 64 bits
+SENT_BEFORE = (
+    "Nothing was started this time, because this form has been sent before. See which runs it has started."
+)
+
+
+def hidden_number(form: Mapping[str, str], name: str) -> int:
+    text = form.get(name, "")
+    if not text.isdecimal() or len(text) > DIGITS_MAX:
+        raise BadRequest(f"the form has no {name}")
+    return int(text)
+
+
+def seen_revision(form: Mapping[str, str]) -> int | None:
+    """Return the revision that the page showed, or None if the form has none."""
+    return hidden_number(form, "revision") if form.get("revision") else None
+
+
+def form_key() -> str:
+    return secrets.token_hex(8)
+
+
+def is_sent_first() -> bool:
+    """Note that this form has been sent, and return whether that is the first time."""
+    return Once(store().client, own_key(request.form.get("form")), request.path).is_first()
