@@ -24,6 +24,7 @@ def test_an_acknowledgement_ends_with_its_problem() -> None:
     assert not holds(state="failed", succeeded_at=NOW + hour)
     assert holds(state="hanging", since=NOW - hour, succeeded_at=NOW + hour)
     assert not holds(state="hanging", since=NOW + hour)
+    assert holds(state="subtasks failed", since=NOW - hour, succeeded_at=NOW + hour)
     of_the_store = Acknowledgement(by="ann", at=NOW)
     assert [applies(of_the_store, card, {}, NOW + hours * hour) for hours in (23, 25)] == [True, False]
 

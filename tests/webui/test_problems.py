@@ -413,6 +413,17 @@ def test_a_run_that_is_not_sent_while_no_beat_leads_is_no_second_problem(scene: 
     assert [(p.kind, p.jobs) for p in observe.status(scene.client).attention] == [("no leader", ["digest"])]
 
 
+def test_a_disabled_job_is_counted_as_such_and_not_as_healthy(scene: Scene, pages: FlaskClient) -> None:
+    scene.job("old", disabled=True)
+    page = pages.get("/schedules/").text
+    assert all(f"{state} <strong>1</strong>" in page for state in (">disabled", ">healthy"))
+
+
+def test_the_cluster_page_says_that_a_certificate_expires_soon(scene: Scene, pages: FlaskClient) -> None:
+    scene.nodes({"jobguard_node": SOON})
+    assert "renew the certificate" in pages.get("/cluster/").text
+
+
 def test_a_waiting_run_hides_no_failure(scene: Scene) -> None:
     scene.ends(Verdict.FAILED)
     scene.waits(40, published=1)

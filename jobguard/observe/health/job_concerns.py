@@ -133,7 +133,7 @@ def _fix_route(route: Route, *, of_one_job: bool) -> str:
         option = f" with -Q {shlex.quote(route.queue)}" if is_one_queue else ""
         return f"start a worker{option}; if one is running, check that it can reach the store and the broker"
     if route.is_served:
-        return "jobguard workers shows what keeps them busy; add workers, or check that the broker delivers"
+        return "jobguard workers shows whether they are busy; add workers, or check that the broker delivers"
     return "celery -A proj jobguard doctor asks the workers for their queues and tasks"
 
 

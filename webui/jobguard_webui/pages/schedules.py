@@ -115,7 +115,8 @@ STATES: dict[str, Callable[[JobHealth], bool]] = {
     "unhealthy": lambda job: job.troubled,
     "running": lambda job: job.running > 0,
     "paused": lambda job: job.paused,
-    "healthy": lambda job: not job.troubled and not job.paused,
+    "disabled": lambda job: job.disabled,
+    "healthy": lambda job: not (job.troubled or job.paused or job.disabled),
 }
 
 _RELEASED_STATES: dict[str, Callable[[JobHealth], bool]] = {
@@ -125,7 +126,7 @@ _RELEASED_STATES: dict[str, Callable[[JobHealth], bool]] = {
 """Bookmarks may still have these names."""
 
 ORDERS: dict[str, Callable[[JobHealth], float]] = {
-    "state": lambda job: 0 if job.urgent else 1 if job.troubled else 2 if job.paused else 3,
+    "state": lambda job: 0 if job.urgent else 1 if job.troubled else 2 if job.paused or job.disabled else 3,
     "name": lambda job: 0,
     "next": lambda job: job.starts_next.timestamp() if job.starts_next else inf,
     "duration": lambda job: inf if job.usual_seconds is None else -job.usual_seconds,
