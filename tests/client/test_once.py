@@ -85,9 +85,9 @@ def test_one_of_ten_hosts_runs_it(client: Client) -> None:
 def test_the_first_page_counts_a_run_that_a_host_has_started(client: Client) -> None:
     turn = client.once("backup", **NIGHTLY).take()
     assert isinstance(turn, Turn)
-    assert overview(client).locks_held == 1
+    assert len(overview(client).held) == 1
     turn.finish()
-    assert overview(client).locks_held == 0
+    assert len(overview(client).held) == 0
 
 
 def test_another_host_takes_over_if_the_first_one_dies(client: Client, other: Client) -> None:

@@ -196,7 +196,7 @@ def test_the_last_hours_show_runs_of_troubled_jobs_and_what_changed(
     (lane,) = past.lanes
     assert [(run.job, run.verdict) for run in lane.runs] == [("a", "failed"), ("a", "ran")]
     assert 0 < past.x(recent.nominal) < past.x(past.now) < 1000
-    assert [(each.by, each.action, each.count) for each in past.changes] == [
+    assert [(each[0].by, each[0].action, len(each)) for each in past.changes] == [
         ("bob", "pause", 1),
         ("ann", "add", 3),
     ]
@@ -207,7 +207,7 @@ def test_changes_are_folded_only_if_they_have_one_reason(client: Client, pages: 
     for name in ("eve", "joe"):
         people.add(client, name, "viewer", actor=ANN)
     people.add(client, "sue", "viewer", actor=Actor(by="ann", via="test", reason="new here"))
-    assert [each.count for each in observe.overview(client).past.changes] == [1, 2]
+    assert [len(each) for each in observe.overview(client).past.changes] == [1, 2]
     assert "ann added the user joe and 1 more" in pages.get("/").text
 
 

@@ -421,7 +421,7 @@ def test_a_disabled_job_is_counted_as_such_and_not_as_healthy(scene: Scene, page
 
 def test_the_cluster_page_says_that_a_certificate_expires_soon(scene: Scene, pages: FlaskClient) -> None:
     scene.nodes({"jobguard_node": SOON})
-    assert "renew the certificate" in pages.get("/cluster/").text
+    assert "Renew the certificate" in pages.get("/cluster/").text
 
 
 def test_a_waiting_run_hides_no_failure(scene: Scene) -> None:

@@ -11,10 +11,8 @@ from threading import Lock
 
 from jobguard import Client
 from jobguard.errors import OutcomeUnknown, Unavailable
-from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.consistent_reads import read_records
 from jobguard.operate.people import digest
-from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Person
 
 log = logging.getLogger(__name__)
@@ -61,9 +59,8 @@ class People:
         return self._known or {}
 
     def _read(self) -> dict[str, Person]:
-        asked = [under(Keys(self.client.namespace).prefix("people"))]
         try:
-            found = read(self.client, asked)
+            found = read_records(self.client, "people", Person)
         except (Unavailable, OutcomeUnknown):
-            found = read(self.client, asked, stale=True)
-        return {each.name: each for each in readable(found.ranges[0], Person)}
+            found = read_records(self.client, "people", Person, stale=True)
+        return {each.name: each for each in found}

@@ -1,10 +1,11 @@
 """Decide whether each job is healthy, for the pages, the REST API, `jobguard status` and the metrics."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cache
-from typing import Any
+from operator import is_
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -49,6 +50,7 @@ _NO_SUMMARY = JobSummary()
 _NO_CONTROL = Control()
 _BY_GROUND = {Ground.NOT_PUBLISHED: Kind.NEVER_SENT, Ground.RESTORED: Kind.RESTORED}
 
+_OfJob = TypeVar("_OfJob", Run, Late)
 FindRoute = Callable[[str, str], Route]  # by task and queue
 
 
@@ -142,7 +144,7 @@ class HealthCheck:
         self._failing = RecordsByJob(self._keys, "failed-subtasks", Failing)
         self._workers = RecordsByJob(self._keys, "workers", Worker)
         # Nothing changes for a job that does not run, until its summary, next time or definition does.
-        self._idle: dict[str, tuple[JobSummary, datetime | None, StoredSchedule | None, JobHealth]] = {}
+        self._idle: dict[str, tuple[tuple[object, ...], JobHealth]] = {}
         self.runs: list[Run] = []  # the runs that had not ended at the last look
         self.loose_ends = LooseEnds()
 
@@ -167,44 +169,40 @@ class HealthCheck:
         opened, running, *_ = unended
         now = self._client.store_time()
         self.runs = open_runs(self._client, self._keys, unended, stale)
-        runs: dict[str, list[Run]] = {}
-        for run in self.runs:
-            runs.setdefault(run.job, []).append(run)
-        behind: dict[str, list[Late]] = {}
-        for each in lateness.found(opened, running, elections, now):
-            behind.setdefault(each.job, []).append(each)
+        runs, behind = _by_job(self.runs), _by_job(lateness.found(opened, running, elections, now))
         told = summaries.found(mark, ended)
-        busy = runs.keys() | behind.keys() | lateness.controls.revisions.keys() | self._failing.records.keys()
-        before, self._idle = self._idle, {}
         workers = cache(lambda: self._read_workers(stale))  # only if a run needs one
         find = cache(lambda task, queue: route(task, queue, workers()))
-        items = []
+        busy = runs.keys() | behind.keys() | lateness.controls.revisions.keys() | self._failing.records.keys()
+        before, self._idle, items = self._idle, {}, []
         for job in (*lateness.schedules.revisions, *lateness.once.revisions):
-            summary, due = told.get(job, _NO_SUMMARY), lateness.due_next(job)
-            known, definition = before.get(job), lateness.definition(job)
-            if known and known[2] is not definition:
-                known = None
-            if job in busy or known is None or known[0] is not summary or known[1] is not due:
-                health = self._health(job, summary, runs.get(job, []), behind.get(job, []), find, now)
+            facts = told.get(job, _NO_SUMMARY), lateness.due_next(job), lateness.definition(job)
+            known, health = before.get(job, ((), None))
+            if job in busy or health is None or not all(map(is_, known, facts)):
+                health = self._health(job, facts[0], runs.get(job, []), behind.get(job, []), find, now)
                 health = _idle_clean_up(health) if job == CLEAN_UP else health
-                known = (summary, due, definition, health)
-            if job not in busy and not known[3].route:  # a route changes with the workers
-                self._idle[job] = known
-            items.append(known[3])
+            if job not in busy and not health.route:  # a route changes with the workers
+                self._idle[job] = facts, health
+            items.append(health)
         gone = (behind.keys() | told.keys()) - {each.job for each in items}
         waiting = (each for job in sorted(gone) for each in behind.get(job, ()))
         retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
         lasts = filter(None, (told.get(job, _NO_SUMMARY).last for job in sorted(retired)))
         self.loose_ends = LooseEnds(
-            lateness.unguarded,
-            [each for each in waiting if _is_overdue(each, NOTHING, find)],
-            [each for each in lasts if not each.is_fine and now - each.finished < RETIRED_FOR],
-            self._unreadable(opened),
-            [job for job, record in lateness.once.records.items() if record.times is None],
-            [each.job for each in items if _has_long_name(lateness.definition(each.job), each.by_hosts)],
+            unguarded=lateness.unguarded,
+            without_job=[each for each in waiting if _is_overdue(each, NOTHING, find)],
+            retired=[each for each in lasts if not each.is_fine and now - each.finished < RETIRED_FOR],
+            unreadable=self._unreadable(opened),
+            unknown_times=[job for job, record in lateness.once.records.items() if record.times is None],
+            long_names=self._long_names(),
         )
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
         return Page(items=items, revision=snapshot.revision, stale=stale)
+
+    def _long_names(self) -> list[str]:
+        planned, by_hosts = self._lateness.schedules.records, self._lateness.once.records
+        jobs = {job for job in (*planned, *by_hosts) if len(job.encode()) > NAME_BYTES_MAX}
+        return sorted(jobs.union(job for job in planned if len(planned[job].task.encode()) > NAME_BYTES_MAX))
 
     def _unreadable(self, opened: Sequence[KeyValue]) -> list[str]:
         jobs = {job for each in self._lateness.known for job in each.unreadable}
@@ -313,9 +311,11 @@ def is_slower(pace: Pace) -> bool:
     return longer_by >= SLOWER_BY_S and pace.lately >= FAR_SLOWER * pace.before and pace.lately > pace.at_most
 
 
-def _has_long_name(job: StoredSchedule | None, by_hosts: bool) -> bool:
-    names = () if job is None else (job.job,) if by_hosts else (job.job, job.task)  # a command is no name
-    return any(len(each.encode()) > NAME_BYTES_MAX for each in names)
+def _by_job(runs: Iterable[_OfJob]) -> dict[str, list[_OfJob]]:
+    found: dict[str, list[_OfJob]] = {}
+    for each in runs:
+        found.setdefault(each.job, []).append(each)
+    return found
 
 
 def _hanging(facts: JobHealth, summary: JobSummary, run: Run, now: datetime) -> JobHealth:

@@ -32,22 +32,11 @@ class Lane(msgspec.Struct, frozen=True, kw_only=True):
     due: list[datetime]
 
 
-class Changes(msgspec.Struct, frozen=True, kw_only=True):
-    """Entries of the audit log with one actor, action and reason. `target` is that of the first."""
-
-    at: datetime
-    by: str
-    action: str
-    target: str
-    reason: str
-    count: int
-
-
 class LastHours(msgspec.Struct, frozen=True, kw_only=True):
     start: datetime  # a full hour
     now: datetime
     lanes: list[Lane]
-    changes: list[Changes]
+    changes: list[list[Audit]]  # entries of the audit log, grouped by actor, action and reason
 
     @property
     def hours(self) -> list[datetime]:
@@ -99,20 +88,8 @@ def last_hours(
     return LastHours(start=start, now=now, lanes=lanes, changes=_changes(entries)[:_CHANGES])
 
 
-def _changes(entries: Sequence[KeyValue]) -> list[Changes]:
+def _changes(entries: Sequence[KeyValue]) -> list[list[Audit]]:
     """Fold what was changed at once, such as the jobs of a deploy. The latest come first."""
     records = readable(entries, Audit)
-    found = []
-    for _, together in groupby(records, lambda each: (each.by, each.action, each.reason, each.at.date())):
-        first, *others = together
-        found.append(
-            Changes(
-                at=first.at,
-                by=first.by,
-                action=first.action,
-                target=first.target,
-                reason=first.reason,
-                count=1 + len(others),
-            )
-        )
-    return found
+    groups = groupby(records, lambda each: (each.by, each.action, each.reason, each.at.date()))
+    return [list(together) for _, together in groups]

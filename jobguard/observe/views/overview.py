@@ -41,7 +41,7 @@ _FREQUENT_MAX = 500  # how many frequent jobs are passed over in search of other
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
-    """The first page. The counts are of jobs, except for `running_now`, `locks_held` and `workers`."""
+    """The first page. The counts are of jobs, except for `running_now` and `workers`."""
 
     headline: str
     attention: list[Concern]
@@ -53,7 +53,6 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     well: int
     paused: int
     running_now: int
-    locks_held: int
     workers: int
     leaders: list[Leader]
     running: list[Run]
@@ -164,7 +163,6 @@ class FirstPage:
             well=sum(each.state in ("well", "new") for each in health),
             paused=sum(each.paused for each in health),
             running_now=sum(run.is_at_work for run in runs),
-            locks_held=len(locks),
             workers=snapshot.counts[-1],
             leaders=with_leases(client, leaders, stale),
             running=_longest(runs),
