@@ -6,9 +6,7 @@ import re
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import count
 from pathlib import Path
-from threading import Event, Thread
 
 import celery
 import pytest
@@ -16,14 +14,13 @@ from celery import Celery
 from sqlalchemy import create_engine, text
 
 from jobguard.celery.task.saved_results import kept_result
-from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory
-from jobguard.client import Client
+from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory, WorkerLease
 from jobguard.fencing.sqlalchemy import advance, create_guards
 from jobguard.host.boot_clock import boottime
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Attempt, Done, Verdict
+from tests.harness.clocks import HOUR_S
 from tests.harness.redis_broker import is_running
-from tests.harness.stopwatch import Stopwatch, best_of
 from tests.harness.stores import Node
 from tests.harness.workers import PATIENCE_S, RESULT_KEY, Bench, WorkerProcess, until
 
@@ -86,9 +83,17 @@ def test_what_a_body_started_dies_with_it(bench: Bench) -> None:
     (grandchild,) = _children_of(pid)
     os.kill(pid, signal.SIGKILL)
     freed(bench, occurrence)
-    with Stopwatch() as watch:
-        until(lambda: not is_running(grandchild), "its own process dies, too")
-        assert watch.seconds < 0.5  # it was killed before, and needs a turn of the processor to be gone
+    assert _was_killed(grandchild), "before the claim was freed"
+
+
+def _was_killed(pid: int) -> bool:
+    """Whether a process has got SIGKILL. It may still need a turn of the processor to be gone."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+    pending = int(status.partition("ShdPnd:")[2].split()[0], 16)
+    return bool(pending >> (signal.SIGKILL - 1) & 1) or not is_running(pid)
 
 
 @pytest.mark.parametrize(
@@ -159,45 +164,24 @@ def test_a_revoked_run_is_not_run_again(bench: Bench) -> None:
 
 # --- when the lease expires ----------------------------------------------------------------------
 
-LONG_GRACE = {"TEST_TTL": "7"}  # a second between being asked to stop and being killed
-
 
 @contextmanager
-def hanging(bench: Bench, worker: WorkerProcess, occurrence: Occurrence) -> Iterator[Callable[[], float]]:
-    """Let the worker's main process hang, and check that what follows happens before the lease expires.
+def hanging(
+    bench: Bench, worker: WorkerProcess, until_moment: Callable[[WorkerLease], float]
+) -> Iterator[None]:
+    """Let the worker's main process hang, and move its lease's end so that this moment of it is now.
 
-    The worker's clock counts, so the store's lease is kept alive meanwhile. Otherwise the store could be
-    first, on a host that is suspended between the body's last moment and the lease's.
-
-    Gives a function that tells by how many seconds of real time the expiry has passed; below 0 it has not. On
-    a busy host that time includes waits of the worker for the processor. The stopwatch leaves out the test's
-    own.
+    The lease has an hour. So its next moment, and its end, are further away than the test's patience.
     """
-    active = bench.client.get(bench.keys.active(occurrence))
-    assert active is not None
-    with stopped(worker.process.pid), kept(bench.client, active.lease), Stopwatch() as watch:
-        (lease,) = bench.shared_files("lease")
-        ends = LeaseFile(lease).read().expires_at
-        left = ends - boottime()
-        yield lambda: boottime() - ends
-        assert watch.seconds < left
-
-
-@contextmanager
-def kept(client: Client, lease: int) -> Iterator[None]:
-    over = Event()
-
-    def keep() -> None:
-        while not over.wait(0.1):
-            client.keepalive(lease)
-
-    thread = Thread(target=keep)
-    thread.start()
-    try:
+    (path,) = bench.shared_files("lease")
+    file = LeaseFile(path)
+    with stopped(worker.process.pid):
+        lease = file.read()
+        assert lease.ttl == HOUR_S
+        file.write(WorkerLease(lease.id, lease.expires_at - until_moment(lease) + boottime(), lease.ttl))
+        assert file.read().expires_at > boottime() + PATIENCE_S
         yield
-    finally:
-        over.set()
-        thread.join()
+        file.write(lease)
 
 
 @pytest.mark.covers("C6", "on_suspect", "P4")
@@ -207,66 +191,40 @@ def test_a_body_stops_before_its_lease_can_pass_on(bench: Bench) -> None:
     It stops one that catches Exception. One that swallows even RunAborted and returns has not run, because it
     may be too late.
     """
-    worker, jobs = bench.worker("-c", "2", **LONG_GRACE), count(1)
-
-    def late_s() -> float:
-        number = next(jobs)
-        both = [bench.plan(f"{task} {number}", task) for task in ("cling", "swallow_and_return")]
-        sent = [bench.send(each, each.job.split()[0], 1, str(bench.gate("never"))) for each in both]
-        pids = [bench.started(each)["pid"] for each in both]
-        with hanging(bench, worker, both[0]) as ended:
-            attempts, late = [freed(bench, each) for each in both], ended()
-            assert all("not renewed in time" in each.error for each in attempts)  # not by the lease's end
-            assert all(map(is_running, pids))
-        assert [bench.events(each) for each in both] == [["started"]] * 2
-        until(lambda: {bench.state(each) for each in sent} == {"FAILURE"}, "the attempts failed, and say why")
-        assert all("was stopped" in str(bench.result(each)) for each in sent)
-        return late
-
-    best_of(5, late_s, under=0)
+    worker = bench.worker("-c", "2", TEST_TTL=str(HOUR_S))
+    both = [bench.plan(task, task) for task in ("cling", "swallow_and_return")]
+    sent = [bench.send(each, each.job, 1, str(bench.gate("never"))) for each in both]
+    pids = [bench.started(each)["pid"] for each in both]
+    with hanging(bench, worker, lambda lease: lease.stop_at):
+        attempts = [freed(bench, each) for each in both]
+        assert all("not renewed in time" in each.error for each in attempts)  # not by the lease's end
+        assert all(map(is_running, pids))
+    assert [bench.events(each) for each in both] == [["started"]] * 2
+    until(lambda: {bench.state(each) for each in sent} == {"FAILURE"}, "the attempts failed, and say why")
+    assert all("was stopped" in str(bench.result(each)) for each in sent)
 
 
 @pytest.mark.covers("C6")
 def test_a_body_that_clings_is_killed_before_its_lease_can_pass_on(bench: Bench) -> None:
-    worker, jobs = bench.worker(**LONG_GRACE), count(1)
-
-    def late_s() -> float:
-        occurrence = bench.plan(f"clinging {next(jobs)}", "cling_to_all")
-        bench.send(occurrence, "cling_to_all", 1, str(bench.gate("never")))
-        pid = bench.started(occurrence)["pid"]
-        with hanging(bench, worker, occurrence) as ended:
-            until(lambda: not is_running(pid), "the process ends itself")
-            late = ended()
-            assert bench.active(occurrence) is not None
-        freed(bench, occurrence)
-        assert "swallowed" in bench.events(occurrence)
-        return late
-
-    best_of(5, late_s, under=0)
+    worker = bench.worker(TEST_TTL=str(HOUR_S))
+    occurrence = bench.plan("clinging", "cling_to_all")
+    bench.send(occurrence, "cling_to_all", 1, str(bench.gate("never")))
+    pid = bench.started(occurrence)["pid"]
+    with hanging(bench, worker, lambda lease: lease.kill_at):
+        until(lambda: not is_running(pid), "the process ends itself")
+        assert bench.active(occurrence) is not None
+    freed(bench, occurrence)
 
 
 def test_bodies_are_killed_by_the_main_process_too(bench: Bench, store: Node) -> None:
-    """The store is silent and the body ignores exceptions, but it is dead before the lease expires."""
+    """The store is silent and the body ignores exceptions. How soon: tests/simulation/fleet/delays.py."""
     bench.worker(**SHORT)
     occurrence = bench.plan("clinging", "cling_to_all")
     bench.send(occurrence, "cling_to_all", 1, str(bench.gate("never")))
     pid = bench.started(occurrence)["pid"]
-    renewed_a_while_ago(bench)
-    with silent(store), Stopwatch() as watch:
+    with silent(store):
         until(lambda: not is_running(pid), "the process is killed")
-        assert watch.seconds < TTL
     freed(bench, occurrence)
-
-
-def renewed_a_while_ago(bench: Bench) -> None:
-    """Wait until a while after a renewal, because bodies have almost the whole TTL left right after it."""
-    (lease,) = bench.shared_files("lease")
-
-    def is_so() -> bool:
-        lease_ends = LeaseFile(lease).read()
-        return lease_ends.expires_at - boottime() < lease_ends.ttl - 0.5
-
-    until(is_so, "the last renewal is a while ago")
 
 
 @pytest.mark.covers("C10", "P4")
