@@ -83,21 +83,18 @@ def yardstick() -> float:
     return time.process_time() - began
 
 
-def test_a_node_is_there_within_a_second_and_leaves_nothing() -> None:
-    """The best of some tries; on a host that is slow, or has others at work, by what it computes."""
-    quickest, lightest = 60.0, 60.0
+def test_a_node_takes_little_cpu_time_to_start_and_leaves_nothing() -> None:
+    """It takes about four yardsticks. Up to four tries count, because the first may have to compile."""
     for _ in range(4):
-        began, used = time.monotonic(), os.times()
+        used = os.times()
         with node() as url, jobguard.Client([url], timeout=30) as client:
-            took = time.monotonic() - began
             client.put("/x", "1")
             assert client.get("/x") is not None
         ended = os.times()
         computed = ended.children_user + ended.children_system - used.children_user - used.children_system
-        quickest, lightest = min(quickest, took), min(lightest, computed / yardstick())
-        if quickest < 1.0:
+        if (yardsticks := computed / yardstick()) < 7:
             break
-    assert quickest < 1.0 or lightest < 7
+    assert yardsticks < 7
     with pytest.raises(jobguard.Unavailable), jobguard.Client([url], timeout=0.2) as client:
         client.get("/x")
 

@@ -58,8 +58,10 @@ class Inside:
 
     def stop(self) -> None:
         try:
-            self.run(self.server.stop())
-            self.run(self.node.stop())
+            try:
+                self.run(self.server.stop())
+            finally:  # or the node's threads would keep pytest from ending
+                self.run(self.node.stop())
         finally:
             self.loop.call_soon_threadsafe(self.loop.stop)
             self._thread.join(PATIENCE_S)
