@@ -9,6 +9,7 @@ import pytest
 from celery import Celery
 
 from jobguard import Client, observe, schedules
+from jobguard.celery.task.subtasks import locked
 from jobguard.observe.facts.subtasks import RunSubtasks
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.header import HEADER, header
@@ -83,6 +84,20 @@ def test_subtasks_that_never_return_have_failed_unless_they_come_again(bench: Be
     assert all(word in errors for word in ("expired", "TimeLimitExceeded", "misspelt"))
     counted(bench, endless, succeeded=DEPTH_MAX)
     until(lambda: counted(bench, endless, succeeded=DEPTH_MAX).incomplete, "the run has stopped following")
+
+
+def test_no_outcome_is_reported_before_the_count_of_what_was_sent(bench: Bench) -> None:
+    """Otherwise a run that waits could end between a subtask and the one that this has sent."""
+    bench.worker("-c", "1", app=APP)
+    gate = bench.gate("slow")
+    counted(bench, slow := start(bench, "slow", "fan_out", f"waits {gate}"), succeeded=0, waiting=1)
+    (counter,) = bench.shared_files("subtasks-*")
+    with locked(str(counter)):
+        gate.touch()
+        for job in ("later", "still later"):
+            counted(bench, start(bench, job, "fan_out", "works"), succeeded=1)
+        assert shown(bench, slow).shown_as == "subtasks outstanding"
+    counted(bench, slow, succeeded=1)
 
 
 def test_a_task_that_is_sent_when_djangos_transaction_commits_is_a_subtask(bench: Bench) -> None:
