@@ -65,7 +65,7 @@ class Inside:
         finally:
             self.loop.call_soon_threadsafe(self.loop.stop)
             self._thread.join(PATIENCE_S)
-            self.loop.close()
+        self.loop.close()  # only now, because it hangs while a server still listens
         assert self.surprises == []
 
 
