@@ -111,8 +111,8 @@ class HistoryTrimmer:
         # Each call trims one job, even one that was removed from the schedule. The next job follows.
         self._from = prefix_end(prefix)
         oldest = leader.client.range(prefix, self._from, limit=_STEP)
-        gone = list(oldest.kvs)
-        if oldest.count < self.limits.count + _STEP:
+        gone, surplus = list(oldest.kvs), oldest.count - self.limits.count
+        if surplus < _STEP:
             gone = [kv for kv in oldest.kvs if self._is_past(kv)]
             if gone and len(gone) == oldest.count and leader.client.get(keys.schedule(job)):
                 gone.pop()
@@ -121,8 +121,8 @@ class HistoryTrimmer:
             ended, forget = [keys.occurrence(kv.key) for kv in gone], len(gone) == oldest.count
             leader.send(history_transactions.trim(keys, leader.fence, ended, forget_job=forget))
             forget_completed_calls(leader.client, keys, ended)
-        # More may be left. Take the same job again, because a frequent job may add verdicts fast.
-        if len(gone) == _STEP:
+        # Take the same job again only if more is left, because a look that finds nothing leads to a pause.
+        if len(gone) == _STEP and (surplus >= 2 * _STEP or self._is_past(gone[-1])):
             self._from = prefix
         return bool(gone)
 

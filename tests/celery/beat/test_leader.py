@@ -1185,6 +1185,15 @@ def test_the_trimmer_pauses_only_when_it_has_nothing_to_delete(stage: Stage) -> 
     assert [pause > 0 for pause in pauses] == [False] * 4 + [True]
 
 
+def test_the_trimmer_does_not_pause_after_a_job_that_it_has_cut_to_its_limit(stage: Stage) -> None:
+    names = [f"job {number}" for number in range(3)]
+    for name in names:
+        ended(stage, range(115), name)
+    trimmer = HistoryTrimmer(stage.term(), HistoryLimits(count=10))
+    assert [trimmer.round() > 0 for _ in range(7)] == [False] * 6 + [True]
+    assert [len(left(stage, name)) for name in names] == [15] * 3
+
+
 def test_old_verdicts_are_deleted_but_for_the_last_one_of_a_planned_job(stage: Stage) -> None:
     ended(stage, [5, 61, 62, 70])
     ended(stage, [80, 90], "quarterly")
