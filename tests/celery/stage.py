@@ -41,10 +41,13 @@ class Fleet:
         self.unguarded: tuple[str, ...] = ("w9@old",)
         self.asked = 0
         self.jobs_asked_about: list[Job | None] = []
-        self.a_worker_stops = False
+        self.a_worker_stops = self.are_busy = False
 
     def state_for(self, record: Open, job: Job | None) -> Workers:
         return self.state
+
+    def is_held_up(self, record: Open) -> bool:
+        return self.are_busy
 
     def who_may_have_run(self, record: Open, job: Job | None) -> tuple[str, ...]:
         return self.unguarded

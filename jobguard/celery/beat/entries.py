@@ -138,13 +138,20 @@ class Job:
         )
 
     def opened(
-        self, nominal: datetime, now: datetime, *, several: bool, planner: str, behind: bool = False
+        self,
+        nominal: datetime,
+        now: datetime,
+        *,
+        several: bool,
+        planner: str,
+        behind: bool = False,
+        starves: bool = False,
     ) -> Open:
         """Return the record of a new run, planned for `nominal`.
 
         `planner` identifies the leading beat if it publishes the message at once, and is empty otherwise.
         `several` says that more than one missed run is started now. `behind` makes the run wait for earlier
-        runs, which are waiting for a worker.
+        runs, which are waiting for a worker. `starves` is explained in backlog.py.
         """
         overlap, released = self.policy.overlap, nominal + self.delay
         deadline = start_deadline(self.times, nominal, now, self.policy.start_deadline)
@@ -155,6 +162,8 @@ class Job:
             overlap = "wait"
         if overlap == "wait" and self.policy.start_deadline is None:
             deadline = now + DAY  # it can start only when another run ends, however long that takes
+        if starves and self.policy.start_deadline is None and self.timing.expires is None:
+            deadline = now + DAY
         deadline += self.timing.delay(released)
         expires = self.timing.planned_expiry(nominal, deadline)
         if self._extension:

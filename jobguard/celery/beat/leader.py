@@ -137,6 +137,7 @@ class Leader:
     queues: Mapping[str, str] = field(default_factory=dict)  # by job, where its last message went
     errors: Mapping[str, str] = field(default_factory=dict)  # by job, why its last message failed
     nonce: str = field(default_factory=lambda: secrets.token_hex(8))
+    starving: set[str] = field(default_factory=set)  # jobs whose next run may wait for a day
     _agenda: _Agenda = field(default_factory=_Agenda)
     _attempted: set[MessageKey] = field(default_factory=set)  # messages that may be out
     _paused: dict[MessageKey, datetime] = field(default_factory=dict)  # not to be sent again before then
@@ -330,7 +331,11 @@ class Leader:
         for nominal in found.starts:
             several = len(found.starts) > 1
             behind = not several and self._is_behind(job, nominal, now)
-            record = job.opened(nominal, now, several=several, planner=planner, behind=behind)
+            starves = job.name in self.starving
+            record = job.opened(
+                nominal, now, several=several, planner=planner, behind=behind, starves=starves
+            )
+            self.starving.discard(job.name)
             if nominal in sent:
                 opens.append(job.opened_offline(nominal, now, self.nonce))
             elif control.skips(nominal + job.delay):

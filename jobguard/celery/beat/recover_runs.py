@@ -18,6 +18,7 @@ from functools import cached_property
 import msgspec
 from celery.utils.log import get_logger
 
+from jobguard.celery.beat.backlog import starving
 from jobguard.celery.beat.cut_off_workers import CutOffWorkers
 from jobguard.celery.beat.entries import Job, occurrence_text
 from jobguard.celery.beat.leader import Leader
@@ -134,6 +135,7 @@ class Upkeep:
         now = self.leader.clock()
         self.open_runs = runs.opened.keys()
         self.leader.forget_closed(runs.opened.values())
+        self.leader.starving = starving(runs.states.values(), self.fleet.is_held_up, now)
         self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
         self._received_at = {each: at for each, at in self._received_at.items() if each in runs.opened}
         for position, occurrence in enumerate(self._in_turn(runs)):
@@ -243,7 +245,7 @@ class Upkeep:
         record, job = opened.record, self._job(opened)
         noted = msgspec.structs.replace(record, unguarded=self._unguarded_workers(opened))
         extended = job and record.trigger != "manual" and job.outwaits_period(record.nominal)
-        if record.deadline and job and (record.overlap == "wait" or extended):
+        if record.deadline and job and (record.overlap == "wait" or extended or record.trigger == "schedule"):
             # Later runs of the job may wait until this one ends, and an unguarded worker never reports that.
             start = max(self.leader.clock(), record.eta or record.nominal)
             deadline = min(record.deadline, job.latest_start(record.nominal, start))

@@ -126,6 +126,11 @@ class Fleet:
             return Workers.UNKNOWN
         return state
 
+    def is_held_up(self, record: Open) -> bool:
+        """Return whether a run's message was last seen in a worker, or in a queue that workers have read."""
+        trail = self._trails.get(_message_key(record))
+        return bool(trail and (trail.last.held or (trail.last.length and any(trail.last.taken.values()))))
+
     def who_may_have_run(self, record: Open, job: Job | None) -> tuple[str, ...]:
         """Return the names of unguarded workers that know the run's task and take messages from its queue."""
         unguarded = self._answer.unguarded

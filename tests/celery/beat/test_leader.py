@@ -1466,3 +1466,22 @@ def test_nothing_is_changed_for_a_job_that_nobody_plans(stage: Stage, change: An
         change(client, "wrok", actor=ANN)
     assert not stage.audits()
     assert not stage.client.prefix(stage.keys.prefix("controls")).kvs
+
+
+@pytest.mark.parametrize(
+    ("are_busy", "policy", "waiting"),
+    [(True, {}, [2, 4]), (False, {}, [4]), (True, {"start_deadline": 60}, [4])],
+    ids=["busy workers", "no workers", "a chosen deadline"],
+)
+def test_one_run_outwaits_a_queue_that_is_longer_than_the_period(
+    stage: Stage, are_busy: bool, policy: dict[str, int], waiting: list[int]
+) -> None:
+    leader = stage.term(job(**policy))
+    stage.fleet.state, stage.fleet.are_busy = Workers.QUEUED, are_busy
+    for minute in range(1, 5):
+        stage.at(60 * minute)
+        leader.plan_due()
+        stage.at(60 * minute + 45)
+        stage.upkeep(leader)
+    assert [each.nominal.minute for each in stage.open()] == waiting
+    assert {each.verdict for each in stage.done()} == {Verdict.LATE}

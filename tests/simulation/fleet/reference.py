@@ -208,6 +208,12 @@ def _wrong_start(run: PlannedRun, others: Sequence[PlannedRun], clocks_ahead: fl
     if not run.is_included(MOMENT + clocks_ahead):
         yield "catch_up does not include it, and it started"
     is_late = run.started > run.latest_start + (run.recorded - run.planned) + MOMENT + clocks_ahead
+    if "start_deadline" not in run.job.policy and "expires" not in run.job.options:
+        # It gets a day if an earlier run has waited for busy workers for half a minute.
+        is_late &= not any(
+            each.nominal + 30 - clocks_ahead < run.planned < min(each.began, each.ended) + MOMENT
+            for each in others
+        )
     # If a worker without jobguard began the run, its first body here may be a retry, which has no deadline.
     # Nor has the rerun of an attempt that was lost just as it was claimed, see docs/limits.md.
     if is_late and not (run.bodies[0].retry and run.ran_unguarded) and run.bodies[0].run.attempt == 1:
