@@ -96,7 +96,7 @@ class Kind(StrEnum):
     @property
     def is_verdict(self) -> bool:
         """Whether it is about a run that is over, and not about one that waits or runs."""
-        return self.state in _VERDICTS or self is Kind.SUBTASKS_FAILED
+        return self.state in _VERDICTS or self in (Kind.SUBTASKS_FAILED, Kind.AFTER_KILL)
 
     # --- a run has not ended
     HANGING = _job(
@@ -193,6 +193,11 @@ class Kind(StrEnum):
         *("unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim"),
         several="{jobs} finished after they had lost their claims",
         fix="{show}; the work was done, so do not start it again",
+    )
+    AFTER_KILL = _job(
+        *("ran after a kill", UNDONE, "lost", "{job} was killed, and its rerun may have done nothing"),
+        several="{jobs} were killed, and their reruns may have done nothing",
+        fix="{show}; if the task takes a lock of its own, free it and check that the work was done",
     )
     BLOCKED = _job(
         *("blocked", URGENT, "missed", "All runs of {job} are skipped", "All runs of {jobs} are skipped"),

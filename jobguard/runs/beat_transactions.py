@@ -129,6 +129,8 @@ def reopen(
     gets a larger fencing token.
     """
     record = next_attempt(seen.record, lost=seen.record.lost + 1, not_before=not_before)
+    if attempt is not None and attempt.killed:
+        record = msgspec.structs.replace(record, killed=True)
     occurrence, key = record.occurrence, keys.open(record.occurrence)
     also = list(put_attempt(keys, occurrence, attempt))
     if attempt is not None and attempt.ended is not None:

@@ -142,6 +142,14 @@ def resume(gate: str) -> None:
     note("finished")
 
 
+@app.task(name="lock_and_cling", acks_late=True)
+def lock_and_cling(gate: str) -> None:
+    """Return at once if the task's own lock is taken, as in Celery's cookbook."""
+    if not (lock := Path(f"{gate}.lock")).exists():
+        lock.touch()
+        cling_to_all(gate)
+
+
 @app.task(name="retry_once", bind=True, max_retries=3)
 def retry_once(self: Any, options: dict[str, Any]) -> int:
     note("started", r=self.request.retries)

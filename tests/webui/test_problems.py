@@ -16,6 +16,7 @@ from types import CodeType, FunctionType
 from typing import Any, get_args
 
 import msgspec
+import msgspec
 import pytest
 from click.testing import CliRunner, Result
 from flask import Flask
@@ -133,8 +134,8 @@ class Scene:
         ended(self.client, *(done("digest", 86400 * day) for day in (3, 2, 1)))
         self.runs(3600)
 
-    def ends(self, verdict: Verdict, reason: str = "") -> None:
-        ended(self.client, done("digest", 60, verdict, reason))
+    def ends(self, verdict: Verdict, reason: str = "", **how: Any) -> None:
+        ended(self.client, msgspec.structs.replace(done("digest", 60, verdict, reason), **how))
 
     def outlives(self, action: str = "withdraw", seconds_ago: float = 600) -> None:
         """Let the job old be withdrawn, or installed as disabled. Its run has failed a minute ago."""
@@ -213,6 +214,7 @@ CASES = {
     Kind.EXPIRED: Case(lambda s: s.ends(Verdict.EXPIRED), "missed", urgent=False),
     Kind.UNCLAIMED: Case(lambda s: s.ends(Verdict.UNCLAIMED), "missed", urgent=False),
     Kind.UNRECORDED: Case(lambda s: s.ends(Verdict.UNRECORDED), "lost", urgent=False),
+    Kind.AFTER_KILL: Case(lambda s: s.ends(Verdict.RAN, killed=True), "lost", urgent=False),
     Kind.SLOWER: advice(lambda s: s.put(s.keys.summary("digest"), SLOW)),
     Kind.NO_LEADER: Case(lambda s: s.without_beats("a", "b")),
     Kind.ALONE: advice(lambda s: s.without_beats("b")),

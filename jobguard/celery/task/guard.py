@@ -461,8 +461,17 @@ def verdict_of(opened: Open, claim: Active, token: int, verdict: Verdict, **how:
 
 
 def abandoning(
-    keys: Keys, occurrence: Occurrence, claim: Active, token: int, reason: str, log: str | None = None
+    keys: Keys,
+    occurrence: Occurrence,
+    claim: Active,
+    token: int,
+    reason: str,
+    log: str | None = None,
+    *,
+    killed: bool = False,
 ) -> Transaction[bool]:
     """Return the step that frees a claim as lost. The leading beat then decides by the policy `on_lost`."""
-    attempt = claim.as_attempt(outcome=Outcome.LOST, ended=datetime.now(UTC), error=reason, log=log)
+    attempt = claim.as_attempt(
+        outcome=Outcome.LOST, ended=datetime.now(UTC), error=reason, log=log, killed=killed
+    )
     return claim_endings.abandon(keys, occurrence, token=token, attempt=attempt)

@@ -252,7 +252,8 @@ def free_claim(
         held, token = last.record, int(last.create_revision)
         log = log_left_by(shared.directory, held.pid, held.nonce) if shared.settings.record_output else None
         if ending is Verdict.LOST:
-            shared.send(abandoning(keys, run, held, token, reason, log))
+            killed = bool(shared.directory.why_killed(held.pid))
+            shared.send(abandoning(keys, run, held, token, reason, log, killed=killed))
         else:
             done = verdict_of(opened.record, held, token, Verdict.FAILED, reason=reason, error=reason)
             kept = None if log is None else held.as_attempt(log=log)

@@ -603,7 +603,10 @@ def ending(done: Done) -> str:
     ground, detail = done.read_reason()
     match done.verdict:
         case Verdict.RAN:
-            return f"Ran{at} as attempt {done.n}{lost}{because}."
+            killed = (
+                " jobguard had killed an earlier attempt, which may have left a lock behind." * done.killed
+            )
+            return f"Ran{at} as attempt {done.n}{lost}{because}.{killed}"
         case Verdict.FAILED:
             return (
                 f"Failed{at} as attempt {done.n}{lost}: {done.error or done.reason or 'no error recorded'}."

@@ -280,6 +280,9 @@ class HealthCheck:
             return _blocked(facts, summary.blocked)
         if failing := self._failing.records.get(job):
             return _subtasks_failed(facts, failing)
+        if last and last.killed and last.verdict is Verdict.RAN:
+            how = {"since": last.finished, "last_succeeded": False}
+            return facts.having(Kind.AFTER_KILL, ending(last), last.occurrence, **how)
         if behind:
             return _late(facts, behind[0], Kind.WAITING, find)
         if summary.pace and is_slower(summary.pace) and not paused:

@@ -44,6 +44,7 @@ class Open(Record, frozen=True, kw_only=True):
     requested_at: datetime | None = None  # when an operator asked for it, which may be long after `nominal`
     send_error: str = ""  # why the beat could not build or publish the message of attempt n, masked
     waiting: "Waiting | None" = None  # its task has ended, and the work that it has sent has not
+    killed: bool = False  # as in Attempt, of any earlier attempt
     gave_way: bool = False  # at some retry or rerun; see `RunState.gave_way`
 
     @property
@@ -68,7 +69,7 @@ class Open(Record, frozen=True, kw_only=True):
         """Return the record of this run with a verdict. `how` has the further fields of `Done`."""
         if self.waiting:
             return replace(self.waiting.done, verdict=verdict, **how)
-        known = ("job", "nominal", "task", "trigger", "n", "r", "lost")
+        known = ("job", "nominal", "task", "trigger", "n", "r", "lost", "killed")
         if verdict is Verdict.LATE:
             how = {"queue": self.queue, **how}
         return Done(verdict=verdict, **{name: getattr(self, name) for name in known}, **how)
@@ -123,6 +124,7 @@ class Attempt(Active, frozen=True, kw_only=True):
     outcome: str = ""  # an Outcome; empty while it runs, and if the run's verdict says how it ended
     ended: datetime | None = None
     error: str = ""
+    killed: bool = False  # by jobguard, so the task could not free its own locks
     traceback: str = ""  # of the error by which the run has failed
     returned: str | None = None  # the body's result, masked and cut, with the setting `record_output`
     log: str | None = None  # its last log lines instead, if it did not succeed
@@ -222,6 +224,7 @@ class Done(Record, frozen=True, kw_only=True):
     retryable: bool = False  # it failed on a host, and a later start may use a try that is left
     work: str = ""  # as in OnceRun
     queue: str = ""  # as in Open, if it was late
+    killed: bool = False  # as in Open
 
     @property
     def occurrence(self) -> Occurrence:

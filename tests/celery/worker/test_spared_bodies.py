@@ -17,6 +17,8 @@ from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.worker import spared_bodies
 from jobguard.observe import NotFound
 from jobguard.observe.consistent_reads import run_id
+from jobguard.observe.health.job_health import health_of
+from jobguard.observe.problems import Kind
 from jobguard.operate.audited import Actor
 from jobguard.operate.run_again import repeat_of
 from jobguard.operate.stop_run import run_to_stop, stop_run
@@ -98,10 +100,15 @@ def test_until_when_bodies_with_and_without_a_rerun_may_run(
 
 def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: Node) -> None:
     tasks = {"during": "run_once", "after": "run_once", "checks": "check", "stops": "cling_to_all"}
-    tasks |= {"acks_late": "run_late", "resumable": "resume", "unasked": "run_once"}
+    tasks |= {
+        "acks_late": "run_late",
+        "resumable": "resume",
+        "unasked": "run_once",
+        "locks": "lock_and_cling",
+    }
     with project(bench, {"stops": {"on_suspect": "stop"}}, queues=True, **tasks) as our:
-        worker = bench.worker("-c", "6", "-Q", ",".join(tasks.keys() - {"unasked"}), **our.app)
-        bench.worker("-Q", "unasked", TEST_NO_CONTROL="1", **our.app)
+        worker = bench.worker("-c", "6", "-Q", ",".join(tasks.keys() - {"unasked", "locks"}), **our.app)
+        bench.worker("-c", "2", "-Q", "unasked,locks", TEST_NO_CONTROL="1", **our.app)
         runs = {job: our.start(job) for job in tasks}
         started = {job: bench.started(run) for job, run in runs.items()}
 
@@ -120,10 +127,12 @@ def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: No
         saved = our.checkpoint_of(runs["resumable"])
         until(lambda: our.checkpoint_of(runs["resumable"]) != saved, "checkpoints are stored again")
         assert bench.verdict(our.start("acks_late")).verdict is Verdict.SKIPPED
-        for job in tasks.keys() - {"stops"}:
+        for job in tasks.keys() - {"stops", "locks"}:
             bench.gate(job).touch()
             done = bench.verdict(runs[job])
             assert (done.verdict, done.n, done.token) == (Verdict.RAN, 1, started[job]["token"]), job
+        assert bench.verdict(runs["locks"]).n == 2, "without remote control, a task with a rerun is killed"
+        until(lambda: health_of(our.client, "locks").kind is Kind.AFTER_KILL, "that is reported")
         killed = bench.verdict(runs["stops"])
         assert killed.verdict is Verdict.LOST
         assert "jobguard killed its process, because the worker's lease was" in killed.reason
