@@ -11,6 +11,7 @@ dead host has left. A process reads these keys, and `next_step` says what it doe
 was read. So after a lost answer the process reads again, and finds its own nonce if the write had succeeded.
 """
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -31,7 +32,7 @@ from jobguard.etcd.txn import (
 )
 from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.host.struct_types import build_decoders, structs_in
-from jobguard.jobs.times import FromMidnight, times_of, upcoming
+from jobguard.jobs.times import FromMidnight, due, times_of, upcoming
 from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.masking import masked_command
 from jobguard.runs.records.encoding import Record, encode
@@ -415,7 +416,31 @@ def _unchanged(keys: Keys, now: Situation, job: str) -> tuple[Compare, ...]:
 
 
 def _change(keys: Keys, now: Situation, job: OnceJob, *more: RequestOp) -> Transaction[bool]:
-    return only_if(_unchanged(keys, now, job.job), put_op(keys.once(job.job), encode(job)), *more)
+    writes = put_op(keys.once(job.job), encode(job)), *_passed_over(keys, now, job), *more
+    return only_if(_unchanged(keys, now, job.job), *writes)
+
+
+def _passed_over(keys: Keys, now: Situation, job: OnceJob) -> Iterator[RequestOp]:
+    """Record the runs that no host has started, and that can no longer start once `job` is written."""
+    known = now.job.record if now.job else None
+    if (
+        known is None
+        or known.fingerprint != job.fingerprint
+        or job.refuses_until <= known.latest_run
+        or not job.times
+    ):
+        return
+    reason = "no host started it, or none could reach the store"
+    for each in (
+        due(job.times, known.latest_run, job.refuses_until).not_started(reason, job.refuses_until).missed
+    ):
+        if not (now.control and now.control.skips(each.nominal)):
+            how = {
+                "reason": reason,
+                "count": each.count,
+                "until": None if each.until == each.nominal else each.until,
+            }
+            yield _put_verdict(keys, job, each.nominal, Verdict.MISSED, "", job.latest_run, **how)
 
 
 def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: RequestOp) -> Transaction[bool]:

@@ -275,3 +275,15 @@ def test_a_run_that_each_host_loses_ends_later_if_they_live_on(survives: bool, s
                     process.me = replace(world.anew(process.me), seen=True, survived=True)
                     process.steps = world.live(process)
     assert len(world.started) == starts
+
+
+def test_the_next_start_records_the_runs_that_no_host_has_started() -> None:
+    """Those of the last two minutes may still come, from a host whose clock is behind."""
+    world = World(1)
+    world.faults = False
+    for seconds in (0, 140):
+        world.start(0, START + timedelta(seconds=seconds), {})
+        while not all(each.over for each in world.processes):
+            world.event()
+    missed = [each.nominal for each in world.verdicts.values() if each.verdict is Verdict.MISSED]
+    assert missed == [START + timedelta(seconds=10), START + timedelta(seconds=20)]
