@@ -16,7 +16,6 @@ from types import CodeType, FunctionType
 from typing import Any, get_args
 
 import msgspec
-import msgspec
 import pytest
 from click.testing import CliRunner, Result
 from flask import Flask

@@ -45,7 +45,7 @@ def joins_backlog(job: Job, nominal: datetime, now: datetime, others: Collection
 
 
 def starving(runs: Iterable[RunState], is_held_up: Callable[[Open], bool], now: datetime) -> set[str]:
-    """Return the jobs with a run that busy workers have held up for half its time, and none that has a day."""
+    """Return the jobs with a run that busy workers have held up for half its time, and none with a day."""
     found: set[str] = set()
     served: set[str] = set()
     for record in (each.open.record for each in runs if each.open and not each.begun):
