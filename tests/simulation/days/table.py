@@ -165,7 +165,11 @@ def _needs_a_message(seen: Seen, run: Run, moment: float) -> bool:
     """Whether a run's last message may be lost, or is with a worker that cannot start it."""
     event = seen.day.event
     if event.kind is Kind.STORE:
-        return 0 <= moment - event.at <= event.lasts_s + _RECOVERS_S
+        # A worker also cannot start a run while the one that was caught up after the outage is running.
+        back = event.at + event.lasts_s + _RECOVERS_S
+        earlier = [body for each in seen.of_job(run.job) if each.period < run.period for body in each.bodies]
+        ends = [body.ended for body in earlier if event.at <= body.began <= back and body.ended > run.due]
+        return event.at <= moment <= back or any(0 <= moment - end <= PROMPT_S for end in ends)
     if event.kind is Kind.DATABASE:  # a retry cannot start until the result before it is stored
         stuck = [each for each in run.ended(How.RETRIED) if 0 <= each.ended - event.at <= event.lasts_s]
         return event.harsh and any(each.ended + RETRY_S < moment for each in stuck)
