@@ -1,4 +1,4 @@
-"""The Celery app of the demonstration: an ordinary digest job, and the three lines that add jobguard.
+"""The Celery app of the demonstration: a digest, a job that fans out, and the three lines that add jobguard.
 
 It looks like a user's own module, so it imports neither the store nor the web UI.
 """
@@ -21,7 +21,8 @@ PROCFILE_STORES = "http://127.0.0.1:2379,http://127.0.0.1:2381,http://127.0.0.1:
 
 app = Celery("jobguard_demo", broker=os.environ.get("JOBGUARD_DEMO_BROKER", "redis://127.0.0.1:6390/0"))
 app.conf.beat_schedule = {
-    "digest": {"task": "send_digest", "schedule": float(os.environ.get("JOBGUARD_DEMO_PERIOD", "10"))}
+    "digest": {"task": "send_digest", "schedule": float(os.environ.get("JOBGUARD_DEMO_PERIOD", "10"))},
+    "reminders": {"task": "send_reminders", "schedule": 25},
 }
 # The digest fences its writes. So two runs may overlap, and a run may be repeated even if it is lost before
 # its first checkpoint. Every run of the last minute is caught up, however long no beat led.
@@ -68,6 +69,18 @@ def deliver(run: "jobguard.Run", occurrence: str, recipient: str) -> None:
                 worker=worker_name(),
             ),
         )
+
+
+@app.task(name="send_reminders")  # type: ignore[untyped-decorator]
+def send_reminders() -> None:
+    """Fan out, as in plain Celery. jobguard counts the subtasks."""
+    for user in range(24):
+        send_reminder.delay(user)
+
+
+@app.task(name="send_reminder")  # type: ignore[untyped-decorator]
+def send_reminder(user: int) -> None:
+    time.sleep(0.4)  # this stands for a slow mail server
 
 
 @cache

@@ -37,8 +37,8 @@ def demo(kill: bool, broker: str | None, keep: bool) -> None:
     """Watch a scheduled job run once while its workers, beats and stores are killed.
 
     Starts three store nodes, two beats, two prefork workers, the web UI and a broker on free ports of this
-    machine. Every ten seconds a digest is due, which slowly sends e-mails into a database. Kill whatever you
-    like. Ctrl-C stops everything.
+    machine. Every ten seconds a digest is due, which slowly sends e-mails into a database. Another job fans
+    out into subtasks. Kill whatever you like. Ctrl-C stops everything.
 
     With --exit, the command delivers a message twice, and then does the killing itself. It kills the worker
     that runs the digest, the leading beat, and the store's leader.

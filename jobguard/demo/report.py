@@ -20,6 +20,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Active, Attempt, Checkpoint, Done, Open
 from jobguard.runs.records.worker import RejectedDelivery
+from jobguard.runs.subtasks import Tally
 from jobguard.watch import Watch
 
 Say = Callable[[str], None]
@@ -87,6 +88,10 @@ class LiveReport:
                 last = decode(event.kv.value, Checkpoint)
                 run = title(self._keys.occurrence(event.kv.key))
                 return f"{run}  checkpoint {last.value}, {last.done} of {last.total}"
+            case "subtasks":
+                tally, run = decode(event.kv.value, Tally), title(self._keys.occurrence(event.kv.key))
+                bar = "#" * tally.succeeded + "x" * tally.failed + "." * tally.outstanding
+                return f"{run}  [{bar}] {tally.succeeded} of {tally.sent} subtasks succeeded"
             case "done":
                 return _run_ended(decode(event.kv.value, Done))
             case "refusals":

@@ -244,7 +244,7 @@ class Scenario:
         # `until` waits as long as this returns None.
         if any(self.system.processes[beat].runs() for beat in BEATS):
             return None
-        return not self.client.prefix(self.keys.prefix("open")).kvs or None
+        return not self.client.prefix(self.keys.prefix("open", JOB)).kvs or None
 
     def result(self) -> Result:
         """Return the outcome of every run that was due, even if the store does not say how it ended."""

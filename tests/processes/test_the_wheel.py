@@ -127,6 +127,7 @@ def test_the_demo_kills_worker_beat_and_store_and_each_run_is_once_only(
         "killed beat",
         "killed store",
         "both workers have it",
+        "of 24 subtasks succeeded",
     ):
         assert step in printed
 
