@@ -19,7 +19,7 @@ SEED   ?=
 # Keep bytecode, even if the shell says otherwise: the tests start hundreds of processes, and each would compile again.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo quick programs test test-long bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots up bench failover isolation scale viewers rows schedules release clean help
+.PHONY: demo quick programs test test-long bounds chaos chaos-celery hosts late-writers sim fuzz parity check docs screenshots up bench failover isolation scale viewers subtasks rows schedules release clean help
 
 help:
 	@echo "Try it"
@@ -61,6 +61,7 @@ help:
 	@echo "                     (ARGS=\"--revisions 10000000 --folder DIR\" gives it a past, and keeps the file)"
 	@echo "  make viewers       how long the first page of the web UI takes with 25 viewers, 5,000 jobs and 100,000 runs"
 	@echo "  make schedules     what 100,000 run-time schedules cost: adding them, one change, a takeover, the first page, memory"
+	@echo "  make subtasks      how fast a fan-out runs, compared with plain Celery; takes under three minutes"
 	@echo "  make rows          what 5,000 rows of django-celery-beat cost an idle beat, and how soon an edit takes effect"
 
 $(READY): pyproject.toml constraints.txt
@@ -170,6 +171,9 @@ scale: $(READY)
 
 viewers: $(READY)
 	@$(BIN)/python -m benchmarks.viewers $(ARGS)
+
+subtasks: $(READY)
+	@$(BIN)/python -m benchmarks.subtasks $(ARGS)
 
 rows: $(READY)
 	@$(BIN)/python -m benchmarks.rows $(ARGS)

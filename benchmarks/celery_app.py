@@ -3,9 +3,10 @@
 import os
 
 from celery import Celery
+from redis import Redis
 
 import jobguard
-from benchmarks.celery_process import TASK
+from benchmarks.celery_process import FAN_OUT, TASK
 
 PERIOD_S = 0.2
 
@@ -29,3 +30,21 @@ match os.environ["BENCH_MODE"]:
 @app.task(name=TASK)  # type: ignore[untyped-decorator]
 def nothing() -> None:
     """What costs nothing, so that all there is to measure is what is around it."""
+
+
+@app.task(name=FAN_OUT, ignore_result=True)  # type: ignore[untyped-decorator]
+def fan_out(count: int, once: bool) -> None:
+    for left in reversed(range(count)):
+        (part_once if once else part).delay(left)
+
+
+@app.task(ignore_result=True)  # type: ignore[untyped-decorator]
+def part(left: int) -> None:
+    if not left:
+        with Redis.from_url(redis) as ends:
+            ends.rpush(FAN_OUT, "ended")
+
+
+@app.task(ignore_result=True, jobguard={"once": ["left"], "window": "run"})  # type: ignore[untyped-decorator]
+def part_once(left: int) -> None:
+    part.run(left)

@@ -9,7 +9,7 @@ from typing import Literal
 
 from benchmarks.session import Session, child
 
-TASK = "benchmark.nothing"
+TASK, FAN_OUT = "benchmark.nothing", "benchmark.fan_out"
 Mode = Literal["plain", "jobguard", "redbeat"]
 
 
