@@ -52,13 +52,16 @@ def digest(*users: str) -> None:
         mail.delay(user)
 
 
-@app.task(name="mail", jobguard={"once": ["user"], "window": "run", "on_skip": "raise"})
-def mail(user: str) -> None:
+@app.task(name="mail", bind=True, jobguard={"once": ["user"], "window": "run", "on_skip": "raise"})
+def mail(self: Any, user: str) -> None:
     if user == "slow" and is_among_first(1, "slow"):
         wait_for(str(JOURNAL.with_name("gate-slow")))
         raise TimeoutError
     if user == "full" and is_among_first(2, "full"):
         raise OSError("the mailbox is full")
+    if user == "unknown" and is_among_first(1, "unknown"):
+        self.update_state(state="FAILURE")
+        return
     try:
         run = jobguard.parent_run()
         note("mailed", user, key=run.key, run=f"{run.job} {run.nominal_time.isoformat()}")

@@ -141,7 +141,8 @@ class _HeldRun:
         """Give the key up after the body has returned. Raises LockLost if the key was lost before that."""
         call, held = self.call, self.held
         notes = notes_of(call.request)
-        if call.is_once and not notes.retry_at and not notes.told_to_leave:
+        has_failed = call.within and notes.failure  # by the state that it has stored, as its run counts it
+        if call.is_once and not (notes.retry_at or notes.told_to_leave or has_failed):
             kept = self._complete(result)
         else:
             kept = call.leave(held.key, held.token, held.lease)

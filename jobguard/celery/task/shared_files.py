@@ -318,6 +318,14 @@ class WorkerDirectory:
     def subtask_counters(self) -> list[str]:
         return [f"{self.path}/subtasks-{digest}" for digest in self._with_prefix("subtasks-")]
 
+    def leave_failed_subtask(self, record: bytes) -> None:
+        name = secrets.token_hex(8)
+        (draft := self.path / f"draft-{name}").write_bytes(record)
+        draft.rename(self.path / f"failed-{name}")
+
+    def take_failed_subtasks(self) -> list[bytes]:
+        return self._take("failed-")
+
     def announce_shutdown(self) -> None:
         with suppress(FileNotFoundError):  # the worker has stopped already
             (self.path / "leaving").touch()
@@ -338,9 +346,12 @@ class WorkerDirectory:
             draft.unlink()
 
     def take_rejected(self) -> list[bytes]:
+        return self._take("refusal-")
+
+    def _take(self, prefix: str) -> list[bytes]:
         found = []
-        for slot in self._with_prefix("refusal-"):
-            path = self.path / f"refusal-{slot}"
+        for name in self._with_prefix(prefix):
+            path = self.path / f"{prefix}{name}"
             with suppress(OSError):
                 found.append(path.read_bytes())
                 path.unlink()

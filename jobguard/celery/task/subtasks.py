@@ -11,17 +11,19 @@ import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from typing import Any, cast
 
 import msgspec
 from celery import signals
 from celery.exceptions import Ignore
+from celery.states import SUCCESS
 from celery.utils.log import get_logger
 from msgspec.structs import replace
 
 from jobguard.celery import compat
 from jobguard.celery.current import RUN, ParentRun
-from jobguard.celery.protocols import Context
+from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task.notes import Notes, noted, notes_of
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.errors import NotGuarded
@@ -30,7 +32,16 @@ from jobguard.runs.keys import run_key
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import HEADER, Header
 from jobguard.runs.records.run import RERUN_PATIENCE, Done, Waiting
-from jobguard.runs.subtasks import DEPTH_MAX, NUMBERS_MAX, SUBTASK, Origin, Subtask, read_subtask
+from jobguard.runs.subtasks import (
+    DEPTH_MAX,
+    ERROR_TEXT_MAX,
+    NUMBERS_MAX,
+    SUBTASK,
+    Ended,
+    Origin,
+    Subtask,
+    read_subtask,
+)
 
 logger = get_logger(__name__)
 
@@ -174,6 +185,23 @@ def note_replacement(request: Context, *, is_workflow: bool) -> None:
         may_wait = notes.parent and notes.claimed and getattr(request, HEADER).get("asks")
         # A thread without Celery's request, as in celery-aio-pool, sends the workflow unmarked.
         notes.workflow = is_workflow and bool(may_wait and compat.delivered_request())
+
+
+def watch_for_return() -> None:
+    """Call this when a subtask stores the state FAILURE, so that other workers pay for no receiver."""
+    signals.task_postrun.connect(_after_return, weak=False, dispatch_uid=__name__)
+
+
+def _after_return(task: Task, state: str, **_: object) -> None:
+    """Tell the main process of a subtask that stored FAILURE and then returned, as Superset's reports do.
+
+    Celery passes only a success to it, and that follows this signal.
+    """
+    request, directory = task.request, WorkerDirectory.announced()
+    failure = notes.failure if state == SUCCESS and (notes := noted(request)) else ""
+    if failure and directory and (subtask := read_subtask(getattr(request, SUBTASK, None), request.id)):
+        ended = Ended(subtask, task.name, datetime.now(UTC), failure[:ERROR_TEXT_MAX])
+        directory.leave_failed_subtask(msgspec.json.encode(ended))
 
 
 def explain(error: Exception, request: Context | None) -> None:

@@ -104,15 +104,21 @@ class SubtaskReports:
 
     def _collect(self) -> set[str]:
         """Gather the outcomes, and then the counters. Return the paths of the counters that were in use."""
+        directory, namespace = self._shared.directory, self._shared.keys.namespace
         room = _WAITING_MAX - sum(len(each.ended) for each in self._unsent.values())
-        for count in range(len(self._noted)):
-            origin, ended, ends_workflow = self._noted.popleft()
+        noted = [self._noted.popleft() for _ in range(len(self._noted))]
+        # Read second, so that no subtask that has failed and then returned is stored as a success alone.
+        failed = (msgspec.json.decode(each, type=Ended) for each in directory.take_failed_subtasks())
+        noted += (
+            (each.subtask.origin, each, False) for each in failed if each.subtask.origin.ns == namespace
+        )
+        for count, (origin, ended, ends_workflow) in enumerate(noted):
             if count < room or ends_workflow:
                 report = self._unsent.setdefault(origin, Report())
                 report.ended.append(ended)
                 report.workflow = report.workflow or (ended if ends_workflow else None)
         unread = set()
-        for path in self._shared.directory.subtask_counters():
+        for path in directory.subtask_counters():
             try:
                 with locked(path, wait=False) as file:
                     self._read_counter(path, read_counter(file))

@@ -245,12 +245,14 @@ def signature_from_request(
 
 
 def update_state(self: Task, previous: Method, /, *args: Any, **kwargs: Any) -> Any:
-    """Note if a body stores FAILURE as its own state. It then raises Ignore, so that Celery keeps that."""
+    """Note if a body stores FAILURE as its own state. It may then raise Ignore, so that Celery keeps that."""
     request = _as_delivered(self, self.request)
     given = dict(zip(("task_id", "state", "meta"), args, strict=False)) | kwargs
     notes = notes_of(request) if hasattr(request, SUBTASK) else _guarded(request)
     if notes and given.get("task_id") in (None, request.id):
         notes.failure = _failure_text(given.get("meta")) if given.get("state") == FAILURE else ""
+        if notes.failure and hasattr(request, SUBTASK):
+            subtasks.watch_for_return()
     return previous(self, *args, **kwargs)
 
 

@@ -5,8 +5,9 @@ TEST_RECIPIENTS=10000 gives the digest with kills its full size.
 
 import os
 import signal
+import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
 
@@ -76,6 +77,19 @@ def test_a_second_call_waits_for_the_first_and_runs_if_that_fails(bench: Bench) 
     assert len(noted(bench, "mailed")) == 1
 
 
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_subtask_that_stores_a_failure_and_returns_has_failed_and_is_repeated(
+    bench: Bench, pool: str
+) -> None:
+    bench.worker("-P", pool, "-c", "2", app=APP)
+    (error,) = counted(
+        bench, start(bench, "digest", timedelta(), "unknown", "ada"), succeeded=1, failed=1
+    ).errors
+    assert (error.error, bench.state(error.task_ids[0])) == ("the task stored the state FAILURE", "SUCCESS")
+    counted(bench, start(bench, "digest", MICROSECOND, "unknown", "ada"), succeeded=2)
+    assert [each["user"] for each in noted(bench, "mailed")] == ["ada", "unknown"]
+
+
 def test_every_call_runs_if_no_run_has_sent_it(bench: Bench) -> None:
     bench.worker("-c", "2", app=APP)
     with Celery(broker=bench.broker, set_as_current=False) as app:
@@ -85,13 +99,22 @@ def test_every_call_runs_if_no_run_has_sent_it(bench: Bench) -> None:
     assert not bench.client.prefix(bench.keys.prefix(SUBTASKS_ONCE)).kvs
 
 
+def at_last(ask: Callable[[], Any], what: str) -> Any:
+    """Wait for a step of the large digest. Frequent looks would take the CPU time that the workers need."""
+
+    def seldom() -> Any:
+        time.sleep(0.1 + RECIPIENTS / 4000)
+        return ask()
+
+    return until(seldom, what, PATIENCE_S + RECIPIENTS / 10)
+
+
 @pytest.mark.long
-@pytest.mark.timeout(600 + RECIPIENTS // 5)
+@pytest.mark.timeout(600 + RECIPIENTS // 4)
 @pytest.mark.parametrize("broker_url", ["redis", "rabbitmq"], indirect=True, scope="session")
 def test_after_kills_and_failures_one_repeat_gives_each_recipient_a_mail(
     bench: Bench, operator: Client
 ) -> None:
-    patience_s = PATIENCE_S + RECIPIENTS / 10
     pages = create_app(operator, token="a token for tests").test_client()
     pages.environ_base["HTTP_SEC_FETCH_SITE"] = "same-origin"
     pages.post("/sign-in", data={"token": "a token for tests", "name": "ada"})
@@ -108,13 +131,13 @@ def test_after_kills_and_failures_one_repeat_gives_each_recipient_a_mail(
         started.start(APP, **project)
         run = schedules.trigger(operator, "digest", actor=Actor(by="ada", via="test", reason=""))
 
-        (sender,) = until(lambda: noted(bench, "sender hangs"), "a quarter is sent", patience_s)
+        (sender,) = at_last(lambda: noted(bench, "sender hangs"), "a quarter is sent")
         leader.kill()
         os.kill(sender["pid"], signal.SIGKILL)
-        done = until(lambda: bench.done(run), "the rerun has sent all", patience_s)
+        done = at_last(lambda: bench.done(run), "the rerun has sent all")
         assert (done.verdict, done.n) == (Verdict.RAN, 2)
 
-        (hanging,) = until(lambda: noted(bench, "worker hangs"), "most mails are sent", patience_s)
+        (hanging,) = at_last(lambda: noted(bench, "worker hangs"), "most mails are sent")
         until(lambda: subtasks(run).failed >= 20, "the failures are reported")  # a kill loses the last second
         (victim,) = (each for each in workers if hanging["pid"] in bench.children(each))
         killed = bench.children(victim)
@@ -129,8 +152,8 @@ def test_after_kills_and_failures_one_repeat_gives_each_recipient_a_mail(
         assert "Run it again…" in page
         pages.post("/again/", data={"run": observe.run_id(run), "reason": "the mail server is back"})
         repeat = Occurrence("digest", run.nominal + MICROSECOND)
-        until(lambda: bench.done(repeat), "the repeat has sent all", patience_s)
-        until(lambda: (its := subtasks(repeat)) and its.succeeded == RECIPIENTS, "all have ended", patience_s)
+        at_last(lambda: bench.done(repeat), "the repeat has sent all")
+        at_last(lambda: (its := subtasks(repeat)) and its.succeeded == RECIPIENTS, "all have ended")
         until(
             lambda: not any(each.job for each in observe.status(operator).attention),
             "the job is healthy again",
