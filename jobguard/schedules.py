@@ -157,7 +157,7 @@ def trigger(client: "Client", job: str, *, actor: Actor, key: str = "") -> Occur
         # With a fraction of a second, this run cannot be taken for a planned one or its repeat. A whole
         # millisecond leaves room for its own repeats: see `Occurrence.original`.
         nominal = now.replace(microsecond=max(now.microsecond // 1000, 1) * 1000)
-        opened = started_by_hand(schedule.record, nominal, now, client.cluster_id())
+        opened = started_by_hand(schedule.record, nominal, nominal, client.cluster_id())
         occurrence = opened.occurrence
         seen = [
             compare_absent(keys.open(occurrence)),
