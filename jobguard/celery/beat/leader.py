@@ -52,6 +52,7 @@ _TICK = 1000
 resigns."""
 _TICK_S = 5.0
 """After so long, a tick takes up no further job. A schedule that can only be polled may take seconds."""
+_UNSURE_AGAIN = timedelta(seconds=0.25)
 
 
 class Sent(Enum):
@@ -235,10 +236,16 @@ class Leader:
 
     # --- planning ---
 
-    def plan_due(self) -> datetime | None:
+    def plan_due(self, *, after_outage: bool = False) -> datetime | None:
         """Plan and publish due runs of a limited number of jobs. Return when the next job is due."""
         now, until = self.clock(), time.monotonic() + _TICK_S
-        due = deque(self._agenda.take(now, _TICK))
+        unsure = self._jobs_with_claims() if after_outage else ()
+        due = deque[str]()
+        for name in self._agenda.take(now, _TICK):
+            if name in unsure:  # its run may have ended in the outage, so it must not make the next one skip
+                self._agenda.put(name, now + _UNSURE_AGAIN)
+            else:
+                due.append(name)
         while due:
             planned = self._plan_part(due, now, until)
             for position in range(0, len(planned), TOGETHER):
@@ -248,6 +255,11 @@ class Leader:
         for name in due:
             self._agenda.put(name, now)
         return self._agenda.next()
+
+    def _jobs_with_claims(self) -> set[str]:
+        claims = self.client.prefix(self.keys.prefix("active"), keys_only=True).kvs
+        names = {self.keys.parts(kv.key)[1] for kv in claims} & self.jobs.keys()
+        return {name for name in names if self.jobs[name].policy.overlap == "skip"}
 
     def _plan_part(self, due: deque[str], now: datetime, until: float) -> list[Seen[Open]]:
         """Take the next jobs from `due`, and write their runs. Return those that wait for no other run."""

@@ -89,7 +89,7 @@ class Loop:
         self._pulse = Pulse(settings.namespace)
         self._registered: dict[float, datetime] = {}  # by the source's `loaded_at`
         self._ticks_led = 0
-        self._error, self._unanswered_at = "", 0.0
+        self._error, self._unanswered_at, self._failed_at = "", 0.0, 0.0
         self._services, self._has_started = self._make_services(app), False
 
     def _make_services(self, app: Celery) -> list[Service]:
@@ -144,6 +144,8 @@ class Loop:
                 service.start()
         pause, campaign = self._survive_errors(), self._campaign
         campaign.tick_returned()
+        if self._error or campaign.trouble:
+            self._failed_at = time.monotonic()
         # With two stores behind the endpoints there is no pulse, so health checks fail.
         if not campaign.met_another_cluster:
             role: Role = "leader" if self.term else "follower"
@@ -206,7 +208,10 @@ class Loop:
             self._offline, self.publisher.identity = None, term.leader.definitions.identity
         # After an outage, a beat enters the election again, because its lease has expired.
         heard_since = max(self._unanswered_at, self._campaign.campaigning_since)
-        pause = term.plan_and_recover(store_was_away=time.monotonic() - heard_since < _WORKERS_REPORT_S)
+        lately = time.monotonic() - _WORKERS_REPORT_S
+        pause = term.plan_and_recover(
+            store_was_away=heard_since > lately, after_outage=self._failed_at > lately
+        )
         self._report("")
         self._campaign.tick_finished()
         self._ticks_led += 1

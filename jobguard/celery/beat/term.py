@@ -77,9 +77,9 @@ class Term:
         else:
             self.leader.reload_jobs(*dict.fromkeys(keys.parts(kv.key)[1] for kv in new))
 
-    def plan_and_recover(self, *, store_was_away: bool) -> float:
+    def plan_and_recover(self, *, store_was_away: bool, after_outage: bool) -> float:
         """Plan and publish due runs, and look after the open ones. Return the seconds until more is due."""
-        upcoming = self.leader.plan_due()
+        upcoming = self.leader.plan_due(after_outage=after_outage)
         if time.monotonic() >= self._upkeep_at:
             self.upkeep.round(store_was_away=store_was_away)
             self._upkeep_at = time.monotonic() + _upkeep_pause_s(len(self.upkeep.open_runs))

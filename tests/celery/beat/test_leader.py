@@ -1120,6 +1120,22 @@ def test_a_run_of_an_unknown_job_is_left_for_a_beat_that_knows_it(stage: Stage) 
     assert (done.verdict, done.reason) == (Verdict.LOST, "no worker started attempt 2 within a day")
 
 
+def test_after_an_outage_a_job_is_planned_once_its_worker_has_reported(stage: Stage) -> None:
+    """Its run may have ended while the store was down. The next run would be skipped for nothing."""
+    leader = stage.term(job("work"), job("other"))
+    stage.at(60)
+    leader.plan_due()
+    claim = stage.keys.active(Occurrence("work", stage.now))
+    stage.client.put(claim, b"{}")
+    stage.at(120)
+    leader.plan_due(after_outage=True)
+    assert [len(stage.open(name)) for name in ("work", "other")] == [1, 2]
+    stage.client.delete(claim)
+    stage.at(121)
+    leader.plan_due(after_outage=True)
+    assert len(stage.open("work")) == 2
+
+
 def ended(stage: Stage, minutes: Iterable[int], job: str = "work", **facts: Any) -> None:
     """Write verdicts of runs that were due so many minutes ago."""
     record = Done(job=job, nominal=START, verdict=Verdict.RAN, nonce="x", finished=START)
