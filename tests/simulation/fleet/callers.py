@@ -183,9 +183,15 @@ class Callers:
             if header and done and done.verdict is not Verdict.MISSED and header.n <= done.n:
                 # Workers without jobguard tell no beat which results they have stored.
                 excused = done.verdict is Verdict.UNCLAIMED or self._is_excused(task_id)
-                if not self._has_result(task_id) and (_was_given_up(done, header.n) or not excused):
+                # If only the waiting for subtasks was given up, the task itself had ended as in plain Celery.
+                given_up = _was_given_up(done, header.n) and not (header.n == done.n and self._waited(done))
+                if not self._has_result(task_id) and (given_up or not excused):
                     raise Broken(f"whoever waits for {task_id} waits for ever: {done}")
                 self._check_links(task_id, done)
+
+    def _waited(self, done: Done) -> bool:
+        run = self.world.history.runs.get(done.occurrence)
+        return bool(run and run.open and run.open.waiting and not run.open.waiting.workflow)
 
     def _check_links(self, task_id: str, done: Done) -> None:
         called, endings = self.links[task_id], self.world.project.tasks.endings[task_id]
