@@ -24,7 +24,6 @@ FOUND_EARLY = (
     "is_punctual_after_a_resend",
     "strands_the_run_of_a_removed_job",
     "resumes_with_new_arguments",
-    "forgets_unreported_subtasks",
 )
 
 
