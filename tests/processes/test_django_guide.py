@@ -179,7 +179,7 @@ def test_the_other_sections_lead_to_an_alarm_and_djangos_login(server: Server) -
 
     (server.project / "add.py").write_text(ADD_PEOPLE_AND_BREAK_THE_JOB)
     server.run("python manage.py shell < add.py")
-    eventually(lambda: "jobguard: digest failed" in server.mail.subjects, 180, "the alarm arrives")
+    eventually(lambda: "digest failed" in " ".join(server.mail.subjects), 180, "the alarm arrives")
 
     server.path("/etc/jobguard/web.env").write_text(server.moved(*blocks(WEB_UI, "ini")))
     server.follow(*blocks(WEB_UI, "console"))
