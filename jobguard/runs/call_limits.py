@@ -173,11 +173,13 @@ def withdraw(place: bytes) -> Transaction[bool]:
     return only_if((), delete_op(place))
 
 
-def complete(key: bytes, place: bytes, token: int, completed: Completed, *, lease: int) -> Transaction[bool]:
+def complete(
+    key: bytes, place: bytes, token: int, completed: Completed, *, lease: int, counts_late: bool = False
+) -> Transaction[bool]:
     """Record under `key` that a call has returned, and delete its entry `place` from the queue.
 
     Returns False, and records nothing, if the entry was gone already, for example because its lease had
-    expired.
+    expired. With `counts_late`, it records the call even then.
     """
 
     def read(answer: TxnResponse) -> bool:
@@ -187,7 +189,7 @@ def complete(key: bytes, place: bytes, token: int, completed: Completed, *, leas
         return there is not None and there.record.nonce == completed.nonce
 
     return Transaction(
-        compare=(compare_created(place, token),),
+        compare=() if counts_late else (compare_created(place, token),),
         success=(delete_op(place), put_op(key, encode(completed), lease)),
         failure=(get_op(key),),
         read=read,

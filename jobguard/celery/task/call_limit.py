@@ -13,7 +13,7 @@ If a call cannot have the key, one of these follows:
 A skipped call returns None, because `Ignore` would leave chords and callers waiting. If the store does not
 answer, a call fails, but a scheduled run is given back, and starts later.
 
-Invariant: a body that lost its key never counts as completed.
+Invariant: a body that lost its key never counts as completed, except as `_counts_late` says.
 """
 
 import secrets
@@ -167,7 +167,7 @@ class _HeldRun:
         except LeaseNotFound:  # it was revoked, or the store was unreachable until it expired
             call.process.completion_leases.forget(call.option.window)
             known = self._record(completed, 0)
-        if known is None and call.unscheduled:
+        if known is None and call.unscheduled and not self._counts_late:
             raise LockLost(
                 f"{call} finished, but that could not be recorded in time; the worker keeps trying"
             )
@@ -176,5 +176,14 @@ class _HeldRun:
     def _record(self, completed: Completed, lease: int) -> bool | None:
         call, held = self.call, self.held
         key = call.process.keys.completed(call.name, call.within)
-        step = call_limits.complete(key, held.key, held.token, completed, lease=lease)
+        late = self._counts_late
+        step = call_limits.complete(key, held.key, held.token, completed, lease=lease, counts_late=late)
         return call.process.send_or_leave(call.nonce, step, held.lease)
+
+    @property
+    def _counts_late(self) -> bool:
+        """Whether the call counts as completed even if its key is gone before the store hears of it.
+
+        A subtask does if its body has noticed nothing. Its work is done, and a repeat must not do it again.
+        """
+        return self.call.within is not None and not self.stoppable.warned

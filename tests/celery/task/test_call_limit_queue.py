@@ -5,6 +5,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -15,6 +16,7 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject
 
 from jobguard import lock_queue
+from jobguard.celery import current
 from jobguard.celery.task import call_limit as turn
 from jobguard.celery.task import call_limit_queue
 from jobguard.celery.task.call_limit_option import read_option
@@ -22,13 +24,15 @@ from jobguard.celery.task.call_limit_queue import Call, HeldKey
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
 from jobguard.client import Client
-from jobguard.errors import Skipped, Unavailable
+from jobguard.errors import LockLost, Skipped, Unavailable
 from jobguard.etcd import wire
 from jobguard.host.boot_clock import boottime
 from jobguard.runs import call_limits
 from jobguard.runs.call_limits import Completed, Turn, TurnQueue
 from jobguard.runs.keys import Occurrence, task_id
+from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.header import HEADER, header
+from jobguard.runs.subtasks import SUBTASK, Origin, Subtask
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
 from jobguard.watch import Watch
@@ -325,6 +329,56 @@ def test_what_completes_is_recorded_though_the_lease_of_its_window_has_ended(
     found = [stage.client.get(stage.keys.completed(f"work(customer={number})")) for number in (8, 9)]
     assert [kv is not None and kv.lease != 0 for kv in found] == [False, True]
     assert found[0] is not None
+
+
+def send_mail(process: PoolProcess, task_id: str, body: Callable[[], Any]) -> Any:
+    """Run a subtask whose window is its run, always for the same run and recipient."""
+    mail = call(process, {"once": ["customer"], "window": "run"}, task_id=task_id)
+    origin = Origin(ns=process.keys.namespace, job="digest", nominal="2026-01-01T00:00:00Z")
+    subtask = Subtask(origin=origin, n=1, task_id=task_id, sender="a", number=0)
+    setattr(mail.request, SUBTASK, encode(subtask).decode())
+    return turn.run(process, mail.option, mail.task, mail.request, NAME, body)
+
+
+def test_a_subtask_that_returns_during_an_outage_is_not_repeated(
+    stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its mail is out. The main process records that later, when the worker's lease has expired."""
+    lease = process.lease()
+
+    def down(*_: object) -> None:
+        raise Unavailable("as if no node answered")
+
+    with monkeypatch.context() as outage:
+
+        def body() -> str:
+            outage.setattr(process, "send", down)
+            process._lease_file.write(replace(lease, expires_at=boottime() - lease.ttl))
+            return "sent"
+
+        assert send_mail(process, "first", body) == "sent"
+    stage.client.revoke(lease.id)
+    (left,) = process.directory.unsent().values()
+    step = wire.decode(left, wire.TxnRequest)
+    stage.client.txn(step.compare, step.success, step.failure)
+    process._lease_file.write(replace(lease, id=stage.client.grant(600).id))
+    assert send_mail(process, "repeat", lambda: "sent twice") is None
+
+
+def test_a_subtask_that_returns_after_its_check_has_failed_is_repeated(
+    stage: Stage, process: PoolProcess
+) -> None:
+    lease = process.lease()
+
+    def body() -> None:
+        stage.client.revoke(lease.id)
+        process._lease_file.write(replace(lease, id=stage.client.grant(600).id))
+        with suppress(LockLost):
+            current.held().check()
+
+    with pytest.raises(LockLost):
+        send_mail(process, "first", body)
+    assert send_mail(process, "repeat", lambda: "sent") == "sent"
 
 
 @pytest.mark.parametrize("outages", [0, 1])
