@@ -338,11 +338,10 @@ def is_cured(keys: Keys, record: KeyValue, now: datetime) -> Transaction[bool]:
         tallies = {keys.occurrence(kv.key): decode(kv.value, Tally) for kv in kvs(answer, 2)}
         for age, done in enumerate(readable(kvs(answer, 1), Done), 1):
             tally = tallies.get(done.occurrence, Tally())
-            # Subtasks that never report must not keep a job from recovering.
-            is_awaited = tally.outstanding and age < _LATEST
-            patience = timedelta(seconds=tally.timeout_s) if is_awaited else _REPORTED_WITHIN
-            is_later = done.nominal != failing.nominal and failing.at < done.finished < now - patience
-            if is_later and done.verdict is Verdict.RAN and not tally.has_too_many_failed:
+            # A few subtasks that never report must not keep a job from recovering.
+            is_over = not tally.outstanding or (tally.succeeded and tally.is_silent(now)) or age == _LATEST
+            is_later = done.nominal != failing.nominal and failing.at < done.finished < now - _REPORTED_WITHIN
+            if is_over and is_later and done.verdict is Verdict.RAN and not tally.has_too_many_failed:
                 return True
         return first(answer, 0) is None
 

@@ -163,6 +163,23 @@ def test_a_job_recovers_only_when_the_subtasks_of_a_later_run_are_known(scene: S
     assert (is_cured(), is_cured(15)) == (False, True)
 
 
+def test_a_job_does_not_recover_while_later_subtasks_report_or_before_one_succeeds(scene: Scene) -> None:
+    scene.job()
+    fan_out(scene, 900, good=1, bad=1)
+    record = scene.client.get(scene.keys.failed_subtasks("digest"))
+    assert record
+
+    def is_cured(after_s: float) -> bool:
+        return subtasks.is_cured(scene.keys, record, NOW + timedelta(seconds=after_s)).send(scene.client)
+
+    run = fan_out(scene, 300, good=0, silent=3)
+    assert not is_cured(3600)
+    seen = subtasks.look(scene.keys, run, NOW + timedelta(seconds=3500)).send(scene.client)
+    origin = replace(ORIGIN, nominal=run.stamp)
+    assert subtasks.store(scene.keys, origin, seen, Report(ended=[outcome(0)])).send(scene.client)
+    assert (is_cured(3600), is_cured(7200)) == (False, True)
+
+
 def test_a_run_with_failed_subtasks_can_run_again_until_they_succeed(
     scene: Scene, pages: FlaskClient
 ) -> None:
