@@ -61,7 +61,7 @@ class Subtask(Record, frozen=True, kw_only=True):
     origin: Origin
     n: int  # the attempt of the run from which it descends
     task_id: str  # another message that has only inherited this header is no subtask
-    sender: str
+    sender: str  # empty if the run does not count it; `parent_run()` and the option `once` still work
     number: Annotated[int, msgspec.Meta(ge=0, lt=NUMBERS_MAX)]
     depth: int = 1  # 1 if the run's body has sent it
     workflow: str = ""  # the run's task id, if its task has replaced itself with a workflow

@@ -116,16 +116,18 @@ def _mark(headers: dict[str, Any], **_: object) -> None:
     headers.pop(SUBTASK, None)
     # A task may send itself again forever. But the steps of a chain were all known at its start.
     follows = parent.depth < DEPTH_MAX or leads_to(task_id, request.chain, request.chord)
+    numbered = None
     try:
-        numbered = _next_number(parent.origin, follows=follows)
+        if notes.parent or parent.sender:
+            numbered = _next_number(parent.origin, follows=follows)
     except (OSError, msgspec.DecodeError) as error:
         logger.warning("jobguard: task %s is sent, but not counted as a subtask: %s", task_id, error)
-        return
+    sender, number = numbered or ("", 0)
     if numbered:
-        notes.sent[numbered[0]] = numbered[1] + 1
-        workflow = request.id if notes.parent and notes.workflow else parent.workflow
-        place = {"sender": numbered[0], "number": numbered[1], "depth": parent.depth + 1}
-        headers[SUBTASK] = encode(replace(parent, task_id=task_id, workflow=workflow, **place)).decode()
+        notes.sent[sender] = number + 1
+    workflow = request.id if notes.parent and notes.workflow else parent.workflow
+    place = {"sender": sender, "number": number, "depth": parent.depth + 1}
+    headers[SUBTASK] = encode(replace(parent, task_id=task_id, workflow=workflow, **place)).decode()
 
 
 def leads_to(task_id: str, *following: object) -> bool:

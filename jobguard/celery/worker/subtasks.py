@@ -113,7 +113,7 @@ class SubtaskReports:
             (each.subtask.origin, each, False) for each in failed if each.subtask.origin.ns == namespace
         )
         for count, (origin, ended, ends_workflow) in enumerate(noted):
-            if count < room or ends_workflow:
+            if ended.subtask.sender and (count < room or ends_workflow):
                 report = self._unsent.setdefault(origin, Report())
                 report.ended.append(ended)
                 report.workflow = report.workflow or (ended if ends_workflow else None)
