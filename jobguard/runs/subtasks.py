@@ -34,6 +34,8 @@ DEPTH_MAX = 100
 NUMBERS_MAX = 1_000_000  # of one sender
 SENDERS_MAX = 500
 ERRORS_MAX, FAILURES_MAX, ERROR_TEXT_MAX = 10, 25, 300
+RETIRED_FOR = timedelta(days=1)
+"""How long a run is reported that ended badly after its job was removed or disabled."""
 _LATEST = 60  # runs of a job, among which one has to succeed after a failure
 _REPORTED_WITHIN = timedelta(seconds=10)
 """If a run has no tally so long after its end, it has sent no subtasks."""
@@ -326,7 +328,7 @@ def store(keys: Keys, origin: Origin, seen: Stored, report: Report) -> Transacti
 
 
 def is_cured(keys: Keys, record: KeyValue, now: datetime) -> Transaction[bool]:
-    """Ask whether a job's `Failing` can go: a later run has wholly succeeded, or the job is gone."""
+    """Ask whether a job's `Failing` can go: a later run has wholly succeeded, or the job is long gone."""
     job, failing = keys.parts(record.key)[1], decode(record.value, Failing)
 
     def latest(part: str, limit: int) -> RequestOp:
@@ -343,7 +345,7 @@ def is_cured(keys: Keys, record: KeyValue, now: datetime) -> Transaction[bool]:
             is_later = done.nominal != failing.nominal and failing.at < done.finished < now - _REPORTED_WITHIN
             if is_over and is_later and done.verdict is Verdict.RAN and not tally.has_too_many_failed:
                 return True
-        return first(answer, 0) is None
+        return first(answer, 0) is None and now - failing.at >= RETIRED_FOR
 
     asked = get_op(keys.schedule(job)), latest("done", _LATEST), latest("subtasks", 2 * _LATEST)
     return Transaction((), asked, (), read)

@@ -21,6 +21,7 @@ from jobguard.runs import history_transactions, recovery, subtasks
 from jobguard.runs.job_summary import Day, JobDays
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Open, Verdict
 from jobguard.runs.state import RunState
 from jobguard.runs.subtasks import Ended, Origin, Report, Subtask, Tally, WorkflowEnd, added, read_subtask
@@ -212,6 +213,29 @@ def test_an_acknowledgement_lasts_while_the_subtasks_of_later_runs_fail_too(scen
     assert scene.paste(f"jobguard acknowledge {concern.cause} --reason known").exit_code == 0
     fan_out(scene, -3600, good=1, bad=1)
     assert [bool(each.acknowledged) for each in observe.status(scene.client).attention] == [True]
+
+
+@pytest.mark.parametrize("action", ["withdraw", "install"])
+@pytest.mark.parametrize(("given_up_s_ago", "is_reported"), [(597.5, True), (30, False)])
+def test_subtasks_that_fail_after_their_job_was_removed_or_disabled_are_reported_for_a_day(
+    scene: Scene, action: str, given_up_s_ago: float, is_reported: bool
+) -> None:
+    scene.job("other")
+    scene.job(disabled=True)
+    if action == "withdraw":
+        scene.client.delete(scene.keys.schedule("digest"))
+    at = NOW - timedelta(seconds=given_up_s_ago)
+    entry = Audit(at=at, by="a", via="beat", action=action, target="schedule digest", reason="")
+    scene.put(scene.keys.audit(at, "n"), entry)
+    fan_out(scene, 600, good=4, bad=1)
+    found = [(p.kind, "1 of 5 subtasks failed" in p.text) for p in observe.status(scene.client).attention]
+    assert found == [("ended without job", True)] * is_reported
+    record, tomorrow = scene.client.get(scene.keys.failed_subtasks("digest")), NOW + timedelta(days=1)
+    assert record
+    cured = [subtasks.is_cured(scene.keys, record, now).send(scene.client) for now in (NOW, tomorrow)]
+    assert cured == [False, action == "withdraw"]
+    scene.patch.setattr(scene.client, "store_time", lambda: tomorrow)
+    assert observe.status(scene.client).summary == "All is well."
 
 
 def test_a_tally_ends_with_its_runs_history(scene: Scene) -> None:

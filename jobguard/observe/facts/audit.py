@@ -13,7 +13,6 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.masking import masked
 from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Done
 from jobguard.runs.records.schedule import Control, StoredSchedule
 
 _TARGET = "schedule"
@@ -190,7 +189,16 @@ def schedule_changes(
     return latest(client, of_job, limit=limit, cursor=cursor, stale=stale)
 
 
-def ended_after_removal(client: Client, runs: Sequence[Done], *, stale: bool = False) -> list[Done]:
+class BadEnd(msgspec.Struct, frozen=True):
+    """A run with a bad verdict or with failed subtasks. `finished` is when it last went wrong."""
+
+    job: str
+    nominal: datetime
+    finished: datetime
+    why: str
+
+
+def ended_after_removal(client: Client, runs: Sequence[BadEnd], *, stale: bool = False) -> list[BadEnd]:
     """Of some `runs` of removed or disabled jobs, return those that ended only after that change."""
     changes = schedule_changes(client, limit=_STEP * _STEPS_MAX, stale=stale).items if runs else []
     # A beat disables a job by installing it for the last time.

@@ -17,7 +17,6 @@ from jobguard.observe.facts.beats import OtherBeat, Schedulers
 from jobguard.observe.facts.cluster import PATIENCE_S, Cluster, Member, name_or_id, spare_voters
 from jobguard.observe.facts.cluster import cluster as ask_cluster
 from jobguard.observe.facts.locks import Leader
-from jobguard.observe.facts.runs import ending
 from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.health.job_concerns import began, job_concerns, shortened
 from jobguard.observe.health.job_health import JobHealth, LooseEnds, need_beat
@@ -120,7 +119,7 @@ def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
         # Each further run makes a new cause, so an acknowledgement covers only the runs before it.
         key = (last.job, stamp(last.nominal))
         named_runs = _runs(last.job, last.nominal, len(found.retired)) | {"since": last.finished}
-        yield system_concern(kind, key, why=ending(last), cause=digest(kind.value, key), **named_runs)
+        yield system_concern(kind, key, why=last.why, cause=digest(kind.value, key), **named_runs)
     if found.unreadable:
         yield system_concern(Kind.UNREADABLE_RECORDS, names=named(found.unreadable))
     if found.unknown_times:

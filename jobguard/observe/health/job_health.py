@@ -14,6 +14,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.about import NOTHING, About
 from jobguard.observe.consistent_reads import Page, run_id, under
 from jobguard.observe.duration_text import duration
+from jobguard.observe.facts.audit import BadEnd
 from jobguard.observe.facts.job_summaries import JobSummaries
 from jobguard.observe.facts.runs import Run, clock, ending, open_ranges, open_runs
 from jobguard.observe.facts.schedules import no_such_job
@@ -26,7 +27,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, StoredSchedule
 from jobguard.runs.records.worker import Worker
-from jobguard.runs.subtasks import Failing, of_subtasks
+from jobguard.runs.subtasks import RETIRED_FOR, Failing, of_subtasks
 
 KNOWN_MIN = 3
 """From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""
@@ -41,8 +42,6 @@ SKIPS, SKIPS_FOR = 3, timedelta(minutes=1)
 """A job is blocked if so many runs in a row were skipped, over at least so long a time."""
 NO_WORKER_S, BUSY_S = 90.0, 3600.0
 """How long a run may wait if its job does not say: with no worker for its queue, and with busy ones."""
-RETIRED_FOR = timedelta(days=1)
-"""How long a run is reported that ended badly after its job was removed or disabled."""
 
 _PRINTED_MAX = 300
 _NEVER = datetime.max.replace(tzinfo=UTC)
@@ -127,7 +126,7 @@ class LooseEnds:
 
     unguarded: Sequence[Open] = ()  # overdue runs that a worker without jobguard may have taken
     without_job: Sequence[Late] = ()  # overdue runs whose job is gone
-    retired: Sequence[Done] = ()  # the recent bad verdicts of jobs that are gone or disabled
+    retired: Sequence[BadEnd] = ()  # the recent bad runs of jobs that are gone or disabled
     unreadable: Sequence[str] = ()  # the jobs whose schedule, pause or open run cannot be read
     unknown_times: Sequence[str] = ()  # the jobs of hosts whose times cannot be read here
     long_names: Sequence[str] = ()
@@ -184,14 +183,15 @@ class HealthCheck:
             if job not in busy and not health.route:  # a route changes with the workers
                 self._idle[job] = facts, health
             items.append(health)
-        gone = (behind.keys() | told.keys()) - {each.job for each in items}
+        failing = self._failing.records
+        gone = (behind.keys() | told.keys() | failing.keys()) - {each.job for each in items}
         waiting = (each for job in sorted(gone) for each in behind.get(job, ()))
         retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
-        lasts = filter(None, (told.get(job, _NO_SUMMARY).last for job in sorted(retired)))
+        ends = (_bad_end(job, told.get(job, _NO_SUMMARY).last, failing.get(job)) for job in sorted(retired))
         self.loose_ends = LooseEnds(
             unguarded=lateness.unguarded,
             without_job=[each for each in waiting if _is_overdue(each, NOTHING, find)],
-            retired=[each for each in lasts if not each.is_fine and now - each.finished < RETIRED_FOR],
+            retired=[each for each in ends if each and now - each.finished < RETIRED_FOR],
             unreadable=self._unreadable(opened),
             unknown_times=[job for job, record in lateness.once.records.items() if record.times is None],
             long_names=self._long_names(),
@@ -405,14 +405,26 @@ def _ended_badly(facts: JobHealth, last: Done, since: datetime | None, find: Fin
     )
 
 
+def _bad_end(job: str, last: Done | None, failing: Failing | None) -> BadEnd | None:
+    """Return what went wrong last: the job's latest run, or the subtasks of a run."""
+    if last and not last.is_fine and not (failing and failing.at > last.finished):
+        return BadEnd(job, last.nominal, last.finished, ending(last))
+    if failing:
+        return BadEnd(job, failing.nominal, failing.at, f"{_how_many(failing)}: {failing.error}")
+    return None
+
+
+def _how_many(failing: Failing) -> str:
+    return f"{failing.failed:,} {of_subtasks(failing.sent)} failed"
+
+
 def _subtasks_failed(facts: JobHealth, failing: Failing) -> JobHealth:
-    failed = f"{failing.failed:,} {of_subtasks(failing.sent)} failed"
     return facts.having(
         Kind.SUBTASKS_FAILED,
-        f"In the run due at {clock(failing.nominal)}, {failed}: {failing.error}",
+        f"In the run due at {clock(failing.nominal)}, {_how_many(failing)}: {failing.error}",
         Occurrence(facts.job, failing.nominal),
         since=failing.since,
-        subtasks=failed,
+        subtasks=_how_many(failing),
         error=failing.error,
         detail=failing.error,
         failed_in_a_row=failing.in_a_row,

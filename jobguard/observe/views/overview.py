@@ -17,7 +17,7 @@ from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.times import times_of, upcoming
 from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.alarms import Alarms, alarms
-from jobguard.observe.facts.audit import ended_after_removal
+from jobguard.observe.facts.audit import BadEnd, ended_after_removal
 from jobguard.observe.facts.beats import other_beats, schedulers
 from jobguard.observe.facts.cluster import Cluster, cluster
 from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_locks, with_leases
@@ -29,7 +29,6 @@ from jobguard.observe.health.concern import Concern, with_acknowledgements
 from jobguard.observe.health.job_health import HealthCheck, JobHealth, need_beat
 from jobguard.observe.views.last_hours import LastHours, last_hours
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.run import Done
 
 T = TypeVar("T")
 
@@ -114,7 +113,7 @@ class FirstPage:
         self._health = HealthCheck(client)
         self._store: Kept[Cluster] = Kept(at_least=0.0)
         self._past: Kept[LastHours] = Kept(at_least=5.0)
-        self._ended: Kept[list[Done]] = Kept(at_least=5.0)
+        self._ended: Kept[list[BadEnd]] = Kept(at_least=5.0)
 
     def look(self, *, stale: bool = False) -> Overview:
         client, keys = self._client, Keys(self._client.namespace)

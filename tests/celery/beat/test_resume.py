@@ -120,7 +120,8 @@ def test_a_checkpoint_goes_when_the_verdict_has_gone(stage: Stage) -> None:
 
 def test_the_leader_deletes_records_of_subtasks_whose_run_or_job_has_gone(stage: Stage) -> None:
     leader, keys, gone = begin(stage), stage.keys, Occurrence("gone", START)
-    failing = encode(Failing(nominal=START, sent=1, failed=1, error="boom", since=START, at=START))
+    at = START - timedelta(days=2)
+    failing = encode(Failing(nominal=at, sent=1, failed=1, error="boom", since=at, at=at))
     for run in (RUN, gone):
         stage.client.put(keys.subtasks(run), encode(Tally()))
         stage.client.put(keys.failed_subtasks(run.job), failing)
