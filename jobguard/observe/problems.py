@@ -272,14 +272,14 @@ class Kind(StrEnum):
     )
     WITHOUT_JOB = Row(
         *("without job", SCHEDULE, URGENT, "Waiting although the job is gone: {runs}"),
-        text="{job} was removed, renamed or disabled while its run of {due} was open: {why}.",
+        text="{jobs_named}{job} was removed, renamed or disabled while its run of {due} was open: {why}.",
         fix="check that a worker reads its queue; or bring the job back, if its arguments are not plain "
         "JSON; or end the run with: jobguard runs stop {quoted}",
         check="entries",
     )
     ENDED_WITHOUT_JOB = Row(
         *("ended without job", SCHEDULE, UNDONE, "Ended badly after the job was removed or disabled: {runs}"),
-        text="The run of {job} was due at {due}. {why}",
+        text="{jobs_named}The run of {job} was due at {due}. {why}",
         fix="jobguard runs list shows what went wrong. If the work is still needed, do it by hand. To end "
         "this problem now, and not after a day: jobguard acknowledge {cause}",
         check="entries",

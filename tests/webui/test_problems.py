@@ -401,6 +401,18 @@ def test_a_failure_is_reported_for_a_day_unless_its_job_was_given_up_after_it(
     assert observe.status(scene.client).summary == "All is well."
 
 
+def test_a_problem_of_several_removed_jobs_names_them_all(scene: Scene) -> None:
+    for job in ("a", "b"):
+        entry = Audit(at=after(-600), by="a", via="cli", action="remove", target=f"schedule {job}", reason="")
+        scene.put(scene.keys.audit(entry.at, job), entry)
+        ended(scene.client, done(job, 60, Verdict.FAILED))
+        scene.waits(job=job * 2, overlap="wait")
+    assert [each.text.partition(". ")[0] for each in observe.status(scene.client).attention] == [
+        "This concerns 2 jobs: aa, bb",
+        "This concerns 2 jobs: a, b",
+    ]
+
+
 def test_the_run_of_a_removed_job_may_wait_for_busy_workers(scene: Scene) -> None:
     scene.waits(600, job="removed", published=1)
     assert observe.status(scene.client).summary == "All is well."

@@ -108,17 +108,19 @@ def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
     if found.unguarded:
         first = min(found.unguarded, key=lambda each: each.nominal)
         jobs = sorted({each.job for each in found.unguarded})
-        named_runs = _runs(first.job, first.nominal, len(found.unguarded))
+        named_runs = _runs(first.job, first.nominal, [each.job for each in found.unguarded])
         yield system_concern(Kind.UNGUARDED, jobs=jobs, worker=first.unguarded, **named_runs)
     if found.without_job:
         late = found.without_job[0]
-        named_runs = _runs(late.job, late.nominal_time, len(found.without_job))
+        named_runs = _runs(late.job, late.nominal_time, [each.job for each in found.without_job])
         yield system_concern(Kind.WITHOUT_JOB, why=late.why, quoted=quote(late.job), **named_runs)
     if found.retired:
         last, kind = max(found.retired, key=lambda each: each.finished), Kind.ENDED_WITHOUT_JOB
         # Each further run makes a new cause, so an acknowledgement covers only the runs before it.
         key = (last.job, stamp(last.nominal))
-        named_runs = _runs(last.job, last.nominal, len(found.retired)) | {"since": last.finished}
+        named_runs = _runs(last.job, last.nominal, [each.job for each in found.retired]) | {
+            "since": last.finished
+        }
         yield system_concern(kind, key, why=last.why, cause=digest(kind.value, key), **named_runs)
     if found.unreadable:
         yield system_concern(Kind.UNREADABLE_RECORDS, names=named(found.unreadable))
@@ -130,10 +132,12 @@ def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
         )
 
 
-def _runs(job: str, due: datetime, count: int) -> dict[str, Any]:
-    """Return the facts of a problem that `count` runs have. One of them stands for all."""
-    runs = f"a run of {shortened(job)}" if count == 1 else f"{count} runs"
-    return {"runs": runs, "job": shortened(job), "due": stamp(due), "since": due}
+def _runs(job: str, due: datetime, jobs: Sequence[str]) -> dict[str, Any]:
+    """Return the facts of a problem of some runs, whose `jobs` are given. One run stands for all."""
+    runs = f"a run of {shortened(job)}" if len(jobs) == 1 else f"{len(jobs)} runs"
+    names = {*jobs}
+    every = f"This concerns {len(names)} jobs: {named(map(shortened, names), 10)}. " if len(names) > 1 else ""
+    return {"runs": runs, "jobs_named": every, "job": shortened(job), "due": stamp(due), "since": due}
 
 
 def _sent_twice(beat: OtherBeat) -> Concern:
