@@ -72,6 +72,7 @@ def _print_jobs(page: observe.Page[observe.Schedule], health: dict[str, JobHealt
 def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
     schedule = job.schedule
     click.echo(one_line(f"{schedule.job}: {_state(health)}"))
+    of_what = " (of the task alone)" if health.state == observe.SUBTASKS_FAILED else ""
     facts = {
         "why": health.why,
         "paused": pause_text(schedule),
@@ -86,7 +87,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
         "delay": delay_text(schedule),
         "from": _origin(schedule),
         "policy": _policy(schedule),
-        "last success": utc(health.succeeded_at) + " (of the task alone)" * bool(health.subtasks),
+        "last success": utc(health.succeeded_at) + of_what,
         "usually takes": duration(health.usual_seconds),
     }
     for name, value in facts.items():

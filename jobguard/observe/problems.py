@@ -155,14 +155,7 @@ class Kind(StrEnum):
     # --- a run has ended
     FAILED = _job("failed", URGENT, "failed", "{job} failed{in_a_row}", "{jobs} failed for one reason")
     SUBTASKS_FAILED = _job(
-        *(
-            "subtasks failed",
-            URGENT,
-            "failed",
-            "{job}: {subtasks}",
-            "Subtasks of {jobs} failed for one reason",
-        ),
-        fix='{repeat}. That repeats all subtasks, or only the failed ones if their task has "window": "run"',
+        "subtasks failed", URGENT, "failed", "{job}: {subtasks}", "Subtasks of {jobs} failed for one reason"
     )
     LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason")
     LATE = _job("late", URGENT, "late", "{job} did not run", "{jobs} did not run")

@@ -194,7 +194,7 @@ def test_a_run_with_failed_subtasks_can_run_again_until_they_succeed(
     first = fan_out(scene, 60, good=1, bad=1)
     second, third = (Occurrence("digest", first.nominal + timedelta(microseconds=n)) for n in (1, 2))
     again = f"jobguard runs again digest {first.stamp}"
-    assert again in observe.status(scene.client).attention[0].fix
+    assert f"{again} starts it again. That repeats all" in observe.status(scene.client).attention[0].fix
     assert "Run it again…" in pages.get("/").text
     for query in ("job=" + observe.schedule(scene.client, "digest").id, "run=" + observe.run_id(first)):
         assert "All subtasks are sent again" in pages.get(f"/again/?{query}").text
@@ -300,6 +300,21 @@ def test_a_run_waits_until_its_subtasks_have_ended_or_are_silent_for_too_long(sc
     assert decided(record, tally("", ""), 2) == ("ran", "")
     assert decided(record, tally("", "boom"), 2) == ("failed", "1 of 2 subtasks failed: boom")
     assert decided(record, tally("", "boom", tolerated="1"), 2) == ("ran", "")
+
+
+@pytest.mark.parametrize("errors", [("", "boom"), ("",)])
+def test_the_fix_for_a_run_that_has_waited_warns_that_all_subtasks_are_repeated(
+    scene: Scene, errors: tuple[str, ...]
+) -> None:
+    record, outcomes = scene.awaits(3600, sent={"a": 2}), [outcome(*each) for each in enumerate(errors)]
+    verdict, why = decided(record, added(Tally(), Report(ended=outcomes)), 7200) or ("", "")
+    scene.client.delete(scene.keys.open(record.occurrence))
+    scene.client.delete(scene.keys.running(record.occurrence))
+    ended(scene.client, done("digest", 7200))
+    scene.ends(Verdict(verdict), **{"error" if verdict == "failed" else "reason": why})
+    (concern,) = observe.status(scene.client).attention
+    assert (concern.kind, concern.fix.count("That repeats all subtasks")) == (verdict, 1)
+    assert "of the task alone" not in scene.paste("jobguard jobs digest").stdout
 
 
 def test_a_run_that_waits_for_its_workflow_is_not_late_and_ends_by_its_own_attempt(scene: Scene) -> None:

@@ -114,6 +114,8 @@ def _steps(job: JobHealth, cause: str, *, alone: bool) -> dict[str, str]:
         repeat = f"{show}; it is running again now" if job.running else f"{show}; then {again}"
     else:
         repeat = f"jobguard runs list shows them; {again}" if job.by_hosts else again
+    if job.subtasks:
+        repeat += '. That repeats all subtasks, or only the failed ones if their task has "window": "run"'
     return {
         "name": name,
         "show": show if alone else "jobguard runs list shows them",

@@ -81,7 +81,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     by_hosts: bool = False
     started_by: str = ""
     printed: str = ""  # the last line of a command that has failed
-    subtasks: str = ""  # how many have failed, in a few words, if that is the problem
+    subtasks: str = ""  # how many have failed or not reported, in a few words, if that is the problem
     route: Route | None = None
     disabled: bool = False  # in the project's own scheduler
     paused: bool = False
@@ -401,6 +401,7 @@ def _ended_badly(facts: JobHealth, last: Done, since: datetime | None, find: Fin
         error=last.error or last.reason,
         detail=detail,
         printed=printed,
+        subtasks=detail.partition(":")[0].partition(";")[0] if ground is Ground.SUBTASKS else "",
         route=found,
     )
 

@@ -1,5 +1,6 @@
 """Define the records of a run, from its planning to its verdict."""
 
+import re
 from contextlib import suppress
 from datetime import datetime, timedelta
 from enum import Enum, StrEnum, auto
@@ -181,6 +182,9 @@ BROADCAST = "it is a broadcast"
 """How the reason begins if a run is unclaimed only because its message went to all workers."""
 
 
+_OF_SUBTASKS = re.compile(r"[\d,]+ of [\d,]+ subtasks? ")
+
+
 class Ground(Enum):
     """Why a run has got its verdict, where the verdict alone does not say enough."""
 
@@ -191,6 +195,7 @@ class Ground(Enum):
     NO_BEAT = auto()  # missed, because no beat led
     RESTORED = auto()  # missed, because the store was restored; it may have run
     EXIT_CODE = auto()  # failed, because a command did not exit with 0
+    SUBTASKS = auto()  # failed or lost, because of the subtasks that it waited for
     NOT_WANTED = auto()  # skipped for a pause, or because the task's option `once` was met already
     IN_THE_WAY = auto()  # skipped for another run of its job
 
@@ -253,6 +258,8 @@ class Done(Record, frozen=True, kw_only=True):
                 )
             case Verdict.FAILED if self.error.startswith("the command "):
                 return Ground.EXIT_CODE, self.error
+            case Verdict.FAILED | Verdict.LOST if _OF_SUBTASKS.match(self.error or self.reason):
+                return Ground.SUBTASKS, self.error or self.reason
             case Verdict.LOST if not self.error:
                 return Ground.OTHER, self.reason.partition(" was lost")[2].partition(": ")[2] or self.reason
             case Verdict.SKIPPED if (
