@@ -9,8 +9,10 @@ from jobguard import observe
 from jobguard.cli.command import Invocation, command, one_line, page_options, print_table, utc
 from jobguard.jobs.policy import Unchosen, as_chosen
 from jobguard.observe.duration_text import duration
+from jobguard.observe.facts.runs import shown_as
+from jobguard.observe.facts.subtasks import subtasks_of
 from jobguard.observe.health.job_health import JobHealth, job_health
-from jobguard.runs.keys import stamp
+from jobguard.runs.keys import Occurrence, stamp
 
 _LAST_RUNS = 5
 _LONG = re.compile(r"(?<![\d.])(\d{4,}) s\b")
@@ -28,7 +30,7 @@ def jobs(call: Invocation, job: str | None, limit: int, cursor: str | None) -> N
     """List jobs with their state, last run and next time. With JOB, show that job and its latest runs."""
     if job is None:
         page = observe.schedules(call.client, limit=limit, cursor=cursor, stale=call.stale)
-        call.answer(page, lambda: _print_jobs(page, _health(call)))
+        call.answer(page, lambda: _print_jobs(call, page))
         return
     found = observe.job(call.client, job, stale=call.stale)
     health = observe.health_of(call.client, job, stale=call.stale)
@@ -50,14 +52,12 @@ def delay_text(schedule: observe.Schedule) -> str:
     return f"{duration(schedule.delay_seconds)} after each planned time (spread={schedule.spread:g})"
 
 
-def _health(call: Invocation) -> dict[str, JobHealth]:
-    return {each.job: each for each in job_health(call.client, stale=call.stale).items}
-
-
-def _print_jobs(page: observe.Page[observe.Schedule], health: dict[str, JobHealth]) -> None:
+def _print_jobs(call: Invocation, page: observe.Page[observe.Schedule]) -> None:
+    health = {each.job: each for each in job_health(call.client, stale=call.stale).items}
+    last_runs = _last_runs(call, [health[each.job] for each in page.items if each.job in health])
     rows = [
         (
-            *(each.job, _state(health[each.job]), _last_run(health[each.job])),
+            *(each.job, _state(health[each.job]), last_runs.get(each.job, "")),
             *(_due_next(each), _times(each), each.task, _origin(each), pause_text(each)),
         )
         for each in page.items
@@ -112,9 +112,10 @@ def _state(job: JobHealth) -> str:
     return "healthy" if job.state == "well" else job.state
 
 
-def _last_run(job: JobHealth) -> str:
-    has_failed = job.state == observe.SUBTASKS_FAILED and job.nominal_time == job.last_run
-    return f"{stamp(job.last_run)} {job.state if has_failed else job.last_verdict}" if job.last_run else ""
+def _last_runs(call: Invocation, jobs: list[JobHealth]) -> dict[str, str]:
+    verdicts = {Occurrence(job.job, job.last_run): job.last_verdict for job in jobs if job.last_run}
+    subtasks = subtasks_of(call.client, verdicts, stale=call.stale)
+    return {run.job: f"{run.stamp} {shown_as(each, subtasks.get(run))}" for run, each in verdicts.items()}
 
 
 def _policy(schedule: observe.Schedule) -> str:

@@ -137,6 +137,7 @@ def test_a_job_may_allow_failures(scene: Scene, allowed: object, is_well: bool) 
     assert (not observe.status(scene.client).attention) is is_well
     shown = observe.run(scene.client, observe.run_id(run)).shown_as
     assert shown == ("ran with failures" if is_well else "subtasks failed")
+    assert f"{run.stamp} {shown}" in scene.paste("jobguard jobs").stdout
 
 
 @pytest.mark.parametrize("wrong", [0.01, -1, True, "101%", "some", None])

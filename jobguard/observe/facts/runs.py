@@ -199,16 +199,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def shown_as(self) -> str:
         """The verdict, unless that would make the run look like a success, which its subtasks are not."""
-        its = self.subtasks
         if self.waits_for:
             return f"waiting for {self.waits_for}"
-        if self.verdict != Verdict.RAN or its is None or its.succeeded == its.sent:
-            return self.verdict
-        if its.too_many_failed:
-            return SUBTASKS_FAILED
-        if its.not_reported:
-            return "subtasks not reported"
-        return "subtasks outstanding" if its.outstanding else "ran with failures"
+        return shown_as(self.verdict, self.subtasks)
 
     @property
     def is_at_work(self) -> bool:
@@ -225,6 +218,16 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         """How many attempts have started. The last one has not if it was rejected, or still waits."""
         waits = self.rejected or self.verdict == "waiting" or (self.verdict == "released" and not self.host)
         return max(self.attempts - 1, 0) if waits and not (self.retries or self.waits_for) else self.attempts
+
+
+def shown_as(verdict: str, subtasks: RunSubtasks | None) -> str:
+    if verdict != Verdict.RAN or subtasks is None or subtasks.succeeded == subtasks.sent:
+        return verdict
+    if subtasks.too_many_failed:
+        return SUBTASKS_FAILED
+    if subtasks.not_reported:
+        return "subtasks not reported"
+    return "subtasks outstanding" if subtasks.outstanding else "ran with failures"
 
 
 # --- asking -------------------------------------------------------------------------------------
