@@ -27,7 +27,7 @@ from jobguard.runs.state import RunState
 from jobguard.runs.subtasks import Ended, Origin, Report, Subtask, Tally, WorkflowEnd, added, read_subtask
 from jobguard.runs.transaction_parts import Seen
 from tests.harness.sample_records import NOW, done, ended, occurrence
-from tests.webui.test_problems import Scene, kind, scene  # noqa: F401 - fixtures
+from tests.webui.test_problems import FAILING, Scene, kind, scene  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - the fixtures' names
 
@@ -237,6 +237,14 @@ def test_subtasks_that_fail_after_their_job_was_removed_or_disabled_are_reported
     assert cured == [False, action == "withdraw"]
     scene.patch.setattr(scene.client, "store_time", lambda: tomorrow)
     assert observe.status(scene.client).summary == "All is well."
+
+
+def test_a_problem_of_two_jobs_says_whose_subtasks_it_counts(scene: Scene) -> None:
+    for job in ("digest", "nightly"):
+        scene.job(job)
+        scene.put(scene.keys.failed_subtasks(job), FAILING)
+    (concern,) = observe.status(scene.client).attention
+    assert concern.text.startswith("For example digest: In the run due at")
 
 
 def test_a_tally_ends_with_its_runs_history(scene: Scene) -> None:

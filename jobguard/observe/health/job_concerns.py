@@ -61,7 +61,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     alone, paused = len(jobs) == 1, all(each.paused for each in jobs)
     text = f"{first.why} Its last line of output: {first.printed}" if first.printed else first.why
     details = {each.route.queue if each.route else each.detail for each in jobs}
-    if not alone and (first.kind is Kind.SLOWER or len(details) > 1):
+    if not alone and (first.kind is Kind.SLOWER or first.subtasks or len(details) > 1):
         text = f"For example {first.job}: {text}"
     facts = {
         "job": shortened(first.job),
