@@ -33,7 +33,9 @@ def stack(call: Invocation, job: str, due: datetime | None) -> None:
 
 
 def _longest_running(call: Invocation, job: str) -> datetime:
-    running = observe.runs(call.client, job=job, verdict="running").items
+    running = [
+        run for run in observe.runs(call.client, job=job, verdict="running").items if not run.waits_for
+    ]
     if not running:
         observe.schedule(call.client, job)  # raises NotFound if the name is misspelt
         raise observe.NotFound(f"{job} is not running now")

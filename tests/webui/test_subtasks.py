@@ -348,6 +348,7 @@ def test_an_operator_sees_what_a_run_waits_for_and_can_stop_the_waiting(
         page = pages.get(path, follow_redirects=True).text
         assert ("waiting for subtasks" in page, re.findall(r"\bretry\b", page)) == (True, []), path
     assert scene.paste("jobguard jobs digest").stdout.count("waiting for subtasks") == 1
+    assert len(observe.runs(client, verdict="running").items) == observe.overview(client).running_now == 1
     (lock,) = observe.locks(client).items
     with pytest.raises(ConfigurationError, match="end it, and then run it again"):
         release(client, lock.id, revision=lock.revision, actor=ANN, then=Then.RERUN)

@@ -258,7 +258,7 @@ def runs(
     going = [
         run
         for run in going
-        if (not verdicts or run.verdict in verdicts)
+        if (not verdicts or run.verdict in verdicts or (run.is_at_work and Phase.RUNNING in verdicts))
         and text in run.job.casefold()
         and window[0] <= run.nominal_time < window[1]
     ]
