@@ -120,6 +120,7 @@ class Writer:
 
     def closed(self, alarm: Alarm, now: datetime) -> Message:
         lines = ["This alarm has ended, or another one has taken its place."]
+        lines += ["That does not mean that the work was done."] if alarm.state in NEVER_RECOVER else []
         return self._message(alarm.cause, "success", f"Closed: {alarm.headline}", lines, now)
 
     def combined(self, messages: Sequence[Message]) -> Message:

@@ -381,3 +381,4 @@ def test_a_run_that_is_dropped_after_its_job_was_removed_is_no_recovery(
     waiting = "Waiting although the job is gone: a run of digest"
     dropped = "Ended badly after the job was removed or disabled: a run of digest"
     assert titles(service) == [waiting, f"Closed: {waiting}", dropped, f"Closed: {dropped}"]
+    assert "does not mean that the work was done" in chat_texts(service)[-1]
