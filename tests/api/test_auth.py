@@ -461,6 +461,16 @@ def test_no_secret_is_logged_or_written(
         assert all(needle.encode() not in each for each in files)
 
 
+def test_a_password_is_not_checked_if_its_caller_has_probably_given_up(
+    gateway: Gateway, root: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On a starved host the queue held only such checks, so no login succeeded any more."""
+    with monkeypatch.context() as patched:
+        patched.setattr(credentials, "_WAIT_MAX_S", -1.0)
+        refusal = gateway.post("/v3/auth/authenticate", {"name": "root", "password": ROOT_PASSWORD}).error
+    assert refusal == (429, 8, "etcdserver: too many requests")
+
+
 def test_a_client_that_tries_thousands_of_passwords_delays_only_itself(
     gateway: Gateway, inside: Inside, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,10 +32,11 @@ TOKEN_LIFETIME_S = 300.0
 _TOKEN_LETTERS = 32
 _PASSWORD_BYTES_MAX = 72  # bcrypt ignores the rest
 _WAITING_MAX = 100  # about as many as are checked before their callers give up
+_WAIT_MAX_S = 3.0  # on a slow host; otherwise every check would be for a caller that has given up
 
 
 class Passwords:
-    """Hashes and compares passwords on one thread. Raises TooManyRequests if too many wait.
+    """Hashes and compares passwords on one thread. Raises TooManyRequests if too many wait, or too long.
 
     bcrypt takes some 50 ms on purpose, but releases the GIL meanwhile. So a caller that tries thousands of
     passwords holds up other logins, but not the event loop.
@@ -57,9 +58,17 @@ class Passwords:
     async def _on_thread(self, work: Callable[[], T]) -> T:
         if self._waiting >= _WAITING_MAX:
             raise TooManyRequests
+        loop = asyncio.get_running_loop()
+        until = loop.time() + _WAIT_MAX_S
+
+        def in_time() -> T:
+            if loop.time() > until:
+                raise TooManyRequests
+            return work()
+
         self._waiting += 1
         try:
-            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+            return await loop.run_in_executor(self._thread, in_time)
         finally:
             self._waiting -= 1
 
