@@ -14,6 +14,7 @@ from tests.simulation.days.differences import PROMPT_S, Difference, Worse, diffe
 from tests.simulation.days.seen import ORDINARY, RETRY_S, STEP_S, How, Run, Seen, What
 
 _RECOVERS_S = 15.0  # after the store is back, until a beat leads and the workers have their leases
+_INSTANT_S = 0.1
 _GIVES_UP_S = 20.0  # until a beat and then a worker have stopped waiting for the store
 _BEAT_WITHOUT_STORE = (
     "jobguard.beat: jobguard: nothing is planned while the store does not answer",
@@ -156,20 +157,18 @@ def _published_again(seen: Seen, difference: Difference) -> bool:
     run = difference.run
     if difference.worse is not Worse.MESSAGES or run is None:
         return False
-    retries = [each.ended for each in run.ended(How.RETRIED)]
-    again = [each.at for each in run.all(What.PUBLISHED)[1:] if all(abs(each.at - at) > 1 for at in retries)]
+    retried, later = run.ended(How.RETRIED), [each.at for each in run.all(What.PUBLISHED)[1:]]
+    again = [at for at in later if not any(body.began <= at <= body.ended + 1 for body in retried)]
     return bool(again) and all(_needs_a_message(seen, run, each) for each in again)
 
 
 def _needs_a_message(seen: Seen, run: Run, moment: float) -> bool:
     """Whether a run's last message may be lost, or is with a worker that cannot start it."""
     event = seen.day.event
+    if _met_the_end_of_another(seen, run, moment):
+        return True
     if event.kind is Kind.STORE:
-        # A worker also cannot start a run while the one that was caught up after the outage is running.
-        back = event.at + event.lasts_s + _RECOVERS_S
-        earlier = [body for each in seen.of_job(run.job) if each.period < run.period for body in each.bodies]
-        ends = [body.ended for body in earlier if event.at <= body.began <= back and body.ended > run.due]
-        return event.at <= moment <= back or any(0 <= moment - end <= PROMPT_S for end in ends)
+        return 0 <= moment - event.at <= event.lasts_s + _RECOVERS_S
     if event.kind is Kind.DATABASE:  # a retry cannot start until the result before it is stored
         stuck = [each for each in run.ended(How.RETRIED) if 0 <= each.ended - event.at <= event.lasts_s]
         return event.harsh and any(each.ended + RETRY_S < moment for each in stuck)
@@ -178,6 +177,14 @@ def _needs_a_message(seen: Seen, run: Run, moment: float) -> bool:
         return last < event.at + event.lasts_s and event.at < moment
     holders = [each.process for each in run.all(What.RECEIVED) if last < each.at < moment]
     return bool(holders) and holders[-1] not in seen.workers_at(moment)
+
+
+def _met_the_end_of_another(seen: Seen, run: Run, moment: float) -> bool:
+    """Whether a worker has just got the run, in the instant in which an earlier run of its job ended."""
+    received = [each.at for each in run.all(What.RECEIVED) if 0 <= moment - each.at <= PROMPT_S]
+    earlier = [each for each in seen.of_job(run.job) if each.period < run.period]
+    ends = [note.at for each in earlier for note in each.all(What.RESULT)]
+    return any(abs(end - at) < _INSTANT_S for end in ends for at in received)
 
 
 def _expires(seen: Seen, difference: Difference) -> bool:
