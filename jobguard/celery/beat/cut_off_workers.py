@@ -141,7 +141,9 @@ class CutOffWorkers:
         client, keys = self._client, self._keys
         if ending:
             step = wire.decode(ending.encode(), wire.TxnRequest)
-            if any(keys.occurrence(key) != run for key in _keys_written(step)):
+            # A claim that is given back also gives up the key of its pool process.
+            of_runs = (key for key in _keys_written(step) if not key.startswith(keys.prefix("children")))
+            if any(keys.occurrence(key) != run for key in of_runs):
                 raise ValueError("it concerns another run")  # the broker must not be a way into the store
             client.txn_until_known(step.compare, step.success, step.failure)
             return

@@ -12,7 +12,7 @@ from jobguard.celery.beat import cut_off_workers
 from jobguard.celery.beat.cut_off_workers import CutOffWorkers
 from jobguard.celery.beat.recover_runs import Upkeep
 from jobguard.etcd import wire
-from jobguard.etcd.txn import put_op
+from jobguard.etcd.txn import delete_op, put_op
 from jobguard.host.background import Work
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.records.run import Attempt, Verdict
@@ -106,6 +106,15 @@ def test_a_beat_keeps_its_promise_however_long_the_worker_is_silent(
     lapsed.quiet_s = SPARED_S
     lapsed.rounds(1)
     assert stage.sent[-1] == ("02:01:00", 2, 0)
+
+
+def test_a_claim_that_was_given_back_is_not_lost(lapsed: Lapsed) -> None:
+    """That step also deletes the key of its pool process, which belongs to no run."""
+    keys = lapsed.stage.keys
+    goes = (delete_op(keys.attempt(lapsed.run, 1, 0)), delete_op(keys.child(1, "7-abc")))
+    lapsed.answer = lambda: {"w": {"a": wire.encode(wire.TxnRequest(success=goes)).decode()}}
+    lapsed.rounds(1)
+    assert lapsed.stage.client.get(keys.attempt(lapsed.run, 1, 0)) is None
 
 
 def test_the_outcome_counts_although_the_beat_holds_the_claim(lapsed: Lapsed) -> None:
