@@ -27,6 +27,7 @@ from jobguard.celery.protocols import Context, Task
 from jobguard.celery.task.notes import Notes, noted, notes_of
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.errors import NotGuarded
+from jobguard.host.struct_types import build_decoders
 from jobguard.jobs.policy import Policy
 from jobguard.runs.keys import run_key
 from jobguard.runs.records.encoding import Record, decode, encode
@@ -210,3 +211,6 @@ def explain(error: Exception, request: Context | None) -> None:
     """Tell the main process what a subtask's `Ignore` means. The error is all that Celery passes to it."""
     if isinstance(error, Ignore) and (notes := noted(request)) and hasattr(request, SUBTASK):
         error.jobguard_replaced, error.jobguard_failure = notes.replacing, notes.failure
+
+
+build_decoders(Counter)

@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from jobguard.client import Client
+from jobguard.host.struct_types import build_decoders
 from jobguard.observe.consistent_reads import Page, read_parts, read_records
 from jobguard.observe.duration_text import named
 from jobguard.observe.facts.locks import Lock, held_locks
@@ -116,3 +117,6 @@ def _explained(found: Route, workers: int) -> tuple[Problem, str]:
     if not found.consumers:
         return "no consumer", f"No worker consumes {queue}."
     return "unknown task", f"The {task} is unknown to each worker of {queue}: {named(found.consumers)}."
+
+
+build_decoders(WorkerAtWork)

@@ -444,9 +444,9 @@ def test_a_body_may_hand_back_a_message_that_no_beat_can_send(
             pool_process(Unavailable("it is away")),
             Open(job="work", nominal=START, task="again.turn", n=1, r=1),
         )
-        process.client.cluster_id = lambda: 1
+        process.client.cluster_id, process.client.store_time = lambda: 1, lambda: START
         process.watched = lambda *_, **__: nullcontext()
-        process.check = process.send_or_leave = lambda *_: None
+        process.check = process.send_or_leave = process.expect_rerun = lambda *_: None
         claimed = Claim(
             CLAIMED, 9, Seen(opened, 9, 9), WorkerLease(), StoppableBody("b"), may_stop=False, sent_at=0
         )

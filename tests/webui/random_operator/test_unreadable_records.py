@@ -25,7 +25,8 @@ def keys_of_every_kind(world: World, run: Occurrence) -> Iterator[bytes]:
     for name, _ in inspect.getmembers(Keys, inspect.isfunction):
         wanted = inspect.signature(method := getattr(keys, name))
         if wanted.return_annotation is bytes and name not in ("key", "prefix"):
-            key = method(*(samples[each.annotation] for each in wanted.parameters.values()))
+            needed = (each for each in wanted.parameters.values() if each.default is each.empty)
+            key = method(*(samples[each.annotation] for each in needed))
             found |= {} if key.endswith(b"/") else {keys.parts(key)[0]: key}
     stored = [kv.key for kv in world.client.prefix(keys.key() + b"/", keys_only=True).kvs]
     for key in stored:
