@@ -1,69 +1,64 @@
-"""A digest that sends a subtask for each recipient. It joins the worker tests' app."""
+"""A digest that resumes. It waits once at each of the gates that a test has closed, until that opens."""
 
 import json
 import os
-from contextlib import suppress
-from typing import Any
+import time
+from pathlib import Path
+
+from celery import Celery
 
 import jobguard
-from tests.celery.worker_app import JOURNAL, app, wait_for
 
-REFUSED = 20
+JOURNAL = Path(os.environ["TEST_JOURNAL"])
+
+app = Celery("digest", broker=os.environ["TEST_BROKER"], backend=os.environ["TEST_BACKEND"])
+if os.environ["TEST_BROKER"].startswith("amqp"):
+    app.conf.broker_transport_options = {"confirm_publish": True}
+app.conf.update(
+    broker_connection_retry_on_startup=True,
+    worker_prefetch_multiplier=1,
+    worker_proc_alive_timeout=60,
+    beat_scheduler="jobguard",
+    beat_schedule={"digest": {"task": "digest", "schedule": 3e7, "options": {"link": app.signature("link")}}},
+    jobguard_namespace=os.environ["TEST_NAMESPACE"],
+    jobguard_endpoints=[os.environ["TEST_STORE"]],
+    jobguard_session_ttl=float(os.environ.get("TEST_TTL", "30")),
+    jobguard_jobs={"digest": json.loads(os.environ.get("TEST_POLICY", "{}"))},
+)
+jobguard.install(app)
 
 
-def note(event: str, user: object, **facts: Any) -> None:
+def note(event: str, **facts: object) -> None:
     with JOURNAL.open("a") as journal:
-        journal.write(json.dumps({"event": event, "user": user, "pid": os.getpid(), **facts}) + "\n")
+        journal.write(json.dumps({"event": event, "pid": os.getpid(), **facts}) + "\n")
 
 
-def is_among_first(times: int, name: str) -> bool:
-    """Return True for so many calls with this name, in whichever processes."""
-    for number in range(times):
-        with suppress(FileExistsError):
-            JOURNAL.with_name(f"{name}-{number}").touch(exist_ok=False)
-            return True
-    return False
+def pass_gate(name: str) -> None:
+    closed, entered = JOURNAL.with_name(f"gate-{name}"), JOURNAL.with_name(f"gate-{name}-entered")
+    if closed.exists():
+        closed.rename(entered)
+        note(name)
+        while entered.exists():
+            time.sleep(0.02)
 
 
-@app.task(name="digest_with_faults")
-def digest_with_faults(size: int) -> None:
-    for user in range(size):
-        if user == size // 4 and is_among_first(1, "sender"):
-            note("sender hangs", user)
-            wait_for("/nowhere")
-        mail_with_faults.delay(user, size)
+@app.task(name="digest", autoretry_for=(KeyError,))
+def digest() -> str:
+    run, total = jobguard.current(), int(os.environ["TEST_RECIPIENTS"])
+    for recipient in range((run.last_checkpoint or 0) + 1, total + 1):
+        pass_gate(f"before {recipient}")
+        note("sent", to=recipient, attempt=run.attempt)
+        pass_gate(f"after {recipient}")
+        try:
+            run.checkpoint(recipient, done=recipient, total=total)
+        except Exception as error:
+            note("refused", error=type(error).__name__)
+            raise
+    if os.environ.get("TEST_FAILS"):
+        raise ValueError("it fails at its end")
+    return "all sent"
 
 
-@app.task(bind=True, acks_late=True, jobguard={"once": ["user"], "window": "run"})
-def mail_with_faults(self: Any, user: int, size: int) -> None:
-    if user % (size // REFUSED) == 1 and is_among_first(REFUSED, "refused"):
-        note("refused", user, id=self.request.id)
-        raise ConnectionRefusedError(f"no mail for user {user}")
-    note("mailed", user, key=jobguard.parent_run().key)
-    if user == size * 7 // 8 and is_among_first(1, "worker"):
-        note("worker hangs", user)
-        wait_for("/nowhere")
-
-
-@app.task(name="digest")
-def digest(*users: str) -> None:
-    note("sent", "", key=jobguard.current().key)
-    for user in users:
-        mail.delay(user)
-
-
-@app.task(name="mail", bind=True, jobguard={"once": ["user"], "window": "run", "on_skip": "raise"})
-def mail(self: Any, user: str) -> None:
-    if user == "slow" and is_among_first(1, "slow"):
-        wait_for(str(JOURNAL.with_name("gate-slow")))
-        raise TimeoutError
-    if user == "full" and is_among_first(2, "full"):
-        raise OSError("the mailbox is full")
-    if user == "unknown" and is_among_first(1, "unknown"):
-        self.update_state(state="FAILURE")
-        return
-    try:
-        run = jobguard.parent_run()
-        note("mailed", user, key=run.key, run=f"{run.job} {run.nominal_time.isoformat()}")
-    except jobguard.NotGuarded:
-        note("mailed", user, key=None)
+@app.task(name="link")
+def link(result: str) -> None:
+    note("told", said=result)

@@ -25,7 +25,7 @@ from tests.harness.beats import beats
 from tests.harness.sample_records import NOW
 from tests.harness.workers import PATIENCE_S, Bench, until
 
-APP = "tests.celery.digest_app"
+APP = "tests.celery.recipients_app"
 RECIPIENTS = int(os.environ.get("TEST_RECIPIENTS", "400"))
 MICROSECOND = timedelta(microseconds=1)
 
