@@ -335,13 +335,7 @@ def run(
         ledger = Ledger(client, folder)
         ledger.wait_for(10)
         trouble = Trouble(hosts, broker, store, dice, report.faults)
-        _rage(
-            trouble,
-            broker,
-            report,
-            seconds,
-            lambda: report.faults.total() >= faults_min and report.copies >= copies_min,
-        )
+        _rage(trouble, broker, report, seconds, faults_min, copies_min)
         last, calm = datetime.now(UTC), time.monotonic()
         ledger.wait_for_all(last, trouble.go_on)
         report.calm_s = time.monotonic() - calm
@@ -373,13 +367,18 @@ def _host(name: str, folder: Path, environment: dict[str, str]) -> Host:
 
 
 def _rage(
-    trouble: Trouble, broker: Broker, report: Report, seconds: float, enough: Callable[[], bool]
+    trouble: Trouble, broker: Broker, report: Report, seconds: float, faults_min: int, copies_min: int
 ) -> None:
     until = time.monotonic() + seconds
     next_fault, minutes = time.monotonic(), Minutes()
-    while time.monotonic() < until or not enough():
+
+    def needs_faults() -> bool:
+        return time.monotonic() < until or report.faults.total() < faults_min
+
+    # Messages are copied only while the backlog is short. On a slow host, it shrinks only without new faults.
+    while needs_faults() or report.copies < copies_min:
         minutes.tell(lambda: f"{report.faults.total()} faults, {report.copies} copies of messages")
-        if time.monotonic() >= next_fault:
+        if time.monotonic() >= next_fault and needs_faults():
             trouble.begin()
             next_fault = time.monotonic() + trouble.dice.uniform(0.3, 2.0)
         with suppress(redis.RedisError):

@@ -12,6 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -21,6 +22,7 @@ from typing import IO
 from tests.harness import template
 
 ROOT = Path(__file__).parents[2]
+_ASKING = threading.Lock()  # a request has two parts, which another thread must not come between
 
 
 class Forked:
@@ -98,7 +100,7 @@ def _fork(
 ) -> Forked:
     asked = json.dumps([list(arguments), dict(env), own_group]).encode()
     told, ended = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with told:
+    with told, _ASKING:
         asking = _template(program, os.getpid())
         socket.send_fds(asking, [len(asked).to_bytes(4)], [log.fileno(), told.fileno()])
         asking.sendall(asked)

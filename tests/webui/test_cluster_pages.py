@@ -138,7 +138,7 @@ def test_the_page_shows_the_members(pages: FlaskClient, kind: Kind) -> None:
     for words in ("leader", "If it fails, no job can start", "Three nodes survive the loss of one", "iB<"):
         assert words in page
     for words in ("not set up", "no TLS"):  # a real etcd reports neither backups nor certificates
-        assert (words in page) == (kind == "jobguard")
+        assert (f'<span class="muted">{words}</span>' in page) == (kind == "jobguard")
 
 
 def test_the_page_shows_the_last_backup_and_the_first_certificate_to_expire(
