@@ -149,7 +149,8 @@ def test_a_beat_empties_a_store_that_is_too_full_to_elect_it(tmp_path: Path, red
         fill(client, summarised=True)
         bench = Bench(tmp_path, node, redis_url)
         with beats(bench) as stage:
-            stage.start(TEST_QUEUE="refilled", **APP)
+            # Otherwise the leader would also delete these verdicts for their age.
+            stage.start(TEST_QUEUE="refilled", JOBGUARD_HISTORY_DAYS="36500", **APP)
             until(lambda: stage.messages("refilled"), "a message")
         assert len(client.prefix(bench.keys.prefix("done")).kvs) > 100
 
