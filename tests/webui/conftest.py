@@ -30,7 +30,7 @@ def kind(request: pytest.FixtureRequest) -> Kind:
     return request.param  # type: ignore[no-any-return]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")  # a module with a `kind` of its own must not leave its store to the next one
 def store(kind: Kind, stores: Callable[[Kind], Cluster]) -> Cluster:
     return stores(kind)
 
