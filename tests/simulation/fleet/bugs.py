@@ -83,6 +83,18 @@ _HANGING = Temper(
 
 _BUGS = [
     Bug(
+        "gives_way_to_a_held_retry",
+        "A retry that a worker holds until it is due counts as gone, so the next run starts before it.",
+        "",
+        "jobguard.runs.recovery",
+        "decide",
+        r"""
+-        return Wait(start)
++        return GiveWay() if state.begun else Wait(start)
+""",
+        Temper(faults=("set_config",), habits=("retries",), policy={"overlap": "skip"}, every_s=5),
+    ),
+    Bug(
         "lets_retries_expire",
         "A retry that is due after the start deadline expires in its queue, and the run is lost.",
         "c89fcde Let retries outlive a deadline, and no beat send a successor that it does not know",

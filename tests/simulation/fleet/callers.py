@@ -286,6 +286,11 @@ class Callers:
                     return True
         return False
 
+    def is_gone(self, task_id: str) -> bool:
+        """Whether a task's last message is in no queue, and no living worker has received it."""
+        died = any(not each.alive for each in self.received[task_id][-1:])
+        return (died or task_id in self.on_its_way) and task_id not in self._queued()
+
     def _queued(self) -> list[str]:
         payloads = [pickle.loads(each) for queue in self.world.broker.queues.values() for each in queue]
         return [each["headers"].get("id") for each in payloads]

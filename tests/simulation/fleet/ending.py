@@ -228,6 +228,8 @@ class History:
                 run.claims.append((now, float("inf")))
             case "running" if not there and run.claims:
                 run.claims[-1] = run.claims[-1][0], now
+                if run.open and run.open.gave_way and _is_gone(self.world, run.open):
+                    run.stranded.append(now)
             case "active" if not there and lapsed:
                 run.lapses.append(now)
             case "open" if there:
@@ -352,6 +354,12 @@ def _latest_end(world: "World", run: PlannedRun, others: list[PlannedRun]) -> fl
         return max(sent, retry_at, run.due) + SOON  # no message is lost any more, so this one is enough
     again = sent + PACE.again_s[min(opened.published, len(PACE.again_s)) - 1] if opened.published else 0.0
     return max(run.nominal, run.planned, retry_at, turn, again) + 60
+
+
+def _is_gone(world: "World", opened: Open) -> bool:
+    """Whether the message of a retry or rerun is neither waiting in its queue nor in a worker's care."""
+    on_old_worker = (opened.occurrence, opened.n, opened.r) in world.ledger.ran_on_old_worker
+    return on_old_worker or world.callers.is_gone(task_id(KEYS.namespace, opened.occurrence, opened.n))
 
 
 def _has_message(world: "World", occurrence: Occurrence) -> bool:

@@ -44,6 +44,7 @@ class PlannedRun:
     restored: float = 0.0  # when the store was, if the run may have happened before
     claims: list[tuple[float, float]] = field(default_factory=list)  # when it ran, or was about to run again
     lapses: list[float] = field(default_factory=list)  # when its worker lost it, because its lease expired
+    stranded: list[float] = field(default_factory=list)  # when it gave way, and its message was really gone
     released: int = 0  # how often an operator has taken it from its worker, or perhaps has
     lost_at_progress: int | None = None  # how many attempts it had lost at its last checkpoint
     unguarded: bool = False  # a worker without jobguard may have had its message
@@ -76,6 +77,17 @@ class PlannedRun:
     def started(self) -> float:
         """When a worker claimed it for that body, which may then have waited for a key."""
         return max((begin for begin, _ in self.claims if begin <= self.began), default=self.began)
+
+    @property
+    def out_of_the_way(self) -> list[tuple[float, float]]:
+        """From when it was stranded until its next body began, because its message came after all."""
+        begins = [each.began for each in self.bodies]
+        return [(at, next((each for each in begins if each > at), float("inf"))) for at in self.stranded]
+
+    def is_running(self, at: float) -> bool:
+        """A run also counts as running while it waits for a retry or rerun, unless that message is gone."""
+        gave_way = any(begin <= at < end for begin, end in self.out_of_the_way)
+        return self.began < at < min(self.ended, self.replaced) and not (self.restored or gave_way)
 
     @property
     def by_hand(self) -> bool:
@@ -221,10 +233,9 @@ def _wrong_start(run: PlannedRun, others: Sequence[PlannedRun], clocks_ahead: fl
     # Celery counts down by the worker's clock, which may be much further ahead than a leading beat's.
     if run.began < (run.nominal - clocks_ahead if clocks_ahead else run.due):
         yield f"it started before it was due, at {run.began:.3f}"
+    starts = run.began, *(end for _, end in run.out_of_the_way)
     for other in others:
-        # A run also goes on while it waits for a retry, or for its next attempt.
-        goes_on = other.began < run.began < min(other.ended, other.replaced) and not other.restored
-        if goes_on and run.job.policy.get("overlap") != "allow":
+        if any(map(other.is_running, starts)) and run.job.policy.get("overlap") != "allow":
             yield f"it started while another went on: {other}"
 
 
@@ -281,7 +292,9 @@ def _is_true(run: PlannedRun, done: Done, others: Sequence[PlannedRun], slack: f
             expires = min(run.nominal, run.planned) + run.job.options.get("expires", DAY)
             return (not is_last or how == "handed back") and run.ended > expires - slack - run.expires_early_s
         case "skipped":
-            return has_no_key or (unstarted and (run.paused or _was_in_the_way(run, others, slack)))
+            came_late = not run.waits and any(end > run.ended for _, end in run.out_of_the_way)
+            overlaps = (unstarted or came_late) and _was_in_the_way(run, others, slack)
+            return has_no_key or overlaps or (unstarted and run.paused)
         case "released":
             return run.released > 0
         case "unclaimed":
