@@ -107,8 +107,8 @@ class Stage:
             self.sent.append((f"{record.nominal:%H:%M:%S}", record.n, record.r))
         return self.broker
 
-    def upkeep(self, leader: Leader, *, store_was_away: bool = False) -> None:
-        Upkeep(leader, self.fleet).round(store_was_away=store_was_away)  # type: ignore[arg-type]
+    def upkeep(self, leader: Leader, *, after_outage: bool = False) -> None:
+        Upkeep(leader, self.fleet).round(after_outage=after_outage)  # type: ignore[arg-type]
 
     def at(self, seconds: float) -> None:
         self.now = START + timedelta(seconds=seconds)

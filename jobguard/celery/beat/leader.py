@@ -142,7 +142,7 @@ class Leader:
     _agenda: _Agenda = field(default_factory=_Agenda)
     _attempted: set[MessageKey] = field(default_factory=set)  # messages that may be out
     _paused: dict[MessageKey, datetime] = field(default_factory=dict)  # not to be sent again before then
-    _broker_away_until: datetime = LONG_AGO
+    _broker_down_until: datetime = LONG_AGO
 
     @property
     def client(self) -> Client:
@@ -264,7 +264,7 @@ class Leader:
     def _plan_part(self, due: deque[str], now: datetime, until: float) -> list[Seen[Open]]:
         """Take the next jobs from `due`, and write their runs. Return those that wait for no other run."""
         plans: list[Plan] = []
-        planner = self.nonce if self._broker_away_until <= self.clock() else ""
+        planner = self.nonce if self._broker_down_until <= self.clock() else ""
         while due and len(plans) < TOGETHER:
             name = due.popleft()
             with self._isolated(name):
@@ -453,10 +453,10 @@ class Leader:
 
     def waits_for_broker(self) -> bool:
         """Return whether the broker has just failed to answer. Any thread may call this."""
-        return self._broker_away_until > datetime.now(UTC)
+        return self._broker_down_until > datetime.now(UTC)
 
     def _is_held_back(self, record: Open) -> bool:
-        return max(self._paused.get(_message_key(record), LONG_AGO), self._broker_away_until) > self.clock()
+        return max(self._paused.get(_message_key(record), LONG_AGO), self._broker_down_until) > self.clock()
 
     def _hand_over(self, planned: Seen[Open]) -> Seen[Open] | None:
         """Publish a run's message. If the broker took it, return the record to note as published."""
@@ -468,7 +468,7 @@ class Leader:
         assert job is not None, "callers publish only jobs that this beat knows"
         sent = OwnMessage(refused=job.refusal) if job.refusal else self.publish(record, job)
         if sent in (Sent.NO, Sent.UNANSWERED):
-            self._broker_away_until = self.clock() + _WITHOUT_BROKER  # each try may take seconds
+            self._broker_down_until = self.clock() + _WITHOUT_BROKER  # each try may take seconds
         if sent is Sent.NOT_YET:
             self._paused[message] = self.clock() + _WITHOUT_BROKER
         elif sent not in (Sent.NO, Sent.REJECTED):

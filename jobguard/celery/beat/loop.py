@@ -6,6 +6,7 @@ may take long, such as alarms, is done by services, which have threads of their 
 Invariant: no message is published before its run is planned in the store, except by `OfflineSender`.
 """
 
+import math
 import os
 import socket
 import time
@@ -89,7 +90,7 @@ class Loop:
         self._pulse = Pulse(settings.namespace)
         self._registered: dict[float, datetime] = {}  # by the source's `loaded_at`
         self._ticks_led = 0
-        self._error, self._unanswered_at, self._failed_at = "", 0.0, 0.0
+        self._error, self._unreachable_at = "", -math.inf
         self._services, self._has_started = self._make_services(app), False
 
     def _make_services(self, app: Celery) -> list[Service]:
@@ -145,7 +146,7 @@ class Loop:
         pause, campaign = self._survive_errors(), self._campaign
         campaign.tick_returned()
         if self._error or campaign.trouble:
-            self._failed_at = time.monotonic()
+            self._unreachable_at = time.monotonic()
         # With two stores behind the endpoints there is no pulse, so health checks fail.
         if not campaign.met_another_cluster:
             role: Role = "leader" if self.term else "follower"
@@ -163,7 +164,6 @@ class Loop:
         except WrongCluster as error:
             self._report(f"jobguard: nothing is planned: {error}")
         except (Unavailable, OutcomeUnknown) as error:
-            self._unanswered_at = time.monotonic()
             self._report(f"jobguard: nothing is planned while the store does not answer: {error}")
             self._send_offline()
         except Exception:
@@ -206,11 +206,9 @@ class Loop:
         if not term.begun:
             term.begin()
             self._offline, self.publisher.identity = None, term.leader.definitions.identity
-        # After an outage, a beat enters the election again, because its lease has expired.
-        heard_since = max(self._unanswered_at, self._campaign.campaigning_since)
         lately = time.monotonic() - _WORKERS_REPORT_S
         pause = term.plan_and_recover(
-            store_was_away=heard_since > lately, after_outage=self._failed_at > lately
+            after_outage=self._unreachable_at > lately, just_joined=self._campaign.campaigning_since > lately
         )
         self._report("")
         self._campaign.tick_finished()

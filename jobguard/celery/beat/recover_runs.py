@@ -112,15 +112,15 @@ class Upkeep:
     _received_at: dict[Occurrence, datetime] = field(default_factory=dict)  # a worker had the message then
     _unclear: list[Seen[Open]] = field(default_factory=list)  # to ask the workers whether they have these
     _reran: bool = False
-    _store_was_away: bool = False
+    _after_outage: bool = False
 
-    def round(self, *, store_was_away: bool = False) -> None:
+    def round(self, *, after_outage: bool = False) -> None:
         """Do what each open run needs, such as a rerun. If time runs out, the next round continues.
 
-        `store_was_away` says that the store was unreachable until a moment ago. Then leases have expired even
+        `after_outage` says that the store was unreachable until a moment ago. Then leases have expired even
         though their workers are alive and about to report how their runs ended. So no run counts as lost yet.
         """
-        self._reran, self._store_was_away, self._unclear = False, store_was_away, []
+        self._reran, self._after_outage, self._unclear = False, after_outage, []
         until = time.monotonic() + _ROUND_S
         self._advance_all(runs := self._read(), until)
         if self._reran:  # publish the reruns that need not wait
@@ -166,10 +166,10 @@ class Upkeep:
             cut_off = self.cut_off if attempt.spared_s else None
             has_rerun = not is_last(opened.record, checkpoint)
             is_asked = cut_off and cut_off.may_still_run(occurrence, attempt.as_active(), has_rerun=has_rerun)
-            if is_asked or self._store_was_away:
+            if is_asked or self._after_outage:
                 return
         if opened.record.waiting:
-            if self._store_was_away:  # workers are about to report its subtasks
+            if self._after_outage:  # workers are about to report its subtasks
                 return
             tally = see(self.leader.client.get(keys.subtasks(occurrence)), Tally)
         workers = self.fleet.state_for(opened.record, job)

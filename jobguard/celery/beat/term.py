@@ -77,11 +77,15 @@ class Term:
         else:
             self.leader.reload_jobs(*dict.fromkeys(keys.parts(kv.key)[1] for kv in new))
 
-    def plan_and_recover(self, *, store_was_away: bool, after_outage: bool) -> float:
-        """Plan and publish due runs, and look after the open ones. Return the seconds until more is due."""
+    def plan_and_recover(self, *, after_outage: bool, just_joined: bool) -> float:
+        """Plan and publish due runs, and look after the open ones. Return the seconds until more is due.
+
+        `after_outage` says that the store was unreachable until a moment ago. A beat that has `just_joined`
+        the election may have missed an outage. So it gives up no run yet, but plans without delay.
+        """
         upcoming = self.leader.plan_due(after_outage=after_outage)
         if time.monotonic() >= self._upkeep_at:
-            self.upkeep.round(store_was_away=store_was_away)
+            self.upkeep.round(after_outage=after_outage or just_joined)
             self._upkeep_at = time.monotonic() + _upkeep_pause_s(len(self.upkeep.open_runs))
             for name, duty in self.duties.items():
                 with isolated(name):

@@ -954,7 +954,7 @@ def test_after_an_outage_of_the_store_workers_first_report_their_runs(stage: Sta
     leader.plan_due()
     claimed = stage.claim(1)
     stage.lapse(1)
-    stage.upkeep(leader, store_was_away=True)
+    stage.upkeep(leader, after_outage=True)
     finish(stage, claimed, too_late=True)
     stage.upkeep(leader)
     (done,) = stage.done()
@@ -969,7 +969,7 @@ def test_a_retry_that_was_asked_for_during_an_outage_is_not_lost(stage: Stage) -
     leader.plan_due()
     claimed = stage.claim(1)
     stage.lapse(1)
-    stage.upkeep(leader, store_was_away=True)
+    stage.upkeep(leader, after_outage=True)
     stage.retry(claimed, eta_s=90)
     stage.upkeep(leader)
     assert stage.done() == []
