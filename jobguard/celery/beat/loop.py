@@ -190,7 +190,7 @@ class Loop:
             return _STALE_S
 
     def _follow(self) -> float:
-        if self._offline is None:
+        if self._offline is None and not self._error:
             self._campaign.wait_for_lead(_FOLLOW_S)
             return 0.0
         if self._store_answers():

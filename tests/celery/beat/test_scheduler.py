@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import celery.beat
 import msgspec
@@ -159,6 +160,20 @@ def test_a_beat_that_reaches_the_store_again_stops_sending_offline(
     scheduler.close()
     assert not scheduler._loop._error, "`jobguard health` would repeat it for as long as this beat follows"
     assert (turns, next(asked)) == ([1], 2)
+
+
+def test_a_follower_forgets_an_outage_that_ended_its_term_before_it_had_begun(
+    app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers, errors = iter([False, True]), []
+    monkeypatch.setattr(Loop, "_store_answers", lambda self: next(answers))
+    scheduler = Scheduler(app)
+    monkeypatch.setattr(scheduler._loop, "_current_term", Mock(side_effect=[Unavailable("down"), None, None]))
+    for _ in range(3):
+        scheduler.tick()
+        errors.append(bool(scheduler._loop._error))
+    scheduler.close()
+    assert errors == [True, True, False], "`jobguard health` would repeat it for as long as this beat follows"
 
 
 @pytest.mark.parametrize(
