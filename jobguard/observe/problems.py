@@ -157,6 +157,18 @@ class Kind(StrEnum):
     SUBTASKS_FAILED = _job(
         "subtasks failed", URGENT, "failed", "{job}: {subtasks}", "Subtasks of {jobs} failed for one reason"
     )
+    SUBTASKS_NOT_REPORTED = _job(
+        *("subtasks not reported", UNDONE, "", "Subtasks of {job} have not reported"),
+        several="Subtasks of {jobs} have not reported",
+        fix="look in the workers' logs whether they ran; only if they were lost: {again}. If they take "
+        "longer, raise the policy subtasks_timeout. If they run on workers without jobguard, set the policy "
+        '"subtasks": "ignore"',
+    )
+    SUBTASKS_OUTSTANDING = _job(
+        *("subtasks outstanding", ADVICE, "", "Subtasks of {job} are outstanding"),
+        several="Subtasks of {jobs} are outstanding",
+        fix="nothing yet, because they may be waiting or running; check that a worker consumes their queue",
+    )
     LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason")
     LATE = _job("late", URGENT, "late", "{job} did not run", "{jobs} did not run")
     NEVER_SENT = _job(

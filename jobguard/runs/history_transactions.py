@@ -31,10 +31,11 @@ def trim(
     nothing_open = compare_none(opened, prefix_end(opened))
     # When an operator removes a schedule, a copy stays under removed/<job> for the runs that are still open.
     unused = nested((nothing_open,), (delete_op(keys.removed(job)),))
+    of_job = keys.summary, keys.days, keys.subtask_days, keys.outstanding_subtasks
     return only_if(
         (fence.holds(),) if fence else (),
         *(_delete_run(keys, each) for each in occurrences),
-        *(delete_op(key(job)) for key in (keys.summary, keys.days, keys.subtask_days) if forget_job),
+        *(delete_op(key(job)) for key in of_job if forget_job),
         unused,
     )
 

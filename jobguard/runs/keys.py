@@ -159,6 +159,9 @@ class Keys:
     def failed_subtasks(self, job: str) -> bytes:
         return self.key("failed-subtasks", job)
 
+    def outstanding_subtasks(self, job: str) -> bytes:
+        return self.key("outstanding-subtasks", job)
+
     def subtask_days(self, job: str) -> bytes:
         return self.key("subtask-days", job)
 

@@ -174,6 +174,14 @@ class Failing(Record, frozen=True, kw_only=True):
     in_a_row: int = 1  # runs
 
 
+class Outstanding(Record, frozen=True, kw_only=True):
+    """A job's latest run that has sent subtasks, while some are outstanding: outstanding-subtasks/<job>."""
+
+    nominal: datetime
+    tally: Tally  # without its bitmaps and errors
+    quiet_since: datetime  # no subtask of any run of the job has ended since then
+
+
 @dataclass(frozen=True, slots=True)
 class Ended:
     """The final outcome of one delivery of a subtask."""
@@ -272,6 +280,18 @@ def _failing(
     return Failing(nominal=run.nominal, since=since, at=failed_at, in_a_row=in_a_row, **counts)
 
 
+def _outstanding(
+    was: Outstanding | None, run: Occurrence, tally: Tally, report: Report, now: datetime
+) -> Outstanding | None:
+    """Return the job's record after a report."""
+    if was and was.nominal > run.nominal:
+        return replace(was, quiet_since=now) if report.ended else was
+    # If a job runs again within two timeouts, its silence continues. Or a frequent job would never time out.
+    is_quiet = was and not report.ended and not was.tally.is_silent(now - timedelta(seconds=tally.timeout_s))
+    counts, since = replace(tally, senders={}, errors=[]), was.quiet_since if was and is_quiet else now
+    return Outstanding(nominal=run.nominal, tally=counts, quiet_since=since) if tally.outstanding else None
+
+
 # --- transactions ---
 
 
@@ -284,16 +304,17 @@ class Stored:
     tally: Seen[Tally] | None
     failing: Seen[Failing] | None
     days: Seen[FailedDays] | None
+    outstanding: Seen[Outstanding] | None
     now: datetime
 
 
 def look(keys: Keys, run: Occurrence, now: datetime) -> Transaction[Stored]:
     def read(answer: TxnResponse) -> Stored:
-        opened, done, tally, failing, days = (first(answer, position) for position in range(5))
-        records = see(tally, Tally), see(failing, Failing), see(days, FailedDays)
+        opened, done, tally, failing, days, left = (first(answer, position) for position in range(6))
+        records = see(tally, Tally), see(failing, Failing), see(days, FailedDays), see(left, Outstanding)
         return Stored(opened is not None, done.mod_revision if done else 0, *records, now)
 
-    of_job = keys.failed_subtasks(run.job), keys.subtask_days(run.job)
+    of_job = keys.failed_subtasks(run.job), keys.subtask_days(run.job), keys.outstanding_subtasks(run.job)
     asked = keys.open(run), keys.done(run), keys.subtasks(run), *of_job
     return Transaction((), tuple(map(get_op, asked)), (), read)
 
@@ -323,6 +344,9 @@ def store(keys: Keys, origin: Origin, seen: Stored, report: Report) -> Transacti
         elif tally.failed_on and not tally.has_too_many_failed:
             put(keys.subtask_days(run.job), seen.days, days.plus(tally.failed_on, -1))
             tally = replace(tally, failed_on=None)
+    left = seen.outstanding.record if seen.outstanding else None
+    if not origin.waits and (outstanding := _outstanding(left, run, tally, report, seen.now)) != left:
+        put(keys.outstanding_subtasks(run.job), seen.outstanding, outstanding)
     put(keys.subtasks(run), seen.tally, tally)
     return only_if(compare, *writes)
 

@@ -45,7 +45,7 @@ from jobguard.runs.records.run import BROADCAST, Active, Attempt, Checkpoint, Gr
 from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, NoBroker, StoredSchedule, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
 from jobguard.runs.restore import RESTORED
-from jobguard.runs.subtasks import Failing
+from jobguard.runs.subtasks import Failing, Outstanding, Tally
 from jobguard_webui.shared_reading import expire_all
 from tests.harness import stores
 from tests.harness.receiver import receiver
@@ -146,6 +146,13 @@ class Scene:
         self.put(self.keys.audit(entry.at, "n"), entry)
         ended(self.client, done("old", 60, Verdict.FAILED))
 
+    def hears_nothing(self, seconds: float) -> None:
+        """Let a run send five subtasks, of which none has ended for so long."""
+        run = done("digest", seconds)
+        ended(self.client, run)
+        left = Outstanding(nominal=run.nominal, tally=Tally(sent=5), quiet_since=run.finished)
+        self.put(self.keys.outstanding_subtasks("digest"), left)
+
     def skips(self, *seconds_ago: float, reason: str = "another call of the task holds its lock") -> None:
         ended(self.client, *(done("digest", each, Verdict.SKIPPED, reason) for each in seconds_ago))
 
@@ -205,6 +212,8 @@ CASES = {
     Kind.SUBTASKS_FAILED: Case(
         lambda s: (s.ends(Verdict.RAN), s.put(s.keys.failed_subtasks("digest"), FAILING)), "failed"
     ),
+    Kind.SUBTASKS_NOT_REPORTED: Case(lambda s: s.hears_nothing(86400), urgent=False, alarm=False),
+    Kind.SUBTASKS_OUTSTANDING: advice(lambda s: s.hears_nothing(120)),
     Kind.LOST: Case(lambda s: s.ends(Verdict.LOST, "attempt 1 on h pid 1 was lost: killed"), "lost"),
     Kind.LATE: Case(lambda s: s.ends(Verdict.LATE, recovery.NO_WORKER), "late"),
     Kind.NEVER_SENT: Case(lambda s: s.ends(Verdict.LATE, recovery.NOT_PUBLISHED), "late"),

@@ -285,6 +285,63 @@ def test_subtasks_that_stay_silent_come_to_be_shown_as_not_reported(scene: Scene
     assert "3 succeeded, 0 failed, 2 not reported" in pages.get(f"/runs/{old.id}").text
 
 
+def standing(scene: Scene) -> tuple[str, list[str]]:
+    found = observe.status(scene.client)
+    return found.state, [each.kind for each in found.attention]
+
+
+def test_all_is_not_well_while_the_subtasks_of_the_latest_run_do_not_report(
+    scene: Scene, pages: FlaskClient
+) -> None:
+    run = fan_out(scene, 120, good=0, silent=5)
+    printed = scene.paste("jobguard status")
+    assert (printed.exit_code, printed.stdout.splitlines()[0]) == (
+        0,
+        "Nothing is urgent. One thing can wait.",
+    )
+    assert "5 of 5 subtasks are outstanding" in printed.stdout
+    scene.patch.setattr(scene.client, "store_time", lambda: NOW + timedelta(hours=1))
+    found, page = observe.status(scene.client), unescape(pages.get("/").text)
+    assert (found.state, found.summary) == ("trouble", "Subtasks of digest have not reported.")
+    assert '"subtasks": "ignore"' in found.attention[0].fix
+    assert ("All is well" in page, f"/runs/{observe.run_id(run)}" in page) == (False, True)
+    assert not is_alarming(observe.overview(scene.client).health[0])
+    assert scene.paste(f"jobguard runs again digest {run.stamp}").exit_code == 0
+
+
+@pytest.mark.parametrize("later_run", [{"good": 2}, None])
+def test_silent_subtasks_are_no_problem_once_they_report_or_a_later_run_has_none(
+    scene: Scene, later_run: dict[str, int] | None
+) -> None:
+    fan_out(scene, 9000, good=3, silent=2)
+    assert standing(scene) == ("trouble", ["subtasks not reported"])
+    report(scene, 9000, good=5)
+    assert standing(scene) == ("well", [])
+    fan_out(scene, 8000, good=3, silent=2)
+    ended(scene.client, done("digest", 7000, Verdict.SKIPPED))
+    assert standing(scene) == ("trouble", ["subtasks not reported"])
+    ended(scene.client, done("digest", 60))
+    if later_run:
+        report(scene, 60, good=later_run["good"])
+    assert standing(scene) == ("well", [])
+
+
+def test_the_silence_of_a_frequent_jobs_subtasks_outlasts_each_run(scene: Scene) -> None:
+    for seconds_ago in (5000, 3000, 1000):
+        fan_out(scene, seconds_ago, good=0, silent=5)
+    assert standing(scene) == ("trouble", ["subtasks not reported"])
+    fan_out(scene, 5, good=1, silent=4)
+    assert standing(scene) == ("well", []), "they are at work again"
+
+
+def test_the_subtasks_of_a_rare_job_get_their_time_in_each_run(scene: Scene) -> None:
+    for seconds_ago in (86400, 120):
+        run = fan_out(scene, seconds_ago, good=0, silent=5)
+    assert standing(scene) == ("well", ["subtasks outstanding"])
+    history_transactions.trim(scene.keys, None, [run], forget_job=True).send(scene.client)
+    assert scene.client.get(scene.keys.outstanding_subtasks("digest")) is None
+
+
 def decided(record: Open, tally: Tally | None, after_s: float = 0) -> tuple[str, str] | None:
     """Return the verdict that the leading beat gives a run so long from now, and why."""
     facts: dict[str, Any] = {"from_backup": False, "busy": False, "maybe_sent": True, "tally": tally}

@@ -139,6 +139,6 @@ def applies(said: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHealt
 
 def _has_lasted(job: JobHealth, since: datetime) -> bool:
     # Other runs may succeed next to one that hangs. And a run whose subtasks fail has succeeded by itself.
-    if job.state in (Kind.HANGING, Kind.SUBTASKS_FAILED):
+    if job.state in (Kind.HANGING, Kind.SUBTASKS_FAILED, Kind.SUBTASKS_NOT_REPORTED):
         return job.since is not None and job.since <= since
     return job.kind is Kind.SLOWER or job.succeeded_at is None or job.succeeded_at <= since

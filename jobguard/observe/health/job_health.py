@@ -27,7 +27,7 @@ from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, StoredSchedule
 from jobguard.runs.records.worker import Worker
-from jobguard.runs.subtasks import RETIRED_FOR, Failing, of_subtasks
+from jobguard.runs.subtasks import RETIRED_FOR, Failing, Outstanding, of_subtasks
 
 KNOWN_MIN = 3
 """From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""
@@ -42,6 +42,8 @@ SKIPS, SKIPS_FOR = 3, timedelta(minutes=1)
 """A job is blocked if so many runs in a row were skipped, over at least so long a time."""
 NO_WORKER_S, BUSY_S = 90.0, 3600.0
 """How long a run may wait if its job does not say: with no worker for its queue, and with busy ones."""
+QUIET = timedelta(minutes=1)
+"""Outstanding subtasks are mentioned if none has ended for so long."""
 
 _PRINTED_MAX = 300
 _NEVER = datetime.max.replace(tzinfo=UTC)
@@ -141,6 +143,7 @@ class HealthCheck:
         self._lateness = Lateness(client)
         self._summaries = JobSummaries(self._keys)
         self._failing = RecordsByJob(self._keys, "failed-subtasks", Failing)
+        self._outstanding = RecordsByJob(self._keys, "outstanding-subtasks", Outstanding)
         self._workers = RecordsByJob(self._keys, "workers", Worker)
         # Nothing changes for a job that does not run, until its summary, next time or definition does.
         self._idle: dict[str, tuple[tuple[object, ...], JobHealth]] = {}
@@ -158,7 +161,12 @@ class HealthCheck:
     def look(self, *, stale: bool = False) -> Page[JobHealth]:
         """Return how all planned jobs stand: the urgent ones first, then other unhealthy ones, by name."""
         lateness, summaries = self._lateness, self._summaries
-        records: list[RecordsByJob[Any]] = [*lateness.known, summaries.written, self._failing]
+        records: list[RecordsByJob[Any]] = [
+            *lateness.known,
+            summaries.written,
+            self._failing,
+            self._outstanding,
+        ]
         asked = [*open_ranges(self._keys), under(self._keys.prefix("elections"))]
         asked += summaries.asked(self._client, stale=stale)
         snapshot = read_again(self._client, records, asked, stale=stale)
@@ -173,6 +181,7 @@ class HealthCheck:
         workers = cache(lambda: self._read_workers(stale))  # only if a run needs one
         find = cache(lambda task, queue: route(task, queue, workers()))
         busy = runs.keys() | behind.keys() | lateness.controls.revisions.keys() | self._failing.records.keys()
+        busy |= self._outstanding.records.keys()
         before, self._idle, items = self._idle, {}, []
         for job in (*lateness.schedules.revisions, *lateness.once.revisions):
             facts = told.get(job, _NO_SUMMARY), lateness.due_next(job), lateness.definition(job)
@@ -283,8 +292,12 @@ class HealthCheck:
         if last and last.killed and last.verdict is Verdict.RAN:
             how = {"since": last.finished, "last_succeeded": False}
             return facts.having(Kind.AFTER_KILL, ending(last), last.occurrence, **how)
-        if behind:
+        left = self._outstanding.records.get(job)
+        quiet = _quiet_subtasks(facts, left, now) if left else None
+        if behind and not (quiet and quiet.kind is Kind.SUBTASKS_NOT_REPORTED):
             return _late(facts, behind[0], Kind.WAITING, find)
+        if quiet:
+            return quiet
         if summary.pace and is_slower(summary.pace) and not paused:
             return _slower(facts, summary.pace)
         return facts
@@ -431,6 +444,19 @@ def _subtasks_failed(facts: JobHealth, failing: Failing) -> JobHealth:
         failed_in_a_row=failing.in_a_row,
         last_succeeded=False,
     )
+
+
+def _quiet_subtasks(facts: JobHealth, left: Outstanding, now: datetime) -> JobHealth | None:
+    """Return the job's problem if its latest run has outstanding subtasks, and none has ended lately."""
+    is_silent = (now - left.quiet_since).total_seconds() >= left.tally.timeout_s
+    if (facts.last_run and facts.last_run > left.nominal) or not (
+        is_silent or now - left.quiet_since >= QUIET
+    ):
+        return None
+    kind = Kind.SUBTASKS_NOT_REPORTED if is_silent else Kind.SUBTASKS_OUTSTANDING
+    text, run = left.tally.text(is_silent=is_silent), Occurrence(facts.job, left.nominal)
+    why = f"In the run due at {clock(left.nominal)}, {text}."
+    return facts.having(kind, why, run, since=left.quiet_since, subtasks=text)
 
 
 def _slower(facts: JobHealth, pace: Pace) -> JobHealth:
