@@ -18,9 +18,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from jobguard.body.current import Held, ParentRun, Run, current, held
     from jobguard.celery.at import at
     from jobguard.celery.cron import cron
-    from jobguard.celery.current import Held, ParentRun, Run, current, held
     from jobguard.celery.install import install
     from jobguard.celery.task.subtasks import parent_run
     from jobguard.client import Client
@@ -93,7 +93,7 @@ __all__ = [
 _HOME = {
     "celery.at": ("at",),
     "celery.cron": ("cron",),
-    "celery.current": ("Held", "ParentRun", "Run", "current", "held"),
+    "body.current": ("Held", "ParentRun", "Run", "current", "held"),
     "celery.task.subtasks": ("parent_run",),
     "celery.install": ("install",),
     "client": ("Client",),

@@ -10,7 +10,6 @@ from functools import cache
 from types import ModuleType
 from typing import TYPE_CHECKING, Self
 
-from jobguard import config_dir
 from jobguard.election import Election
 from jobguard.etcd.client import EtcdClient, Grant, Known
 from jobguard.etcd.tls import Path
@@ -24,12 +23,13 @@ from jobguard.etcd.txn import (
     get_op,
     put_op,
 )
+from jobguard.inputs import config_dir
+from jobguard.inputs.variables import variable
 from jobguard.lock import Lock
 from jobguard.semaphore import Semaphore
 from jobguard.session import Session, close_spare
 from jobguard.settings import Settings
 from jobguard.typed_config import T, TypedConfig, close_configs, config_of
-from jobguard.variables import variable
 from jobguard.watch import Watch
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from jobguard.client import Client, shared
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import segment
 from jobguard.etcd.wire import KeyValue
+from jobguard.inputs.harmful_text import TooDeep, encode_json, read_json
 from jobguard.mirror import Mirror
-from jobguard.nested_json import TooDeep, encode_json, read_json
 from jobguard.typed_config import trimmed_prefix
 
 OnChange = Callable[[str, Any], None]

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from threading import Lock as Mutex
 
-from jobguard.blocks import Block, Wait, check_arguments
 from jobguard.errors import Compacted, NotHolder
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import Compare
 from jobguard.lock import Seat, enter_block, leave_block, refuse_endless_wait, root
-from jobguard.lock_queue import Contender, Place
+from jobguard.locking.blocks import Block, Wait, check_arguments
+from jobguard.locking.lock_queue import Contender, Place
 from jobguard.session import Session, State
 from jobguard.watch import Watch
 

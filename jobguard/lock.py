@@ -17,13 +17,13 @@ from urllib.parse import unquote
 
 import msgspec
 
-from jobguard.blocks import Block, Wait, check_arguments
 from jobguard.errors import LockLost, NotAcquired, NotHolder, OutcomeUnknown, Unavailable
 from jobguard.etcd import wire
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import segment
 from jobguard.etcd.wire import Compare, KeyValue
-from jobguard.lock_queue import Contender, Kind, Place
+from jobguard.locking.blocks import Block, Wait, check_arguments
+from jobguard.locking.lock_queue import Contender, Kind, Place
 from jobguard.session import Session, State
 
 log = logging.getLogger("jobguard.lock")

@@ -4,7 +4,7 @@ Each host calls the same code at about the same time, and its clock says which p
 runs it. The others wait until the run has ended, and one of them takes over if its host dies.
 
 A `Once` only describes the job, so it can be kept and shared. Each call and each `with` block makes a start
-of its own (`once_start.py`).
+of its own (`hosts.start`).
 """
 
 import inspect
@@ -18,16 +18,16 @@ from threading import current_thread
 from types import FrameType
 from typing import Any, ParamSpec, TypeVar, overload
 
-from jobguard.blocks import check_arguments, in_own_thread, refuse_generator
 from jobguard.errors import ConfigurationError, Skipped
 from jobguard.etcd.client import EtcdClient
-from jobguard.host.local_zone import local_zone, same_zone
+from jobguard.hosts.start import Body, Ended, Start, Turn, work_digest
 from jobguard.jobs import host_times
-from jobguard.jobs.about import NOTHING
-from jobguard.once_start import Body, Ended, Start, Turn, work_digest
-from jobguard.runs import once
+from jobguard.jobs.policy import NOTHING
+from jobguard.locking.blocks import check_arguments, in_own_thread, refuse_generator
+from jobguard.runs import host_runs
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.run import Verdict
+from jobguard.system.local_zone import local_zone, same_zone
 
 __all__ = ["Ended", "Once", "Turn"]
 
@@ -221,7 +221,7 @@ class _ClockStart(Start):
             f"{self.times}: check them and their zone against what starts the job"
         )
 
-    def _run_to_join(self, now: once.Situation, me: once.Candidate) -> datetime | None:
+    def _run_to_join(self, now: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
         known = now.job.record.zone if now.job else self.zone
         if not same_zone(known, self.zone) and not self.job._zone_chosen:
             raise ConfigurationError(
@@ -236,7 +236,7 @@ class _ClockStart(Start):
         early = min(host_times.CLOCK_OFF_MAX + host_times.EARLY_MAX, step / 2)
         return began is not None and began >= self.planned - early
 
-    def _ended(self, left: once.Leave) -> Ended:
+    def _ended(self, left: host_runs.Leave) -> Ended:
         ended = partial(Ended, left.why, left.done)
         verdict = left.done.verdict if left.done else None
         run = f"the run of {self.name!r} of {stamp(self.joined or self.planned)}"

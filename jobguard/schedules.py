@@ -25,12 +25,10 @@ from jobguard.observe.consistent_reads import run_id
 from jobguard.observe.facts.runs import occurrence_of
 from jobguard.observe.facts.schedules import defined, no_such_job
 from jobguard.observe.facts.schedules import schedule as read_schedule
-from jobguard.operate.audited import Actor, commit, store_time
-from jobguard.operate.backfill import NotConfirmed, Window, backfill
-from jobguard.operate.backfill import preview as preview_backfill
+from jobguard.operate.audited import Actor, Once, commit, store_time
 from jobguard.operate.definition import Definition
-from jobguard.operate.manual_run import started_by_hand
-from jobguard.operate.requests_once import Once
+from jobguard.operate.manual_runs import NotConfirmed, Window, backfill, started_by_hand
+from jobguard.operate.manual_runs import preview as preview_backfill
 from jobguard.operate.schedules import (
     OlderSchedule,
     PauseChanged,

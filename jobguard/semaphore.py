@@ -6,7 +6,6 @@ import os
 import time
 from collections.abc import Iterable
 
-from jobguard.blocks import Block, Wait, check_arguments
 from jobguard.errors import (
     ConfigurationError,
     LockLost,
@@ -17,7 +16,8 @@ from jobguard.errors import (
 )
 from jobguard.etcd.client import EtcdClient
 from jobguard.lock import take_place
-from jobguard.lock_queue import Contender, Place
+from jobguard.locking.blocks import Block, Wait, check_arguments
+from jobguard.locking.lock_queue import Contender, Place
 from jobguard.session import Session, State
 
 log = logging.getLogger("jobguard.lock")

@@ -13,6 +13,7 @@ import logging
 import os
 import re
 import signal
+import sys
 from base64 import b64decode
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -20,12 +21,11 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from jobguard import config_dir
-from jobguard.celery import compat
 from jobguard.errors import ConfigurationError, JobguardError, NotPermitted
-from jobguard.nested_json import TOO_DEEP, TooDeep, is_too_deep
-from jobguard.url_login import AROUND, endpoint_urls, endpoints_and_login
-from jobguard.variables import misspelt, misspelt_variable, variable
+from jobguard.inputs import config_dir
+from jobguard.inputs.harmful_text import TOO_DEEP, TooDeep, is_too_deep
+from jobguard.inputs.urls import AROUND, endpoint_urls, endpoints_and_login
+from jobguard.inputs.variables import misspelt, misspelt_variable, variable
 
 if TYPE_CHECKING:
     from jobguard.etcd.client import EtcdClient
@@ -303,7 +303,7 @@ class Settings:
 
         `folder` replaces the setting `config_dir`.
         """
-        app = compat.current_app()
+        app = current_app()
         if app is None:
             return cls._read(lambda name: None, folder)
         _refuse_unknown(app.conf)
@@ -442,3 +442,9 @@ def _refuse_unknown(conf: Any) -> None:
 
 def _names() -> list[str]:
     return [each.name for each in fields(Settings)]
+
+
+def current_app() -> Any:
+    """Return the current app, or None. `celery.current_app` would create a nameless app if there is none."""
+    state = sys.modules.get("celery._state")
+    return state and (getattr(state._tls, "current_app", None) or state.default_app)

@@ -33,10 +33,10 @@ from typing import Any
 
 import pytest
 
-from jobguard.celery import current
-from jobguard.celery.current import Run
+from jobguard.body import current
+from jobguard.body.checkpoints import Commits, commit_in_tests
+from jobguard.body.current import Run
 from jobguard.client import Client
-from jobguard.commits import Commits, commit_in_tests
 from jobguard.errors import ConfigurationError, JobguardError, LockLost
 from jobguard.runs.checkpoints import Position
 from jobguard.runs.keys import Occurrence, run_key

@@ -31,15 +31,15 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, name_of, put_op, segment
 from jobguard.etcd.wire import KeyValue
-from jobguard.host.struct_types import build_decoders
+from jobguard.inputs.harmful_text import encode_json
+from jobguard.inputs.masking import kept_text
 from jobguard.mirror import Mirror
-from jobguard.nested_json import encode_json
-from jobguard.runs.audited_change import audited_change
 from jobguard.runs.keys import Keys
-from jobguard.runs.masking import kept_text
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit, RefusedConfig
+from jobguard.runs.transaction_parts import audited_change
 from jobguard.session import Session
+from jobguard.system.struct_types import build_decoders
 
 log = logging.getLogger("jobguard.config")
 

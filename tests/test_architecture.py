@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+import jobguard
+from tests.released import surface
+
 ROOT = Path(__file__).resolve().parent.parent
 SOURCES = {
     "jobguard": ROOT / "jobguard",
@@ -24,9 +27,8 @@ OURS = set(SOURCES)
 LAYERS = """
 jobguard.demo jobguard.testing jobguard.apscheduler
 jobguard.celery.commands
-jobguard.celery.doctor
-jobguard.celery.old_schedules
-jobguard.celery.spawned
+jobguard.doctor
+jobguard.celery.old_schedules jobguard.celery.spawned
 jobguard.celery.install
 jobguard.celery.kept_scheduler
 jobguard.celery.beat
@@ -34,9 +36,8 @@ jobguard.celery.worker
 jobguard.celery.task
 jobguard.celery
 jobguard.cli
-jobguard.alarms
-jobguard.schedules jobguard.doctor
-jobguard.error_codes jobguard.provision
+jobguard.doctor.store
+jobguard.alarms jobguard.schedules jobguard.provision
 jobguard.operate
 jobguard.observe
 jobguard.config
@@ -44,30 +45,25 @@ jobguard.client
 jobguard.typed_config
 jobguard.mirror
 jobguard.election jobguard.once jobguard.semaphore
-jobguard.once_start
+jobguard.hosts
 jobguard.lock jobguard.history
-jobguard.lock_queue jobguard.blocks jobguard.stack_requests
-jobguard.watch jobguard.session jobguard.progress jobguard.settings
-jobguard.commits
+jobguard.locking jobguard.body
+jobguard.watch jobguard.session jobguard.settings
 jobguard.runs
-jobguard.jobs
-jobguard.fencing
+jobguard.jobs jobguard.fencing
 jobguard.etcd
-jobguard.host
-jobguard.celery.compat jobguard.celery.current
-jobguard.nested_json jobguard.config_dir jobguard.url_login
-jobguard.errors jobguard.control_characters jobguard.variables jobguard.celery.protocols
+jobguard.system jobguard.inputs
+jobguard.errors
 
 jobguard_store.grpc
 jobguard_store.__main__
 jobguard_store.api
-jobguard_store.open_ports
 jobguard_store.node
 jobguard_store.backup
 jobguard_store.snapshots
 jobguard_store.serving
 jobguard_store.cluster
-jobguard_store.config jobguard_store.config_dir_option
+jobguard_store.config
 jobguard_store.tls
 jobguard_store.addresses
 jobguard_store.storage
@@ -85,21 +81,28 @@ jobguard_migrations
 
 # What a part must not import: (part, forbidden names, except in these modules).
 CLOCKS_AND_IO = {"asyncio", "time", "random", "socket", "sqlite3", "sqlalchemy", "threading", "os", "logging"}
+DOCTOR_OF_APPS = {"jobguard.doctor.celery_app", "jobguard.doctor.broker", "jobguard.doctor.schedulers"}
 FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ("jobguard", OURS - {"jobguard"} | {"flask"}, set()),
-    ("jobguard", {"sqlalchemy"}, {"jobguard.fencing.sqlalchemy", "jobguard.commits", "jobguard.demo"}),
+    (
+        "jobguard",
+        {"sqlalchemy"},
+        {"jobguard.fencing.sqlalchemy", "jobguard.body.checkpoints", "jobguard.demo"},
+    ),
     (
         "jobguard",
         {"cryptography", "bcrypt"},
         {"jobguard.provision.certificates", "jobguard.provision.folders"},
     ),
     ("jobguard", {"apscheduler"}, {"jobguard.apscheduler"}),
-    ("jobguard", {"django"}, {"jobguard.fencing.django", "jobguard.celery"}),
-    ("jobguard", {"celery", "kombu", "billiard"}, {"jobguard.celery", "jobguard.demo"}),
+    ("jobguard", {"django"}, {"jobguard.fencing.django", "jobguard.celery", *DOCTOR_OF_APPS}),
+    ("jobguard", {"celery", "kombu", "billiard"}, {"jobguard.celery", "jobguard.demo", *DOCTOR_OF_APPS}),
     ("jobguard.demo", {"jobguard.demo.app"}, set()),  # users' workers load that app by its name
     ("jobguard.jobs", CLOCKS_AND_IO | {"urllib3"}, set()),
-    ("jobguard", {"apprise"}, {"jobguard.alarms.apprise_service"}),
+    ("jobguard", {"apprise"}, {"jobguard.alarms.services"}),
     ("jobguard.runs", CLOCKS_AND_IO | {"urllib3"}, set()),
+    ("jobguard.hosts.crontab_file", CLOCKS_AND_IO | {"urllib3"}, set()),
+    ("jobguard.inputs.masking", CLOCKS_AND_IO | {"urllib3"}, set()),
     ("jobguard.celery.task.message_fate", CLOCKS_AND_IO | {"celery", "jobguard.client"}, set()),
     ("jobguard.etcd.wire", {"urllib3"}, set()),  # as all that the store takes from the library
     ("jobguard.etcd.tls", {"urllib3"}, set()),
@@ -121,11 +124,9 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
 SHARED_WITH_THE_STORE = (
     "jobguard.etcd.wire",
     "jobguard.etcd.tls",
-    "jobguard.etcd.expiry",
-    "jobguard.etcd.loopback",
-    "jobguard.variables",
-    "jobguard.config_dir",
-    "jobguard.url_login",
+    "jobguard.inputs.variables",
+    "jobguard.inputs.config_dir",
+    "jobguard.inputs.urls",
 )
 
 
@@ -216,23 +217,29 @@ def test_folders_that_are_no_packages_stay_so() -> None:
         assert not (ROOT / folder / "__init__.py").exists()
 
 
-def test_the_map_names_every_module_in_its_folder() -> None:
-    """In ARCHITECTURE.md a folder stands in a line of its own, and its modules in the lines below it."""
+def test_the_map_names_every_folder() -> None:
     text = (ROOT / "ARCHITECTURE.md").read_text()
-    _, map_, _ = text.partition("## Map")[2].split("```", 2)
-    mapped: dict[str, set[str]] = {}
+    _, map_, _ = text.partition("## Folders")[2].split("```", 2)
+    mapped: set[str] = set()
     above: list[str] = []
-    for line in map_.splitlines():
-        if folder := re.match(r"( *)([\w/]+)/ {2,}", line):
-            above[len(folder[1]) // 2 :] = [folder[2]]
-            mapped["/".join(above)] = set()
-        elif line.strip():
-            mapped["/".join(above)] |= set(line.split())
-    there: dict[str, set[str]] = {}
-    for path in MODULES.values():
-        if path.parent.name != "versions":
-            there.setdefault(str(path.parent.relative_to(ROOT)), set()).add(path.stem)
-    assert mapped == {folder: names - {"__init__"} for folder, names in there.items()}
+    for indent, folder in re.findall(r"^( *)([\w/]+)/ {2,}", map_, re.MULTILINE):
+        above[len(indent) // 2 :] = [folder]
+        mapped.add("/".join(above))
+    there = {path.parent for path in MODULES.values() if path.parent.name not in ("versions", "migrations")}
+    assert mapped == {str(folder.relative_to(ROOT)) for folder in there}
+
+
+def test_every_file_that_the_architecture_names_exists() -> None:
+    named = re.findall(r"`((?:\w+/)+\w+)`", (ROOT / "ARCHITECTURE.md").read_text())
+    files = [str(path.with_suffix("")) for path in (*MODULES.values(), *ROOT.glob("tests/**/*.py"))]
+    assert named
+    assert [name for name in named if not any(file.endswith(f"/{name}") for file in files)] == []
+
+
+def test_the_top_of_the_package_has_only_public_modules() -> None:
+    public = {getattr(jobguard, name).__module__ for name in jobguard.__all__ if name != "client"}
+    top = {f"jobguard.{path.stem}" for path in SOURCES["jobguard"].glob("[!_]*.py")}
+    assert top <= public | set(surface.MODULES)
 
 
 def test_every_module_says_what_it_is() -> None:

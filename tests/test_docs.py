@@ -12,8 +12,8 @@ import pytest
 
 from jobguard import errors
 from jobguard.cli import COMMANDS, main
-from jobguard.error_codes import KINDS
 from jobguard.jobs.policy import Policy
+from jobguard.operate.error_codes import KINDS
 from jobguard.runs.records.run import Verdict
 from jobguard.settings import Settings
 

@@ -1,27 +1,247 @@
-"""Decide whether a problem is new, is due for a reminder, or has recovered. Reads no clock.
+"""Decide when a problem is new, is due for a reminder or has recovered, and which messages people get. Pure.
 
-People get one incident for each cause (`causes`), and the webhook one for each job (`webhook`). Both
-follow this state machine:
-
-    none ── NEW ──▶ reported ── RECOVERED ──▶ none
-                      ▲   │
-                      └───┘  CONTINUED or REPEATED; NEW if its event has changed
-
-A job also looks healthy while its late run has only just started, after an operator has stopped its hanging
-run, while its late run waits for another one, and while it is paused. None of that is a recovery.
-
-Invariant: an incident about jobs ends only when each has succeeded, or has been disabled or removed.
+The causes are the cards of the first page. A new cause is reported once no more jobs are joining it, so that
+the message names them all. Jobs that join later add no message, but they must recover, too. If their problem
+outlasts that of the reported jobs by a minute, it is a new cause.
 """
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import Enum, auto
+from hashlib import sha256
+
+from msgspec.structs import replace
 
 from jobguard.observe.facts.runs import occurrence_of
+from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.overdue import LATE
+from jobguard.observe.problems import KINDS, STORE, UNDONE, Kind
 from jobguard.runs.keys import REPEATS
-from jobguard.runs.records.alarm import Sighting
+from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Sighting
+
+QUIET = timedelta(seconds=5)
+"""A new cause is reported when no job has joined it for so long, or else after `GATHER_MAX`."""
+GATHER_MAX = timedelta(minutes=1)
+RESTART = timedelta(seconds=30)
+"""A problem of the beats or the store must last so long, because a deploy restarts them."""
+REMIND = timedelta(days=1)
+"""A cause is reported again after this time. If more runs have gone wrong, already after `AGAIN`."""
+
+_CLOSED_AT_ONCE = 20  # so that a step fits into a transaction
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """Report a cause. `jobs` are those of its jobs that raise the alarm."""
+
+    concern: Concern
+    jobs: Sequence[str]
+    again: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """Report that a cause is over."""
+
+    alarm: Alarm
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One transaction: store the alarm `keep`, delete the alarms of the causes `close`, and send `report`."""
+
+    keep: Alarm | None = None
+    close: Sequence[str] = ()
+    report: Problem | Recovery | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Gathering:
+    began: datetime
+    grew: datetime
+    jobs: int
+
+
+class Causes:
+    """Remembers since when it has seen each cause that is not reported yet."""
+
+    def __init__(self) -> None:
+        self._gathering: dict[str, _Gathering] = {}
+        self._ending: dict[str, datetime] = {}  # since when only newcomers have had each cause
+
+    def steps(
+        self,
+        concerns: Sequence[Concern],
+        jobs: Mapping[str, JobHealth],
+        alarms: Mapping[str, Alarm],
+        now: datetime,
+        *,
+        settled: bool = True,
+        unended: Container[str] = (),
+    ) -> list[Step]:
+        """Return what to do, given the `alarms` that are open. Unless `settled`, late jobs are left out.
+
+        `unended` has the ids of the runs that have not ended.
+        """
+        before, self._gathering = self._gathering, {}
+        alarming = {concern.cause: (concern, names) for concern, names in _alarming(concerns, jobs)}
+        system = [each for each, names in alarming.values() if not names and each.kind is not Kind.EMPTIED]
+        troubled = {name for _, names in alarming.values() for name in names}
+        ending = {cause: _without_newcomers(each, troubled) for cause, each in alarms.items()}
+        reported = {
+            cause: Reported(each.at, cause, each.runs, each.jobs, _is_hidden(each, system, settled))
+            for cause, each in ending.items()
+        }
+        present = {
+            cause: Present(cause, _runs(names, jobs), _is_muted(concern, names, jobs))
+            for cause, (concern, names) in alarming.items()
+        }
+        found = list(changes(reported, present, jobs, unended, now, REMIND))
+        # After a backlog, the newcomers recover a moment after the others. They need no alarm of their own.
+        self._ending = {
+            cause: self._ending.get(cause, now)
+            for cause, change in found
+            if change is Change.RECOVERED and cause in alarming and ending[cause].jobs != alarms[cause].jobs
+        }
+        awaited = {cause for cause, since in self._ending.items() if now - since < GATHER_MAX}
+        found = [(cause, change) for cause, change in found if cause not in awaited]
+        over = {cause: ending[cause] for cause, change in found if change is Change.RECOVERED}
+        lingering = [each for cause, each in alarms.items() if cause not in alarming and cause not in over]
+        steps = list(_recoveries([*over.values()]))
+        for cause, change in found[len(over) :]:
+            concern, names = alarming[cause]
+            if change is not Change.NEW:
+                steps += _follow_up(alarms[cause], concern, names, jobs, now, again=change is Change.REPEATED)
+            elif (settled or concern.state not in LATE) and self._has_gathered(before, concern, names, now):
+                steps += _first_report(concern, names, jobs, lingering, now)
+        return steps
+
+    def _has_gathered(
+        self, before: Mapping[str, _Gathering], concern: Concern, names: Sequence[str], now: datetime
+    ) -> bool:
+        seen = before.get(concern.cause, _Gathering(now, now, len(names)))
+        if len(names) > seen.jobs:
+            seen = _Gathering(seen.began, now, len(names))
+        self._gathering[concern.cause] = seen
+        if not names:
+            return now - seen.began >= RESTART
+        return now - seen.grew >= QUIET or now - seen.began >= GATHER_MAX
+
+
+def _alarming(
+    concerns: Sequence[Concern], jobs: Mapping[str, JobHealth]
+) -> Iterator[tuple[Concern, list[str]]]:
+    """Yield the concerns that are worth an alarm, each with the jobs that raise it.
+
+    A problem of the system, that is of the store, the beats or the schedule, has no such jobs.
+    """
+    for concern in concerns:
+        if concern.is_about_jobs:
+            if names := [name for name in concern.jobs if is_alarming(jobs[name])]:
+                yield concern, names
+        elif concern.kind.row.part is STORE or concern.kind.row.level is UNDONE or (concern.urgent and jobs):
+            yield concern, []
+
+
+def _first_report(
+    concern: Concern,
+    names: Sequence[str],
+    jobs: Mapping[str, JobHealth],
+    lingering: Sequence[Alarm],
+    now: datetime,
+) -> Iterator[Step]:
+    # A job whose error differs each time has a new cause with each run. It gets one message an hour, too.
+    alike = [each for each in lingering if names and _event(each) == concern.kind.row.event]
+    if names and {name for each in alike if now - each.at < AGAIN for name in each.jobs} >= {*names}:
+        return
+    replaced = [each for each in alike if {*each.jobs} <= {*names}][:_CLOSED_AT_ONCE]
+    alarm = Alarm(
+        cause=concern.cause,
+        subject=concern.subject,
+        state=concern.state,
+        headline=concern.headline,
+        began=min([now, *(each.began for each in replaced)]),
+        at=now,
+        runs=_runs(names, jobs),
+        jobs=_sightings(names[:JOBS_KEPT], jobs, now),
+    )
+    yield Step(alarm, [each.cause for each in replaced], Problem(concern, names, again=False))
+
+
+def _follow_up(
+    alarm: Alarm,
+    concern: Concern,
+    names: Sequence[str],
+    jobs: Mapping[str, JobHealth],
+    now: datetime,
+    *,
+    again: bool,
+) -> Iterator[Step]:
+    """Add the jobs that have joined a reported cause, and repeat its message if that is due."""
+    new = _sightings(
+        [name for name in names if name not in alarm.jobs][: JOBS_KEPT - len(alarm.jobs)], jobs, now
+    )
+    grown = replace(alarm, jobs=alarm.jobs | new) if new else alarm
+    if again:
+        reported = replace(grown, at=now, runs=_runs(names, jobs), headline=concern.headline)
+        yield Step(reported, report=Problem(concern, names, again=True))
+    elif grown is not alarm:
+        yield Step(grown)
+
+
+def _sightings(names: Sequence[str], jobs: Mapping[str, JobHealth], now: datetime) -> dict[str, Sighting]:
+    return {name: Sighting(at=now, run_id=jobs[name].run_id, since=jobs[name].since) for name in names}
+
+
+def _without_newcomers(alarm: Alarm, troubled: set[str]) -> Alarm:
+    """Leave out the `troubled` jobs that joined after the last message. They can get their own."""
+    jobs = {name: seen for name, seen in alarm.jobs.items() if seen.at <= alarm.at or name not in troubled}
+    return replace(alarm, jobs=jobs)
+
+
+def _is_muted(concern: Concern, names: Sequence[str], jobs: Mapping[str, JobHealth]) -> bool:
+    return bool(concern.acknowledged or (names and all(jobs[name].paused for name in names)))
+
+
+def _is_hidden(alarm: Alarm, system: Sequence[Concern], settled: bool) -> bool:
+    """Whether a problem of the system may last although it is not listed any more."""
+    if any(each.subject == alarm.subject and (each.urgent or each.state == alarm.state) for each in system):
+        return True  # it has only changed, perhaps for the worse
+    # Only a beat that has led for a moment knows what is wrong with the schedule.
+    return alarm.subject != STORE and (not settled or any(each.kind is Kind.NO_LEADER for each in system))
+
+
+def _event(alarm: Alarm) -> str:
+    return KINDS[alarm.state].row.event if alarm.state in KINDS else ""  # a newer build may have stored it
+
+
+def _recoveries(over: Sequence[Alarm]) -> Iterator[Step]:
+    """A job that hung and then failed has two alarms. One success ends both, with one message."""
+    covered: set[str] = set()
+    for alarm in sorted(over, key=lambda each: (len(each.jobs), each.at), reverse=True):
+        # The warning about lost data ends although nothing has come back.
+        is_news = alarm.state != Kind.EMPTIED and not (len(alarm.jobs) == 1 and covered >= {*alarm.jobs})
+        covered |= {*alarm.jobs}
+        yield Step(close=[alarm.cause], report=Recovery(alarm) if is_news else None)
+
+
+def _runs(names: Sequence[str], jobs: Mapping[str, JobHealth]) -> str:
+    runs = sorted(f"{name} {jobs[name].nominal_time}" for name in names)
+    return sha256("\n".join(runs).encode()).hexdigest()[:16]
+
+
+# --- Incidents ----------------------------------------------------------------------------------------------
+# Decide whether a problem is new, is due for a reminder, or has recovered. Reads no clock.
+# People get one incident for each cause (`causes`), and the webhook one for each job (`webhook`). Both follow
+# this state machine:
+#     none ── NEW ──▶ reported ── RECOVERED ──▶ none
+#                       ▲   │
+#                       └───┘  CONTINUED or REPEATED; NEW if its event has changed
+# A job also looks healthy while its late run has only just started, after an operator has stopped its hanging
+# run, while its late run waits for another one, and while it is paused. None of that is a recovery.
+# Invariant: an incident about jobs ends only when each has succeeded, or has been disabled or removed.
 
 AGAIN = timedelta(hours=1)
 """If later runs have the same problem, it is reported again, but not sooner than this after the last time.

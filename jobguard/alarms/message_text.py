@@ -17,7 +17,7 @@ from urllib.parse import quote, urlsplit
 
 from msgspec.structs import replace
 
-from jobguard.alarms.causes import Problem, Recovery
+from jobguard.alarms.incidents import Problem, Recovery
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.schedules import job_id
 from jobguard.observe.health.concern import Acknowledged

@@ -7,11 +7,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.alarms.apprise_service import services
-from jobguard.alarms.causes import Causes, Problem, Recovery, Step
+from jobguard.alarms.incidents import Causes, Problem, Recovery, Step
 from jobguard.alarms.message_text import Writer
-from jobguard.alarms.outbox import Outbox, write
-from jobguard.alarms.routing import incident_of, is_shared, receivers_of
+from jobguard.alarms.outbox import Outbox, incident_of, is_shared, receivers_of, write
+from jobguard.alarms.services import services
 from jobguard.client import Client
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp

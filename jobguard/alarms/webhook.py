@@ -10,21 +10,20 @@ from typing import Any
 
 import msgspec
 
+from jobguard.alarms import outbox
 from jobguard.alarms.call_url import call
 from jobguard.alarms.incidents import Change, Present, Reported, changes, event_of, is_alarming, planned_time
 from jobguard.alarms.message_text import link
-from jobguard.alarms.outbox import Outbox, write
+from jobguard.alarms.outbox import RECOVERED, JobEvent, Outbox, write
 from jobguard.client import Client
 from jobguard.observe.consistent_reads import to_json
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import KINDS
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
-from jobguard.runs import webhook_events
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import WEBHOOK, Sighting
 from jobguard.runs.transaction_parts import TOGETHER, Fence
-from jobguard.runs.webhook_events import RECOVERED, JobEvent
 from jobguard.settings import Settings
 
 
@@ -50,7 +49,7 @@ class Webhook:
             news(view.health, told, view.at, late_jobs=settled, acknowledged=muted, unended=view.unended)
         )
         for position in range(0, len(events), TOGETHER):
-            write(self._client, fence, *webhook_events.tell(self._keys, events[position:][:TOGETHER]))
+            write(self._client, fence, *outbox.tell(self._keys, events[position:][:TOGETHER]))
 
     def report_store(self, error: str) -> None:
         """Do nothing, because each event is about a job."""

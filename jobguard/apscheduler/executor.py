@@ -25,15 +25,14 @@ from typing import Any
 from apscheduler import events
 from apscheduler.executors.base import BaseExecutor
 
-from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs, Work
-from jobguard.apscheduler.triggers import Timetable
-from jobguard.blocks import check_arguments
+from jobguard.apscheduler.known_jobs import KnownJob, KnownJobs, Timetable, Work
 from jobguard.client import Client, shared
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs, has_ended
+from jobguard.hosts.start import Body, Ended, Start, Turn, is_clean_exit, work_digest
 from jobguard.jobs.times import At
-from jobguard.once_start import Body, Ended, Start, Turn, is_clean_exit, work_digest
-from jobguard.runs import once
+from jobguard.locking.blocks import check_arguments
+from jobguard.runs import host_runs
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.run import Verdict
 from jobguard.session import Session
@@ -113,7 +112,7 @@ class _Due(Start):
         is_late = now - self.fired > self._grace and not self.stood_by
         return not (self._is_stopped or is_late or (self.following and now >= self.following))
 
-    def _run_to_join(self, now: once.Situation, me: once.Candidate) -> datetime | None:
+    def _run_to_join(self, now: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
         known = now.job.record if now.job else None
         if known is None:
             return None
@@ -131,7 +130,7 @@ class _Due(Start):
         else:
             super()._wait_for_change(revision, session)
 
-    def _ended(self, left: once.Leave) -> Ended:
+    def _ended(self, left: host_runs.Leave) -> Ended:
         if self.other_work:
             why = f"{self.name!r} has run {self.other_work}: unless a deploy changed it, give each its own id"
             return Ended(why, left.done, undone=True)

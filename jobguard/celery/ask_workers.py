@@ -17,7 +17,7 @@ from celery.exceptions import QueueNotFound
 from kombu.exceptions import ContentDisallowed, OperationalError
 from kombu.transport import virtual
 
-from jobguard.runs.masking import error_text
+from jobguard.inputs.masking import error_text
 
 PATIENCE_S = 1.0
 """How long to wait for answers. A worker answers in that time unless its main process is busy."""

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from jobguard.client import Client
-    from jobguard.doctor import Finding
+    from jobguard.doctor.store import Finding
     from jobguard.operate.import_schedules import OldSchedule
 
 obey_setting()
@@ -36,7 +36,7 @@ def _doctor(ctx: click.Context) -> click.Command:
     from jobguard.cli.doctor import doctor_command
 
     def examine(client: "Client") -> Iterable["Finding"]:
-        from jobguard.celery.doctor.app import check_app
+        from jobguard.doctor.celery_app import check_app
 
         return check_app(ctx.obj.app, client)
 

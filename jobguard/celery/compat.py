@@ -1,17 +1,69 @@
-"""Every use of a private name of Celery, and the check at start-up that the installed Celery has them.
-
-Invariant: importing this module does not import Celery, because settings.py needs it in every process.
-"""
+"""What jobguard relies on in Celery: its private names, its types, and how it ends at start-up."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache, partial
 from inspect import signature
 from operator import attrgetter
-from typing import Any
+from typing import Any, Protocol
 
-from jobguard.celery.protocols import Context, Request, Task
-from jobguard.errors import ConfigurationError
+from jobguard.errors import ConfigurationError, JobguardError
+
+# --- Protocols ----------------------------------------------------------------------------------------------
+# The types of Celery's tasks and requests, as far as jobguard uses them. Celery itself has no types.
+
+
+class Context(Protocol):
+    """A delivery as the task's body sees it, in `self.request`. The message's headers are attributes, too."""
+
+    id: str
+    retries: int
+    expires: object
+    hostname: str | None
+    args: Sequence[Any] | None
+    kwargs: Mapping[str, Any] | None
+    delivery_info: Mapping[str, Any] | None
+    headers: Mapping[str, Any] | None  # those that are not Celery's own
+    called_directly: bool
+    is_eager: bool
+    callbacks: object
+    chain: object
+    chord: object
+
+
+class Task(Protocol):
+    name: str
+    acks_late: bool
+    acks_on_failure_or_timeout: bool
+    reject_on_worker_lost: bool | None
+    ignore_result: bool
+    request: Context
+    request_stack: Any
+    app: Any
+    backend: Any
+    run: Callable[..., Any]
+    signature_from_request: Callable[[Context], Any]
+    _jobguard_guard: Any  # see worker/wrap_tasks.py
+
+
+class Request(Protocol):
+    """A delivery as the worker's main process sees it."""
+
+    id: str
+    name: str  # the message's `shadow` if it has one, or else its task's name
+    task: Task
+    request_dict: dict[str, Any]
+    message: Any
+    worker_pid: int | None
+    time_start: float | None
+    acknowledged: bool
+    store_errors: bool
+    send_event: Callable[..., None]
+
+
+# --- Private names ------------------------------------------------------------------------------------------
+# Every use of a private name of Celery, except `settings.current_app`, and a check that Celery has them all.
 
 _CRONTAB = ("_orig_minute", "_orig_hour", "_orig_day_of_month", "_orig_month_of_year", "_orig_day_of_week")
 
@@ -47,12 +99,6 @@ def check() -> None:
             f"Celery {celery.__version__} has no {', '.join(missing)}, which jobguard needs: "
             'upgrade jobguard, or install "celery<5.8"'
         )
-
-
-def current_app() -> Any:
-    """Return the current app, or None. `celery.current_app` would create a nameless app if there is none."""
-    state = sys.modules.get("celery._state")
-    return state and (getattr(state._tls, "current_app", None) or state.default_app)
 
 
 def delivered_request() -> Context | None:
@@ -124,3 +170,18 @@ def keep_receivers_in_one_list(signal: Any) -> None:
             signal.receivers = known
 
     signal._clear_dead_receivers = clear_in_place
+
+
+# --- Startup errors -----------------------------------------------------------------------------------------
+# Let a beat or a worker that cannot start as it is configured print one sentence, and no traceback.
+# Celery would log the exception with its traceback, and then the interpreter would print it once more into
+# Celery's log, line by line. SystemExit avoids both.
+
+
+@contextmanager
+def in_one_sentence() -> Iterator[None]:
+    """Turn a JobguardError into SystemExit. The interpreter prints its text, and exits with 1."""
+    try:
+        yield
+    except JobguardError as error:
+        raise SystemExit(f"jobguard: {error}") from None

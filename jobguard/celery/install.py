@@ -12,14 +12,14 @@ Invariant: this module imports nothing that only a worker or a beat needs, becau
 
 import logging
 import os
+import re
 import signal
 import time
 from threading import Thread
 from typing import Any
 
 from celery import Celery, signals
-
-from jobguard.celery.hide_secrets import hide_secret_settings
+from celery.app import utils
 
 STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.worker.boot:KeepLease"))
 
@@ -53,7 +53,7 @@ def obey_setting() -> None:
 
 
 def _is_enabled(app: Celery) -> bool:
-    from jobguard.celery.startup_errors import in_one_sentence
+    from jobguard.celery.compat import in_one_sentence
     from jobguard.settings import is_enabled
 
     with in_one_sentence():
@@ -87,7 +87,7 @@ def _on_beat_init(sender: Any, **_: object) -> None:
                 "or celery worker -B"
             )
     elif sender.app.steps["worker"] >= STEPS:
-        from jobguard.celery.beat.stop_stock_beat import end_when_replaced
+        from jobguard.celery.beat.stock_beat import end_when_replaced
 
         end_when_replaced(sender)
 
@@ -108,3 +108,16 @@ def _end_with_worker(**_: object) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
 
     Thread(target=watch, args=(os.getppid(),), name="jobguard-worker-watch", daemon=True).start()
+
+
+# --- Hide secrets -------------------------------------------------------------------------------------------
+# Keep our secret URLs out of `celery report`, `celery inspect conf` and Flower.
+# Celery masks a setting only if its name has a word such as SECRET or TOKEN.
+
+_OURS = "|JOBGUARD_(?:NOTIFY|WEBHOOK|HEARTBEAT|ENDPOINTS)"
+
+
+def hide_secret_settings() -> None:
+    hidden = utils.HIDDEN_SETTINGS
+    if _OURS not in hidden.pattern:
+        utils.HIDDEN_SETTINGS = re.compile(hidden.pattern + _OURS, hidden.flags)

@@ -12,7 +12,7 @@ from typing import Any
 from celery.canvas import Signature
 from celery.signals import before_task_publish
 
-from jobguard.celery.protocols import Context
+from jobguard.celery.compat import Context
 from jobguard.runs.records.header import HEADER, read_header
 
 

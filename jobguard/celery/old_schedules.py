@@ -24,7 +24,7 @@ from jobguard.celery.beat.crontab_zones import named_zone
 from jobguard.celery.beat.entries import times_said
 from jobguard.celery.scheduler_tables import RedbeatKeys, django_rows
 from jobguard.client import Client
-from jobguard.doctor import named
+from jobguard.doctor.store import named
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import Policy
 from jobguard.jobs.time_zones import zone_name

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from jobguard.control_characters import escaped, escaped_output
+from jobguard.inputs.harmful_text import escaped, escaped_output
 
 # For each command: its module, or None if an extra brings the command, and its line in `jobguard --help`.
 COMMANDS = {

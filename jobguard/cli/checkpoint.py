@@ -13,13 +13,13 @@ from datetime import datetime
 import click
 import msgspec
 
-from jobguard.cli.connection import connect
+from jobguard.body.checkpoints import StoredProgress
 from jobguard.cli.foreground_command import why
+from jobguard.cli.options import connect
 from jobguard.errors import JobguardError, OutcomeUnknown
 from jobguard.once import Turn
-from jobguard.progress import StoredProgress
+from jobguard.runs.host_runs import holder_key
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.once import holder_key
 from jobguard.runs.records.run import Checkpoint
 from jobguard.runs.transaction_parts import see
 

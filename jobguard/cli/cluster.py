@@ -1,15 +1,280 @@
-"""`jobguard cluster`: show whether the store is healthy, and choose its leader."""
+"""`jobguard cluster`: show whether the store is healthy, and manage its leader, its members and its users."""
 
+import secrets
+import shlex
 import sys
+from pathlib import Path
 
 import click
 
 from jobguard import observe
-from jobguard.cli import provision, users
-from jobguard.cli.command import Invocation, command, print_table
-from jobguard.cli.members import member
-from jobguard.operate import members
+from jobguard.cli import provision
+from jobguard.cli.command import Invocation, command, is_interactive, print_table
+from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.etcd import wire
+from jobguard.operate import members, users
 from jobguard.operate.make_room import make_room
+from jobguard.provision.files import create_file, explained
+
+# --- Members ------------------------------------------------------------------------------------------------
+# `jobguard cluster member`: add, replace, promote, move and remove members of the store while it serves.
+
+
+@click.group()
+def member() -> None:
+    """List and change the nodes of the store."""
+
+
+@command(member, name="list", reads=False, epilog="Example: jobguard cluster member list -o json")
+def list_members(call: Invocation) -> None:
+    """List the members that a majority of the store knows. A member that has never started has no name."""
+    found = call.client.members()
+    call.answer({"members": list(map(_as_json, found))}, lambda: _print_members(found))
+
+
+def _as_json(each: wire.Member) -> dict[str, object]:
+    return {
+        "id": f"{int(each.ID):x}",
+        "name": each.name,
+        "learner": each.isLearner,
+        "peer_urls": each.peerURLs,
+        "client_urls": each.clientURLs,
+    }
+
+
+def _print_members(found: tuple[wire.Member, ...]) -> None:
+    rows = [
+        (
+            f"{int(each.ID):x}",
+            each.name or "(not started)",
+            "learner" if each.isLearner else "voter",
+            ",".join(each.peerURLs),
+            ",".join(each.clientURLs),
+        )
+        for each in found
+    ]
+    print_table(("ID", "NAME", "VOTE", "PEER URLS", "CLIENT URLS"), rows, "No members.")
+
+
+PEER_URLS = click.option(
+    "--peer-urls", required=True, metavar="URLS", help="Where its peers reach it, such as http://host:2380."
+)
+WHICH = click.argument("which", metavar="MEMBER")
+
+
+@command(
+    member, reads=False, epilog="Example: jobguard cluster member add s4 --peer-urls http://10.0.0.4:2380"
+)
+@click.argument("name")
+@PEER_URLS
+@click.option(
+    "--client-urls", metavar="URLS", help="Where its clients reach it.  [default: that host, port 2379]"
+)
+@click.option("--learner", is_flag=True, help="Let it vote only after `jobguard cluster member promote`.")
+def add(call: Invocation, name: str, peer_urls: str, client_urls: str | None, learner: bool) -> None:
+    """Add a node called NAME, and print how to start it.
+
+    The node first copies the data, while the others serve. Then it votes.
+    """
+    answer = members.add(call.client, _split(peer_urls), learner=learner)
+    added = answer.member or wire.Member(peerURLs=_split(peer_urls))
+    words = members.start_command(answer.members, added, name, _split(client_urls or ""))
+    call.answer({"member": _as_json(added), "command": words}, lambda: print_start_command(added, words))
+
+
+def print_start_command(added: wire.Member, words: list[str]) -> None:
+    how = "Start it with an empty --data-dir of its own"
+    click.echo(f"Member {int(added.ID):x} was added. {how}:", err=True)
+    program, flags = words[:2], words[2:]
+    pairs = [f"{flag} {shlex.quote(value)}" for flag, value in zip(flags[::2], flags[1::2], strict=True)]
+    click.echo(" \\\n  ".join((" ".join(program), *pairs)))
+    if any(flag.endswith("cert-file") for flag in flags):
+        click.echo(
+            "Use its own certificate files, and add the other TLS flags of the members. "
+            "If it has a config folder, ignore these flags and start it as usual with --config-dir.",
+            err=True,
+        )
+
+
+@command(member, reads=False, epilog="Example: jobguard cluster member promote s4")
+@WHICH
+def promote(call: Invocation, which: str) -> None:
+    """Let a learner vote, if it has caught up. MEMBER is a name or an id."""
+    found = members.find(call.client, which)
+    members.promote(call.client, found)
+    _answer_with_members(call, f"{_called(found)} votes from now on.")
+
+
+@command(member, reads=False, epilog="Example: jobguard cluster member remove s3")
+@WHICH
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def remove(call: Invocation, which: str, yes: bool) -> None:
+    """Remove a member permanently. Its node stops, and can come back only as a new member."""
+    found = members.find(call.client, which)
+    if warning := _cost_of_removing(call, found):
+        click.echo(f"Warning: {warning}.", err=True)
+    if not yes:
+        _confirm(f"Remove {_called(found)} for good?")
+    members.remove(call.client, found)
+    _answer_with_members(call, f"{_called(found)} was removed.")
+
+
+@command(member, reads=False, epilog="Example: jobguard cluster member replace s1")
+@WHICH
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation if the member is still running.")
+def replace(call: Invocation, which: str, yes: bool) -> None:
+    """Let a node whose data is lost come back as a new member, at the same address.
+
+    Then start the node with its usual flags. It copies the data from the others.
+    """
+    found, seen = members.find(call.client, which), observe.cluster(call.client)
+    if not yes and any(
+        each.id == f"{int(found.ID):x}" and each.state in ("leader", "follower", "learner", "unknown")
+        for each in seen.members
+    ):
+        click.echo(f"Warning: {found.name} is running, and has its data. Replacing it stops it.", err=True)
+        _confirm(f"Replace {_called(found)}?")
+    added = members.replace(call.client, found).member or wire.Member(peerURLs=found.peerURLs)
+    how = (
+        "an empty data directory and --initial-cluster-state existing"
+        if seen.etcd
+        else "its usual flags; its --initial-cluster must name another member, too"
+    )
+    sentence = f"{_called(found)} was replaced by member {int(added.ID):x}. Start it with {how}."
+    call.answer({"member": _as_json(added)}, lambda: click.echo(sentence))
+
+
+def _confirm(question: str) -> None:
+    if not is_interactive():
+        raise click.UsageError("there is no terminal to prompt on: confirm with --yes")
+    click.confirm(question, abort=True, err=True)
+
+
+def _cost_of_removing(call: Invocation, found: wire.Member) -> str:
+    try:
+        return members.cost_of_removing(observe.cluster(call.client), int(found.ID))
+    except JobguardError as error:
+        return f"it is not known which other members answer: {error}"
+
+
+@command(
+    member, reads=False, epilog="Example: jobguard cluster member update s3 --peer-urls http://10.0.0.9:2380"
+)
+@WHICH
+@PEER_URLS
+def update(call: Invocation, which: str, peer_urls: str) -> None:
+    """Change the peer address of MEMBER. A member that moves keeps its data and its id."""
+    found = members.find(call.client, which)
+    members.update(call.client, found, _split(peer_urls))
+    _answer_with_members(call, f"{_called(found)} is reached at {peer_urls} from now on.")
+
+
+def _answer_with_members(call: Invocation, sentence: str) -> None:
+    call.answer(lambda: {"members": list(map(_as_json, call.client.members()))}, lambda: click.echo(sentence))
+
+
+def _called(found: wire.Member) -> str:
+    return f"{found.name or 'the member that has not started'} ({int(found.ID):x})"
+
+
+def _split(urls: str) -> tuple[str, ...]:
+    return tuple(url.strip() for url in urls.split(",") if url.strip())
+
+
+# --- Users --------------------------------------------------------------------------------------------------
+# `jobguard cluster user` and `auth`: manage who may use the store.
+
+NEW_PASSWORD = click.option(
+    "--new-password-file",
+    "file",
+    required=True,
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="The file with the user's new password. If it does not exist, a random password is written to it.",
+)
+
+
+@click.group()
+def user() -> None:
+    """Manage the users that programs log in to the store with. For the web UI, see `jobguard people`."""
+
+
+@command(user, name="list", reads=False, epilog="Example: jobguard cluster user list")
+def list_users(call: Invocation) -> None:
+    """List the store's users, and the keys that each may use."""
+    found = users.list_users(call.client)
+    rows = [(each.name, ", ".join(each.may_use) or "nothing") for each in found]
+    call.answer({"users": found}, lambda: print_table(("NAME", "MAY USE"), rows, "The store has no users."))
+
+
+@command(
+    user,
+    name="add",
+    reads=False,
+    epilog="Example: jobguard cluster user add app --new-password-file app.password",
+)
+@click.argument("name")
+@NEW_PASSWORD
+@click.option("--only", metavar="NAMESPACE", help="Limit the user to this namespace.")
+def add_user(call: Invocation, name: str, file: Path, only: str | None) -> None:
+    """Add a user who may use jobguard's keys. The user root may do everything."""
+    users.add(call.client, name, _password_in(file), only)
+    call.answer({"name": name}, lambda: click.echo(f"{name} was added, with the password in {file}."))
+
+
+@command(user, reads=False, epilog="Example: jobguard cluster user password app --new-password-file new")
+@click.argument("name")
+@NEW_PASSWORD
+def password(call: Invocation, name: str, file: Path) -> None:
+    """Change a user's password. Programs are rejected until their password file has the new one."""
+    users.change_password(call.client, name, _password_in(file))
+    call.answer({"name": name}, lambda: click.echo(f"{name} now has the password in {file}."))
+
+
+@command(user, name="remove", reads=False, epilog="Example: jobguard cluster user remove shop")
+@click.argument("name")
+def remove_user(call: Invocation, name: str) -> None:
+    """Remove a user. Programs that log in with it are rejected at once."""
+    users.remove(call.client, name)
+    call.answer({"name": name}, lambda: click.echo(f"{name} was removed."))
+
+
+@click.group()
+def auth() -> None:
+    """Turn the store's authentication on or off."""
+
+
+@command(auth, reads=False, epilog="Example: jobguard cluster auth enable")
+def enable(call: Invocation) -> None:
+    """Reject every call without a user. First give all beats and workers their user."""
+    users.set_authentication(call.client, on=True)
+    call.answer({"enabled": True}, lambda: click.echo("Authentication is on."))
+
+
+@command(auth, reads=False, epilog="Example: jobguard cluster auth disable --username root")
+def disable(call: Invocation) -> None:
+    """Let every client do everything. A node with a config folder undoes this when it next starts."""
+    users.set_authentication(call.client, on=False)
+    said = "Authentication is off: anyone who reaches the store can run any task on your workers."
+    call.answer({"enabled": False}, lambda: click.echo(said))
+
+
+def _password_in(file: Path) -> str:
+    # The file is written first, so the store never has a password that was not saved.
+    with explained():
+        if not file.exists():
+            create_file(file, f"{secrets.token_urlsafe(32)}\n".encode())
+        content = file.read_bytes()
+    try:
+        found = content.decode().rstrip("\r\n")
+    except UnicodeDecodeError:
+        found = ""
+    if not found.strip():
+        raise ConfigurationError(f"{file} holds no password: write one into it as UTF-8, or name a new file")
+    return found
+
+
+# --- Cluster ------------------------------------------------------------------------------------------------
+# `jobguard cluster`: show whether the store is healthy, and choose its leader.
 
 
 @click.group()
@@ -18,7 +283,7 @@ def cluster() -> None:
 
 
 cluster.add_command(member)
-for each in (provision.init, provision.add_host, provision.renew, users.user, users.auth):
+for each in (provision.init, provision.add_host, provision.renew, user, auth):
     cluster.add_command(each)
 
 

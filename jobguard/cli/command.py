@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 import msgspec
 
-from jobguard.cli.connection import SETTING, SETTINGS, read_settings
+from jobguard.cli.options import SETTING, SETTINGS, read_settings
 from jobguard.client import Client
-from jobguard.control_characters import escaped
 from jobguard.errors import JobguardError, Unavailable
+from jobguard.inputs.harmful_text import escaped
 from jobguard.operate.audited import Actor, begin_request
 from jobguard.settings import Settings
 
@@ -117,7 +117,7 @@ def page_options(limit: int) -> Callable[[Any], Any]:
 
 def print_error_and_exit(error: JobguardError, output: str, *, changes: bool) -> NoReturn:
     # Slow to import, and most commands end without an error.
-    from jobguard.error_codes import body, current, kind_of, whole_truth
+    from jobguard.operate.error_codes import body, current, kind_of, whole_truth
 
     error = whole_truth(error)
     kind = kind_of(error)

@@ -7,9 +7,9 @@ from threading import Timer
 import click
 
 from jobguard.cli.command import OUTPUT, one_line, print_json
-from jobguard.cli.connection import connect, store_options
+from jobguard.cli.options import connect, store_options
 from jobguard.client import Client
-from jobguard.doctor import NO_BEAT_NEEDED, Diagnosis, Finding, check_store, diagnosis, failed, warned
+from jobguard.doctor.store import NO_BEAT_NEEDED, Diagnosis, Finding, check_store, diagnosis, failed, warned
 from jobguard.errors import ConfigurationError
 
 _SILENCE_S = 1.0

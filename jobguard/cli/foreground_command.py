@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 from typing import NoReturn
 
-from jobguard.control_characters import escaped
 from jobguard.errors import JobguardError, Unavailable
 from jobguard.fencing import Holder
-from jobguard.host.command_watchdog import given_environment
-from jobguard.host.leased_command import CommandEnded, LeasedCommand
+from jobguard.hosts.command_watchdog import given_environment
+from jobguard.hosts.leased_command import CommandEnded, LeasedCommand
+from jobguard.inputs.harmful_text import escaped
 
 OUR_FAILURE = 125
 """The exit code if jobguard failed, and not the command. `env` and `timeout` have the same."""
@@ -124,7 +124,7 @@ def say(text: str) -> None:
 
 def why(error: JobguardError) -> str:
     """Return the error's text, with what to do about it if the other commands say that, too."""
-    from jobguard.error_codes import kind_of  # slow to import, and most runs end without an error
+    from jobguard.operate.error_codes import kind_of  # slow to import, and most runs end without an error
 
     text = f"the store does not answer: {error}" if isinstance(error, Unavailable) else str(error)
     next_step = kind_of(error).next_step

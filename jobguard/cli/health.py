@@ -10,8 +10,8 @@ from jobguard.cli.command import Invocation, command
 from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import get_op
-from jobguard.host import beat_pulse
-from jobguard.host.boot_clock import boottime
+from jobguard.system import beat_pulse
+from jobguard.system.boot_clock import boottime
 
 STORE_TIMEOUT_S = 2.0
 

@@ -6,8 +6,8 @@ import click
 
 from jobguard.cli.command import Invocation, command, print_table
 from jobguard.errors import ConfigurationError
+from jobguard.inputs.urls import endpoint_urls
 from jobguard.operate.copy_keys import Comparison, compare_stores, copy_keys
-from jobguard.url_login import endpoint_urls
 
 
 @command(

@@ -1,14 +1,28 @@
 """`jobguard notify` and `jobguard acknowledge`: check that alarms arrive, and say who is on a problem."""
 
+import secrets
 import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
 
 import click
+import msgspec
 
-from jobguard.alarms.trial import send_test
+from jobguard.alarms.call_url import NotTaken
+from jobguard.alarms.message_text import Writer
+from jobguard.alarms.outbox import JobEvent, delivered
+from jobguard.alarms.services import services
+from jobguard.alarms.webhook import Webhook
 from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, print_table, utc
-from jobguard.errors import JobguardError
+from jobguard.client import Client
+from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.observe.facts.alarms import alarms
 from jobguard.operate import acknowledge as operations
+from jobguard.runs.keys import Keys
+from jobguard.settings import Settings
 
 _NO_SENDER = "No beat and no web UI sends alarms: start them with JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK."
 
@@ -67,3 +81,42 @@ def acknowledge(call: Invocation, problem: str, undo: bool, reason: str) -> None
     concern = change(call.client, problem, actor=by_cli(reason))
     said = "Not acknowledged any more" if undo else "Acknowledged"
     call.answer(concern, lambda: click.echo(f"{said}: {one_line(concern.headline)}."))
+
+
+# --- Trial --------------------------------------------------------------------------------------------------
+# Send a test message to each receiver in this process's own settings, without an outbox or an election.
+
+
+class Trial(msgspec.Struct, frozen=True, kw_only=True):
+    """What became of a test message. `error` is empty if the receiver has accepted it."""
+
+    receiver: str
+    error: str = ""
+
+
+def send_test(settings: Settings, client: Client, by: str) -> list[Trial]:
+    """Raises ConfigurationError if there is no receiver. Works while the store is down, too."""
+    now = datetime.now(UTC)
+    message = Writer(settings.namespace, settings.ui_url).test(by, now)
+    sends: dict[str, Callable[[], None]] = {
+        each.name: partial(each.deliver, message) for each in services(settings.notify)
+    }
+    if settings.webhook:
+        event = JobEvent(id=secrets.token_hex(16), at=now, event="test", job="", why=f"A test by {by}.")
+        sends["webhook"] = partial(Webhook(settings, client).post, event)
+    if not sends:
+        raise ConfigurationError("set JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK here, as for the beats")
+    with ThreadPoolExecutor(len(sends)) as threads:
+        trials = list(threads.map(_try, sends, sends.values()))
+    keys = Keys(client.namespace)
+    with suppress(JobguardError):  # the time is only for the web UI
+        client.txn(success=[op for each in trials if not each.error for op in delivered(keys, each.receiver)])
+    return trials
+
+
+def _try(receiver: str, send: Callable[[], None]) -> Trial:
+    try:
+        send()
+    except NotTaken as error:
+        return Trial(receiver=receiver, error=str(error))
+    return Trial(receiver=receiver)

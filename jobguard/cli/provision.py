@@ -12,7 +12,7 @@ from jobguard.cli.command import print_error_and_exit, print_table
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.operate import members
-from jobguard.provision.hosts import ADMIN, APP, Host, parse_host, parse_hosts
+from jobguard.provision.folders import ADMIN, APP, Host, parse_host, parse_hosts
 from jobguard.settings import Settings
 
 OUT = click.option(

@@ -16,8 +16,6 @@ from typing import Any
 import click
 
 from jobguard.cli import checkpoint
-from jobguard.cli.about_options import about_options
-from jobguard.cli.connection import read_settings, store_options
 from jobguard.cli.foreground_command import (
     CUT_SHORT,
     OUR_FAILURE,
@@ -29,15 +27,16 @@ from jobguard.cli.foreground_command import (
     say,
     why,
 )
+from jobguard.cli.options import about_options, read_settings, store_options
 from jobguard.client import Client
 from jobguard.errors import JobguardError, LeaseExpired, LockLost, NotAcquired, OutcomeUnknown, Unavailable
-from jobguard.host.boot_clock import boottime
-from jobguard.host.leased_command import CommandEnded
-from jobguard.jobs.about import NOTHING, About
+from jobguard.hosts.leased_command import CommandEnded
 from jobguard.jobs.host_times import seconds_in
+from jobguard.jobs.policy import NOTHING, About
 from jobguard.lock import Lock, holders
 from jobguard.once import Once, Turn
 from jobguard.runs.records.run import Verdict
+from jobguard.system.boot_clock import boottime
 
 _REVOKE_S = 2.0
 _OUTPUT_KEPT = 4096

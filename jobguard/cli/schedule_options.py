@@ -9,11 +9,11 @@ from typing import Any
 import click
 import msgspec
 
-from jobguard.cli.about_options import ABOUT
 from jobguard.cli.command import REASON, Invocation, command
+from jobguard.cli.options import ABOUT
+from jobguard.inputs.harmful_text import TooDeep, read_json
 from jobguard.jobs.host_times import seconds_in
 from jobguard.jobs.time_zones import zone_called
-from jobguard.nested_json import TooDeep, read_json
 from jobguard.operate.definition import Definition
 
 JSON = "JSON"

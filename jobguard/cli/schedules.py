@@ -1,7 +1,14 @@
 """`jobguard schedules`: list, make, change and remove jobs; pause, resume and start them."""
 
-from collections.abc import Callable, Sequence
+import codecs
+import os
+import pwd
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime
+from functools import cache
+from pathlib import Path
 from shlex import quote
 from typing import BinaryIO
 
@@ -19,9 +26,10 @@ from jobguard.cli.command import (
     print_table,
     utc,
 )
-from jobguard.cli.import_crontab import print_converted
 from jobguard.cli.jobs import delay_text, jobs, pause_text
 from jobguard.cli.schedule_options import definition_command, read_end, read_moment
+from jobguard.errors import ConfigurationError
+from jobguard.hosts.crontab_file import Daemon, converted, count_not_converted, names_users, setting_names
 from jobguard.jobs.preview import Fire
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.runs import UNENDED
@@ -30,6 +38,7 @@ from jobguard.operate.definition import Definition, likely_slips
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks
 from jobguard.runs.keys import Keys
+from jobguard.system.local_zone import host_zone
 
 
 @click.group()
@@ -360,3 +369,69 @@ def _print_changes(page: observe.Page[observe.Change]) -> None:
 def _print_fires(fires: list[Fire]) -> None:
     rows = [(utc(fire.nominal), fire.local.isoformat(), fire.note) for fire in fires]
     print_table(("UTC", "LOCAL TIME", "NOTE"), rows, "The job is never due again.")
+
+
+# --- Import crontab -----------------------------------------------------------------------------------------
+# `jobguard schedules import crontab`: read the file, look at this host's cron, and print the result.
+
+_SIZE_MAX = 2**20
+_DAEMONS = (Path("/usr/sbin/crond"), Path("/usr/sbin/cron"), Path("/usr/bin/crond"))
+
+
+def print_converted(file: BinaryIO, users: bool | None) -> None:
+    crontab = _read(file)
+    if users is None:
+        known = {each.pw_name for each in pwd.getpwall()}
+        place = os.path.abspath(file.name) if os.path.exists(file.name) else ""  # `-` has none
+        users = names_users(crontab, place, known, cache(shutil.which))
+    if users is None:
+        raise ConfigurationError(
+            "it is not clear if each line names a user before the command: add --users if so, as in "
+            "/etc/crontab, or else --no-users"
+        )
+    daemon = _daemon()
+    result = converted(crontab, users=users, daemon=daemon)
+    click.echo(result.encode(errors="surrogateescape"), nl=False)
+    for note in _notes(result, daemon):
+        click.echo(note, err=True)
+
+
+def _read(file: BinaryIO) -> str:
+    data = file.read(_SIZE_MAX + 1)
+    if len(data) > _SIZE_MAX:
+        raise ConfigurationError("a crontab may have 1 MiB at most: check the file, or convert it in parts")
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return data.decode("utf-16", errors="replace")
+    return data.decode("utf-8-sig", errors="surrogateescape")  # its commands may be in any encoding
+
+
+def _daemon() -> Daemon:
+    """Describe this host's cron. If it has none, believe the crontab's author about CRON_TZ."""
+    try:
+        zone = host_zone()
+    except ConfigurationError:  # it matters only to lines below TZ=, which then say so
+        zone = ""
+    for program in _DAEMONS:
+        with suppress(OSError):
+            return Daemon(zone, knows_cron_tz=b"CRON_TZ" in program.read_bytes())
+    return Daemon(zone)
+
+
+def _notes(crontab: str, daemon: Daemon) -> Iterator[str]:
+    settings = setting_names(crontab)
+    if count := count_not_converted(crontab):
+        yield f"Lines not converted: {count}. They still run on each host, and a comment above each says why."
+    if "TZ" in settings and daemon.zone:
+        yield (
+            f"Cron passes TZ to the commands, but starts them by the host's zone, here {daemon.zone}. Each "
+            "line below TZ needs that as its --zone: change it if your hosts have another one."
+        )
+    if "CRON_TZ" in settings and daemon.knows_cron_tz:
+        yield "CRON_TZ has become --zone. Debian's cron and busybox ignore it: there, name the host's zone."
+    elif "CRON_TZ" in settings:
+        yield "This host's cron ignores CRON_TZ, so the lines keep the times of the host's zone."
+    if "JOBGUARD_ENDPOINTS" not in settings and "JOBGUARD_CONFIG_DIR" not in settings:
+        yield (
+            "Cron does not read your profile: set JOBGUARD_ENDPOINTS in the crontab, and a PATH that has "
+            "jobguard. Busybox reads no such setting: give it to crond's own environment."
+        )

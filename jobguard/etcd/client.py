@@ -28,7 +28,6 @@ from typing import NamedTuple, Self, TypeVar
 
 import msgspec
 
-from jobguard.control_characters import escape_our_log_records
 from jobguard.errors import (
     Compacted,
     ConfigurationError,
@@ -41,17 +40,25 @@ from jobguard.errors import (
     WrongCluster,
 )
 from jobguard.etcd import wire
-from jobguard.etcd.clocks import Clock, majority_offset, offset_text
-from jobguard.etcd.endpoints import Endpoints, Node, classify_error, read_error_answer
+from jobguard.etcd.endpoints import (
+    Clock,
+    Endpoints,
+    Node,
+    classify_error,
+    majority_offset,
+    offset_text,
+    read_error_answer,
+)
 from jobguard.etcd.http import AnswerLost, Endpoint, NotConnected
 from jobguard.etcd.login import Login
 from jobguard.etcd.tls import Certificates, Path, UnusableCertificate
 from jobguard.etcd.txn import namespaced_key, prefix_end, to_bytes
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
-from jobguard.host.boot_clock import boottime
-from jobguard.host.struct_types import build_decoders
-from jobguard.host.threads import write_log
-from jobguard.url_login import UrlLogin, endpoints_and_login
+from jobguard.inputs.harmful_text import escape_our_log_records
+from jobguard.inputs.urls import UrlLogin, endpoints_and_login
+from jobguard.system.boot_clock import boottime
+from jobguard.system.struct_types import build_decoders
+from jobguard.system.threads import write_log
 
 log = logging.getLogger("jobguard.client")
 

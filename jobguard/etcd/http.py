@@ -24,7 +24,7 @@ from urllib3.util import parse_url
 
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.tls import Certificates, explained, refused_us
-from jobguard.host.forks import no_fork
+from jobguard.system.forks import no_fork
 
 HEAD_BYTES_MAX = 64 * 1024
 """No store sends a longer head."""

@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from jobguard.host.struct_types import build_decoders, structs_in
+from jobguard.system.struct_types import build_decoders, structs_in
 
 M = TypeVar("M")
 

@@ -1,4 +1,4 @@
-"""Keep a namespace's history within its budget, so that it never fills the store. See `runs.history_budget`.
+"""Keep a namespace's history within its budget, so that it never fills the store. See `runs.trimming`.
 
 Every beat does this, whether it leads or not, because no beat can be elected in a full store. Where no beat
 does it, hosts do at the end of a run. They take turns by the record under the key history.
@@ -7,24 +7,250 @@ While the store is less than a quarter full, a look costs one request.
 """
 
 import logging
-from dataclasses import dataclass
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from jobguard.errors import NotPermitted, ServerError
+from jobguard.errors import JobguardError, NotPermitted, ServerError
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.space import DEFAULT_QUOTA, Space, compact, is_full, read_space
-from jobguard.etcd.txn import compare_mod, prefix_end, put_op
-from jobguard.etcd.wire import RangeResponse
-from jobguard.history.shrink import Shrink
+from jobguard.etcd.txn import compare_mod, name_of, prefix_end, put_op
+from jobguard.etcd.wire import KeyValue, RangeResponse
+from jobguard.history.one_offs import remove_finished
 from jobguard.history.summarise import catch_up, has_beat
-from jobguard.history.weigh import weigh_audit, weigh_jobs
-from jobguard.runs.history_budget import SHARE, HistoryUse, budget, look_every
-from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import encode, first_readable
+from jobguard.runs import trimming
+from jobguard.runs.keys import RUN_RECORDS, SUBTASKS_ONCE, Keys, Occurrence
+from jobguard.runs.records.encoding import encode, first_readable, readable
+from jobguard.runs.records.run import Done
+from jobguard.runs.transaction_parts import TOGETHER
+from jobguard.runs.trimming import SHARE, HistoryUse, budget, is_routine, look_every, needed, weight
 
 log = logging.getLogger("jobguard.history")
+
+
+# --- Weigh --------------------------------------------------------------------------------------------------
+# Estimate how much space the history of each job takes, without reading all of it.
+
+_SAMPLE = 20  # keys from each end of a job's history
+_PAGE_MAX = 1000
+
+
+@dataclass(slots=True)
+class JobHistory:
+    """The verdicts of one job. `bytes` includes the other records of their runs."""
+
+    job: str = ""
+    verdicts: int = 0
+    bytes: float = 0.0
+    revision: int = 0  # of the newest record that was seen
+
+
+def weigh_jobs(client: EtcdClient) -> list[JobHistory]:
+    keys = Keys(client.namespace)
+    found: dict[str, JobHistory] = defaultdict(JobHistory)
+    for part in (*RUN_RECORDS, SUBTASKS_ONCE):
+        for job, count, sample in _by_job(client, keys.prefix(part)):
+            history = found[job]
+            history.job = job
+            history.verdicts += count if part == "done" else 0
+            history.bytes += count * _mean_weight(sample)
+            history.revision = max(history.revision, *(kv.mod_revision for kv in sample))
+    return [each for each in found.values() if each.verdicts]
+
+
+def weigh_audit(client: EtcdClient) -> tuple[int, float]:
+    """Return the number of audit entries, and their bytes."""
+    prefix = Keys(client.namespace).prefix("audit")
+    oldest = client.range(prefix, prefix_end(prefix), limit=_SAMPLE).kvs
+    count, sample = _with_newest(client, prefix, oldest)
+    return count, count * _mean_weight(sample)
+
+
+def _by_job(client: EtcdClient, prefix: bytes) -> Iterator[tuple[str, int, Sequence[KeyValue]]]:
+    """Yield each job below `prefix`, with the number of its keys and some of them."""
+    start, limit = prefix, _SAMPLE
+    while (page := client.range(start, prefix_end(prefix), limit=limit)).kvs:
+        jobs: dict[bytes, list[KeyValue]] = defaultdict(list)
+        for kv in page.kvs:
+            jobs[kv.key[len(prefix) :].partition(b"/")[0]].append(kv)
+        *whole, (last, oldest) = jobs.items()
+        yield from ((_name(job), len(kvs), kvs) for job, kvs in whole)
+        count, sample = _with_newest(client, prefix + last + b"/", oldest)
+        yield _name(last), count, sample
+        start = max(prefix_end(prefix + last + b"/"), page.kvs[-1].key + b"\0")
+        # Read many small histories in one page, and only a sample of a large one.
+        limit = min(4 * limit, _PAGE_MAX) if count <= 3 * _SAMPLE else _SAMPLE
+
+
+def _with_newest(client: EtcdClient, prefix: bytes, oldest: Sequence[KeyValue]) -> tuple[int, list[KeyValue]]:
+    newest = client.range(prefix, prefix_end(prefix), limit=_SAMPLE, sort_order="DESCEND")
+    return newest.count, [*oldest, *newest.kvs]
+
+
+def _mean_weight(sample: Sequence[KeyValue]) -> float:
+    return sum(map(weight, sample)) / max(len(sample), 1)
+
+
+def _name(segment: bytes) -> str:
+    return name_of(segment.decode(errors="replace"))
+
+
+# --- Shrink -------------------------------------------------------------------------------------------------
+# Delete history until it fits a size: first what an operator is least likely to miss.
+# Each stage cuts the largest histories first. So a frequent job loses hours before a yearly one loses
+# anything.
+# Invariant: only deletions are sent, because a full store accepts nothing else. They need no leadership, and
+# several processes may send them at the same time.
+
+_LOWERED = 0.8  # each round cuts the largest histories at least to this part of their size
+_AUDIT_SHARE = 1 / 4
+_CALLS_AT_ONCE = 500  # a run may have 100,000, and the store serves no other write while it deletes
+_SOON, _NEVER = timedelta(minutes=1), timedelta.max
+
+
+class _Stage(NamedTuple):
+    routine_only: bool
+    spared: int  # the newest verdicts of each job that still exists
+    one_offs: tuple[timedelta, timedelta] | None = None  # how long they stay after a success, and otherwise
+
+
+_STAGES = (
+    _Stage(routine_only=True, spared=sys.maxsize),  # a removed one-off is never among the largest
+    _Stage(routine_only=True, spared=10),
+    _Stage(routine_only=True, spared=10, one_offs=(_SOON, _NEVER)),
+    _Stage(routine_only=False, spared=10),
+    _Stage(routine_only=True, spared=1),
+    _Stage(routine_only=False, spared=1, one_offs=(_SOON, _SOON)),
+)
+
+
+def forget_completed_calls(client: EtcdClient, keys: Keys, runs: Sequence[Occurrence]) -> None:
+    """Delete what `"window": "run"` has recorded for these runs of one job, if their history is gone."""
+
+    def first_calls(prefix: bytes, limit: int) -> Sequence[KeyValue]:
+        return client.range(prefix, prefix_end(prefix), limit=limit, keys_only=True).kvs
+
+    for run in runs if first_calls(keys.prefix(SUBTASKS_ONCE, runs[0].job), 1) else ():
+        while calls := first_calls(keys.completed_within(run), _CALLS_AT_ONCE):
+            if not trimming.forget_calls_within(keys, run, calls[-1].key).send(client):
+                break
+
+
+@dataclass
+class Shrink:
+    """One attempt to shrink the history. `size` is what is left of it, in bytes."""
+
+    client: EtcdClient
+    jobs: Sequence[JobHistory]
+    size: float
+    unsummarised_too: bool = False  # routine verdicts may go although no summary counts them
+    deleted: int = 0
+    unsummarised: int = 0  # of the deleted verdicts
+    _keys: Keys = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._keys = Keys(self.client.namespace)
+
+    def to(self, target: float) -> None:
+        self._cut_audit(_AUDIT_SHARE * target)
+        for stage in _STAGES:
+            if self.size <= target:
+                return
+            if stage.one_offs:
+                remove_finished(self.client, self.client.store_time(), *stage.one_offs)
+            self._cut_jobs(stage, target)
+
+    def _cut_audit(self, target: float) -> None:
+        count, size = weigh_audit(self.client)
+        if size <= target:
+            return
+        prefix, surplus = self._keys.prefix("audit"), count - max(int(count * target / size), 1)
+        if surplus and (
+            oldest := self.client.range(prefix, prefix_end(prefix), limit=surplus, keys_only=True).kvs
+        ):
+            self.client.delete(prefix, oldest[-1].key + b"\0")
+            self.size -= size * surplus / count
+
+    def _cut_jobs(self, stage: _Stage, target: float) -> None:
+        existing = {
+            self._keys.parts(kv.key)[1]
+            for part in ("schedules", "once")
+            for kv in self.client.prefix(self._keys.prefix(part), keys_only=True).kvs
+        }
+        spared = dict.fromkeys(existing, stage.spared)
+        left = sorted(self.jobs, key=lambda each: each.revision)
+        while left := [each for each in left if each.verdicts > spared.get(each.job, 0)]:
+            if self.size <= target:
+                return
+            level, exhausted = min(_LOWERED, target / self.size) * max(each.bytes for each in left), set()
+            for history in [each for each in left if each.bytes >= level]:
+                if self.size <= target:
+                    return
+                keep = int(history.verdicts * level / history.bytes)
+                self._cut(history, keep, spared.get(history.job, 0), stage.routine_only)
+                if history.verdicts > keep:
+                    exhausted.add(history.job)
+            left = [each for each in left if each.job not in exhausted]
+
+    def _cut(self, history: JobHistory, keep: int, spared: int, routine_only: bool) -> None:
+        """Delete the oldest verdicts of a job that may go, until `keep` are left."""
+        prefix = self._keys.prefix("done", history.job)
+        count = int(self.client.range(prefix, prefix_end(prefix), count_only=True).count)
+        for part in self._dispensable(history.job, count, spared, routine_only) if count > keep else ():
+            gone = part[: count - keep]
+            count -= len(gone)
+            runs = [run for run, _ in gone]
+            trimming.trim(self._keys, None, runs, forget_job=not count).send(self.client)
+            forget_completed_calls(self.client, self._keys, runs)
+            self.deleted += len(gone)
+            self.unsummarised += sum(is_unsummarised for _, is_unsummarised in gone)
+            if count <= keep:
+                break
+        left = history.bytes * count / history.verdicts
+        self.size -= history.bytes - left
+        history.verdicts, history.bytes = count, left
+
+    def _dispensable(
+        self, job: str, count: int, spared: int, routine_only: bool
+    ) -> Iterator[list[tuple[Occurrence, bool]]]:
+        """Yield the runs that may go, the oldest first, in parts for one transaction each.
+
+        Each run comes with whether its verdict is still missing from the summary.
+        """
+        need = needed(self._keys, job).send(self.client)
+
+        def may_go(kv: KeyValue, done: Done, is_last: bool) -> bool:
+            # Hosts may start a job again after an operator has removed it.
+            if need.prevents_duplicate(done.nominal) or (is_last and done.trigger == "host"):
+                return False
+            if kv.mod_revision > need.summarised:
+                return self.unsummarised_too and is_routine(done)
+            return is_routine(done) or not routine_only
+
+        prefix = self._keys.prefix("done", job)
+        start, unread = prefix, count - spared
+        while unread > 0:
+            page = self.client.range(start, prefix_end(prefix), limit=min(unread, TOGETHER))
+            part = [
+                (done.occurrence, kv.mod_revision > need.summarised)
+                for kv in page.kvs
+                for done in readable([kv], Done)
+                if may_go(kv, done, not page.more and kv is page.kvs[-1])
+            ]
+            if part:
+                yield sorted(part)  # by key, a repeat would come before the run that it repeats
+            if not page.more:
+                return
+            start, unread = page.kvs[-1].key + b"\0", unread - len(page.kvs)
+
+
+# --- Budget -------------------------------------------------------------------------------------------------
 
 SHRUNK_TO = 0.8  # of the budget, so that the next looks have nothing to do
 _WEIGH_EVERY = timedelta(minutes=10)
@@ -163,3 +389,38 @@ def _verdicts(client: EtcdClient) -> RangeResponse:
 def _assumed_space(client: EtcdClient) -> Space:
     """Stand in for hidden metrics: assume the default quota, and that only this history takes space."""
     return Space(min(_verdicts(client).count * _HEAVY_RUN, DEFAULT_QUOTA // 2), DEFAULT_QUOTA)
+
+
+# --- After run ----------------------------------------------------------------------------------------------
+# Trim the history at the end of a run that a host started itself, since perhaps no beat does.
+
+_KEPT = 1000  # verdicts of each job, as the beats keep them by default
+_TRIMMED = 50  # at a time
+
+_budgets: dict[tuple[str, ...], tuple[Budget, float]] = {}  # by namespace and URLs, with the next look
+
+
+def trim_after_run(client: EtcdClient, job: str) -> None:
+    """Delete the oldest verdicts of `job`, and keep the namespace's budget. Errors are only logged."""
+    try:
+        _trim(client, job)
+        store = (client.namespace, *client.urls)
+        budget, due = _budgets.get(store, (Budget(on_host=True), 0.0))
+        if time.monotonic() >= due:
+            _budgets[store] = budget, time.monotonic() + budget.pause_s
+            budget.keep(client)
+    except JobguardError as error:
+        log.info("%s: the history is trimmed after a later run: %s", job, error)
+    except Exception:  # the caller must not take a finished run for a failed one
+        log.exception("%s: the history could not be trimmed", job)
+
+
+def _trim(client: EtcdClient, job: str) -> None:
+    keys = Keys(client.namespace)
+    prefix = keys.prefix("done", job)
+    oldest = client.range(prefix, prefix_end(prefix), limit=_TRIMMED, keys_only=True)
+    if oldest.count >= _KEPT + _TRIMMED and not has_beat(client):  # a beat may be set to keep more
+        summarise_if_possible(client)
+        need = needed(keys, job).send(client)
+        if gone := [keys.occurrence(kv.key) for kv in need.unneeded(keys, oldest.kvs)]:
+            trimming.trim(keys, None, gone).send(client)

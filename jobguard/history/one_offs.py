@@ -8,8 +8,8 @@ from typing import TypeVar
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, delete_prefix_op, prefix_end
 from jobguard.jobs.times import At, times_of
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import RUN_RECORDS, Keys
-from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import FINE, Done
 from jobguard.runs.records.schedule import Cursor, StoredSchedule

@@ -15,7 +15,7 @@ from typing import TypeVar
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue, RequestOp
-from jobguard.runs import history_transactions
+from jobguard.runs import trimming
 from jobguard.runs.job_summary import JobDays, JobSummary, Summarised, ended_after, summed_up, with_pace
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, decode, first_readable
@@ -39,9 +39,7 @@ def catch_up(client: EtcdClient) -> None:
     while more and time.monotonic() < until:
         verdicts, more, _ = read_uncounted(client, keys, counted.record.revision, _PAGE)
         for part in parts(verdicts):
-            step = history_transactions.summarise_on_host(
-                keys, counted, part[-1], *summed(client, keys, part)
-            )
+            step = trimming.summarise_on_host(keys, counted, part[-1], *summed(client, keys, part))
             if not step.send(client):
                 return  # another process is at it
             counted = last_counted(client, keys)

@@ -15,7 +15,6 @@ from jobguard.observe.facts.config import (
     config_since,
     config_value,
 )
-from jobguard.observe.facts.deploys import Deploy, deploy, find_deploy, installed_versions
 from jobguard.observe.facts.due_runs import job_names
 from jobguard.observe.facts.locks import Holder, Leader, Lock, leaders, lock, locks
 from jobguard.observe.facts.people import people
@@ -32,7 +31,18 @@ from jobguard.observe.facts.runs import (
     runs,
     runs_beside,
 )
-from jobguard.observe.facts.schedules import Schedule, job_id, job_of, schedule, schedules, upcoming_fires
+from jobguard.observe.facts.schedules import (
+    Deploy,
+    Schedule,
+    deploy,
+    find_deploy,
+    installed_versions,
+    job_id,
+    job_of,
+    schedule,
+    schedules,
+    upcoming_fires,
+)
 from jobguard.observe.facts.workers import WorkerAtWork, workers
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth, health_of

@@ -5,11 +5,11 @@ from jobguard.client import Client
 from jobguard.config import operators_value, write_value
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
-from jobguard.nested_json import TooDeep, is_too_deep
+from jobguard.inputs.harmful_text import TooDeep, is_too_deep
+from jobguard.inputs.masking import MASK, is_masked, restored
 from jobguard.observe.facts.config import config_key
 from jobguard.operate.audited import Actor, commit, commit_all
 from jobguard.runs.keys import Keys
-from jobguard.runs.masking import MASK, is_masked, restored
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import NAME_BYTES_MAX
 

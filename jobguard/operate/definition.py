@@ -8,13 +8,12 @@ from typing import Any
 import msgspec
 
 from jobguard.errors import ConfigurationError
-from jobguard.jobs.about import READERS, About
-from jobguard.jobs.policy import STORED_POLICIES, Policy, chosen
+from jobguard.inputs.harmful_text import TOO_DEEP, is_too_deep
+from jobguard.inputs.masking import MASK, is_masked
+from jobguard.jobs.policy import READERS, STORED_POLICIES, About, Policy, chosen
 from jobguard.jobs.preview import cron_surprises
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron, within
-from jobguard.nested_json import TOO_DEEP, is_too_deep
-from jobguard.runs.masking import MASK, is_masked
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import RUN_TIME, StoredSchedule
 

@@ -19,7 +19,7 @@ from jobguard.observe.consistent_reads import NotFound
 from jobguard.operate.audited import Actor, commit
 from jobguard.operate.definition import Definition
 from jobguard.operate.schedules import get, preview_add, preview_change
-from jobguard.runs.deploy_transactions import keep_for_open_runs
+from jobguard.runs.beat_transactions import keep_for_open_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import Control, Imported, StoredSchedule

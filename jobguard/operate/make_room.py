@@ -8,7 +8,7 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError, NotPermitted
 from jobguard.etcd.space import Space, compact, defragment, disarm, read_space, space_alarms
 from jobguard.history.budget import SHRUNK_TO, summarise_if_possible, weighed
-from jobguard.runs.history_budget import budget
+from jobguard.runs.trimming import budget
 
 _ALARM_GOES_S = 10.0  # after our store has last shrunk
 _ROOMY = 0.9  # of the quota

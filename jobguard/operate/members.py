@@ -16,7 +16,7 @@ from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError, NotPermitted, ServerError, Unavailable
 from jobguard.etcd import wire
-from jobguard.etcd.loopback import is_loopback
+from jobguard.inputs.urls import is_loopback
 
 R = TypeVar("R", bound=wire.Response)
 

@@ -15,6 +15,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_mod, compare_none, delete_op, prefix_end, put_op
 from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, TxnRequest
+from jobguard.inputs.masking import masked, restored
 from jobguard.jobs.policy import STORED_POLICIES, as_chosen
 from jobguard.jobs.times import At, Cron, Every, FromMidnight, times_of, upcoming
 from jobguard.jobs.window import split_window, utc_text
@@ -22,10 +23,9 @@ from jobguard.observe.consistent_reads import read, under
 from jobguard.observe.facts.schedules import defined
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.definition import Definition
-from jobguard.runs.deploy_transactions import keep_for_open_runs
+from jobguard.runs.beat_transactions import keep_for_open_runs
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys
-from jobguard.runs.masking import masked, restored
-from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode, decode_if_readable, encode, first_readable, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Done, Verdict

@@ -27,10 +27,10 @@ from jobguard.etcd.txn import (
     put_op,
 )
 from jobguard.etcd.wire import Compare, TxnResponse
-from jobguard.host.struct_types import build_decoders
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
+from jobguard.system.struct_types import build_decoders
 
 KEY_OF_RUN = "-key"
 """Ends the nonce of a scheduled run's entry. The rest of it is the nonce of the run's claim."""

@@ -14,7 +14,7 @@ from datetime import datetime
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_absent, compare_created, compare_mod, delete_op, get_op, put_op
 from jobguard.etcd.wire import KeyValue, TxnResponse
-from jobguard.nested_json import TOO_DEEP, is_too_deep
+from jobguard.inputs.harmful_text import TOO_DEEP, is_too_deep
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Checkpoint

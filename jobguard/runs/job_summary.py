@@ -13,10 +13,10 @@ import msgspec
 
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest, int64
-from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record
 from jobguard.runs.records.run import NOT_STARTED, Done, Ground, Verdict
+from jobguard.system.struct_types import build_decoders, structs_in
 
 LATEST = 15
 """How many durations a summary keeps. Their median is how long a run usually takes."""

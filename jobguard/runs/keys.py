@@ -108,7 +108,7 @@ class Keys:
         return job, range(int(revision), former.create_revision)
 
     def once(self, job: str) -> bytes:
-        """Return the key of a job that hosts start themselves. See runs/once.py."""
+        """Return the key of a job that hosts start themselves. See runs/host_runs.py."""
         return self.key("once", job)
 
     def control(self, job: str) -> bytes:

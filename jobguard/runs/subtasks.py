@@ -19,13 +19,13 @@ from msgspec.structs import replace
 
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, prefix_end, put_op
 from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, TxnResponse, int64
-from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.job_summary import DAYS
 from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.records.encoding import Record, decode, encode, readable
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.same_error import essence
 from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
+from jobguard.system.struct_types import build_decoders, structs_in
 
 SUBTASK = "jobguard_subtask"
 """The message header of a subtask: a `Subtask` as JSON text."""

@@ -1,22 +1,24 @@
 """Build the store's transactions by which runs change their state."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Generic, TypeVar, overload
 
 import msgspec
 
-from jobguard.etcd.txn import compare_created, delete_op, get_op, prefix_end, put_op
+from jobguard.etcd.txn import compare_absent, compare_created, delete_op, get_op, prefix_end, put_op
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, TxnRequest, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.records.encoding import Record, decode, encode
+from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Done, Open, Unanswered
 
 if TYPE_CHECKING:
     from jobguard.etcd.client import EtcdClient
 
 T = TypeVar("T")
+
 R = TypeVar("R", bound=Record)
 Ops = tuple[RequestOp, ...]
 
@@ -223,3 +225,34 @@ def kvs(answer: TxnResponse, position: int) -> tuple[KeyValue, ...]:
 
 def first(answer: TxnResponse, position: int) -> KeyValue | None:
     return next(iter(kvs(answer, position)), None)
+
+
+# --- Audited change -----------------------------------------------------------------------------------------
+# Build the transaction that makes a change and writes its audit entries.
+
+
+def audited_change(
+    keys: Keys, audits: Sequence[Audit], nonce: str, seen: Iterable[Compare], writes: Iterable[RequestOp]
+) -> Transaction[int]:
+    """Return a transaction that does `writes` if all of `seen` holds. `nonce` is random.
+
+    Its result is the revision of the change, or 0 if nothing was changed. If the transaction is sent again
+    because its answer was lost, it finds its own first audit entry.
+    """
+    entries = [
+        keys.audit(audit.at, f"{nonce}-{number}" if number else nonce) for number, audit in enumerate(audits)
+    ]
+
+    def read(answer: TxnResponse) -> int:
+        if answer.succeeded:
+            return int(answer.revision)
+        written = first(answer, 0)
+        return int(written.mod_revision) if written else 0
+
+    records = (put_op(entry, encode(audit)) for entry, audit in zip(entries, audits, strict=True))
+    return Transaction(
+        compare=(compare_absent(entries[0]), *seen),
+        success=(*writes, *records),
+        failure=(get_op(entries[0]),),
+        read=read,
+    )

@@ -20,16 +20,13 @@ from typing import Any, TypeVar
 import click
 import uvloop
 
-from jobguard.variables import misspelt_variable
+from jobguard.inputs.variables import misspelt_variable
 from jobguard_store import config as defaults
-from jobguard_store import open_ports
-from jobguard_store.api.metrics_port import MetricsPorts
-from jobguard_store.api.server import bind, serve
+from jobguard_store.api.server import MetricsPorts, bind, serve
 from jobguard_store.backup.commands import backup, recover, restore
-from jobguard_store.config import NodeConfig
-from jobguard_store.config_dir_option import FromVariable, node_folder
+from jobguard_store.config import FromVariable, NodeConfig, node_folder, open_port_warnings
 from jobguard_store.errors import Removed, StartupError
-from jobguard_store.node.initial_users import turn_authentication_on
+from jobguard_store.node.access_control import turn_authentication_on
 from jobguard_store.node.node import Node
 
 log = logging.getLogger("jobguard_store")
@@ -180,7 +177,7 @@ async def run(config: NodeConfig) -> None:
             server = await serve(node, config, ports)
             urls = ", ".join(config.advertise_client_urls)
             log.info("ready: member %s serves clients at %s", config.name, urls)
-            for text in open_ports.warnings(config, authentication_is_on=node.authentication_is_on):
+            for text in open_port_warnings(config, authentication_is_on=node.authentication_is_on):
                 log.warning("%s", text)
     except BaseException:
         scraped.stop()

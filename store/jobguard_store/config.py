@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+import click
+
+from jobguard.inputs import config_dir, variables
+from jobguard.inputs.urls import is_loopback
 from jobguard_store.addresses import address, check_url, parse_urls
 from jobguard_store.errors import StartupError
 from jobguard_store.machine.commands import LEVEL
-from jobguard_store.tls.flags import NO_TLS, TlsFiles, tls_files
+from jobguard_store.tls import NO_TLS, TlsFiles, tls_files
 
 DEFAULT_NAME = "default"
 DEFAULT_CLIENT_URL = "http://127.0.0.1:2379"
@@ -345,3 +350,98 @@ def _check_timing(heartbeat_ms: int, election_ms: int) -> None:
         )
     if election_ms > ELECTION_TIMEOUT_MS_MAX:
         raise StartupError(f"--election-timeout {election_ms} must be at most {ELECTION_TIMEOUT_MS_MAX}.")
+
+
+# --- Config dir option --------------------------------------------------------------------------------------
+# The option --config-dir, which takes a command's defaults from a folder of `jobguard cluster init`.
+# Flags and environment variables come before the folder.
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class FromVariable(click.Option):
+    """An option whose environment variable may have quotes and spaces around it, or be empty."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.show_envvar = True
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        return variables.variable(str(self.envvar))
+
+
+def node_folder(*, all_flags: bool) -> Callable[[F], F]:
+    """Read a node's folder. If the command has `all_flags` of a node, an unknown name is an error."""
+
+    def defaults(context: click.Context, folder: str) -> dict[str, Any]:
+        known = [each.name for each in context.command.params if each.name and each.expose_value]
+        return config_dir.read(folder, config_dir.NODE_FILE, known if all_flags else None)
+
+    return _option("JOBGUARD_STORE_CONFIG_DIR", "This host's folder from `jobguard cluster init`.", defaults)
+
+
+def admin_folder() -> Callable[[F], F]:
+    def defaults(context: click.Context, folder: str) -> dict[str, Any]:
+        values = config_dir.read(folder, config_dir.CLIENT_FILE)
+        if variables.variable("JOBGUARD_PASSWORD"):
+            values.pop("password_file", None)
+        return values
+
+    return _option(config_dir.VARIABLE, "The folder admin from `jobguard cluster init`.", defaults)
+
+
+def _option(
+    variable: str, help: str, defaults: Callable[[click.Context, str], dict[str, Any]]
+) -> Callable[[F], F]:
+    def use(context: click.Context, _option: click.Parameter, folder: str | None) -> None:
+        if folder is None:
+            return
+        try:
+            values = defaults(context, folder)
+        except config_dir.UnusableConfigDir as error:
+            raise click.UsageError(f"{error}.") from None
+        context.default_map = {
+            name: ",".join(map(str, value)) if isinstance(value, list) else value
+            for name, value in values.items()
+        }
+
+    return click.option(
+        "--config-dir",
+        metavar="DIR",
+        cls=FromVariable,
+        envvar=variable,
+        is_eager=True,
+        expose_value=False,
+        callback=use,
+        help=help,
+    )
+
+
+# --- Open ports ---------------------------------------------------------------------------------------------
+# Say at a node's start which of its ports other hosts can use without proving who they are.
+
+_MEANS = "read all data and run any task on the workers"
+_FIX = "`jobguard cluster init` sets up a secure cluster"
+
+
+def open_to_other_hosts(urls: Iterable[str], files: TlsFiles) -> tuple[str, ...]:
+    return tuple(url for url in without_certificate(urls, files) if not is_loopback(url))
+
+
+def without_certificate(urls: Iterable[str], files: TlsFiles) -> tuple[str, ...]:
+    return tuple(url for url in urls if not (address(url).tls and files.cacert))
+
+
+def open_port_warnings(config: NodeConfig, *, authentication_is_on: bool) -> Iterator[str]:
+    clients = open_to_other_hosts(config.listen_client_urls, config.client_tls)
+    if clients and not authentication_is_on:
+        yield (
+            f"this store is open: authentication is off, so anyone who can reach {', '.join(clients)} can "
+            f"{_MEANS}. Turn it on with `jobguard cluster auth enable`; {_FIX}"
+        )
+    if peers := open_to_other_hosts(config.listen_peer_urls, config.peer_tls):
+        despite = ", without a password" if authentication_is_on else ""
+        yield (
+            f"peers need no certificate, so anyone who can reach {', '.join(peers)} can act as a member and "
+            f"{_MEANS}{despite}. Use https with --peer-trusted-ca-file; {_FIX}"
+        )

@@ -5,7 +5,7 @@ from uuid import uuid4
 import pytest
 
 from jobguard import Client
-from jobguard.alarms import causes, sender
+from jobguard.alarms import incidents, sender
 from tests.alarms.desk import Desk
 from tests.harness.mailbox import Mailbox, mailbox
 from tests.harness.receiver import Receiver, receiver
@@ -39,8 +39,8 @@ def mail() -> Iterator[Mailbox]:
 def desk(client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Desk]:
     """A namespace with a leading beat, in which a problem is reported by the first round that sees it."""
     monkeypatch.setattr("jobguard.observe.facts.cluster.PATIENCE_S", 30.0)
-    monkeypatch.setattr(causes, "QUIET", timedelta())
-    monkeypatch.setattr(causes, "RESTART", timedelta())
+    monkeypatch.setattr(incidents, "QUIET", timedelta())
+    monkeypatch.setattr(incidents, "RESTART", timedelta())
     monkeypatch.setattr(sender, "SETTLED_S", 0.0)
     found = Desk(client)
     yield found

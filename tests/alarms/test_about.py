@@ -9,8 +9,7 @@ from celery import Celery
 
 from jobguard.celery.beat.entries import configured_jobs
 from jobguard.errors import ConfigurationError
-from jobguard.jobs.about import About
-from jobguard.jobs.policy import policy_of
+from jobguard.jobs.policy import About, policy_of
 from jobguard.operate.acknowledge import acknowledge
 from tests.alarms.desk import ANN, Desk
 from tests.harness import releases

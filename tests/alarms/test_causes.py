@@ -5,8 +5,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.alarms.causes import Causes, Problem, Recovery
-from jobguard.jobs.about import About
+from jobguard.alarms.incidents import Causes, Problem, Recovery
+from jobguard.jobs.policy import About
 from jobguard.observe import run_id
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import KINDS

@@ -3,11 +3,11 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from jobguard.alarms.outbox import JobEvent
 from jobguard.alarms.webhook import news
 from jobguard.observe import run_id
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.webhook_events import JobEvent
 from tests.harness.sample_records import health
 
 NIGHT = datetime(2026, 12, 24, 2, 30, tzinfo=UTC)

@@ -13,11 +13,11 @@ from celery import Celery
 from msgspec.structs import replace
 
 from jobguard import Client, install, observe, schedules
-from jobguard.alarms import causes, outbox, sender
-from jobguard.alarms.apprise_service import services
-from jobguard.alarms.routing import receivers_of
+from jobguard.alarms import incidents, outbox, sender
+from jobguard.alarms.outbox import receivers_of
 from jobguard.alarms.sender import WEB
-from jobguard.doctor import check_store
+from jobguard.alarms.services import services
+from jobguard.doctor.store import check_store
 from jobguard.errors import ConfigurationError, Unavailable
 from jobguard.observe.facts.alarms import alarms
 from jobguard.observe.facts.schedules import defined
@@ -187,7 +187,7 @@ def test_the_last_sender_reports_once_that_the_store_has_lost_its_data(
 def test_an_acknowledged_alarm_is_not_repeated(
     desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(causes, "AGAIN", timedelta())
+    monkeypatch.setattr(incidents, "AGAIN", timedelta())
     monkeypatch.setattr("jobguard.alarms.incidents.AGAIN", timedelta())
     desk.add("digest")
     both = desk.sender(notify=(chat_url(service),)), desk.sender(webhook=service.url)
@@ -245,7 +245,7 @@ def test_a_rejected_address_costs_the_others_no_copy_and_no_recovery(
 def test_a_recovery_does_not_name_a_job_that_joined_later_and_still_fails(
     desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(causes, "GATHER_MAX", timedelta())
+    monkeypatch.setattr(incidents, "GATHER_MAX", timedelta())
     desk.add("digest", "report")
     beat = desk.sender(notify=(chat_url(service),))
     for job in ("digest", "report"):

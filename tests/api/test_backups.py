@@ -16,8 +16,7 @@ import pytest
 from click.testing import CliRunner
 
 from jobguard_store.api import maintenance, server
-from jobguard_store.backup.commands import backup
-from jobguard_store.backup.download import download
+from jobguard_store.backup.commands import backup, download
 from jobguard_store.errors import StartupError
 from jobguard_store.storage.database import Database
 from jobguard_store.storage.snapshot import Cut

@@ -5,7 +5,7 @@ import inspect
 import pytest
 
 from jobguard_store import errors
-from jobguard_store.api import error_codes
+from jobguard_store.api import http_exchange
 from tests.harness.api_requests import (
     GRANT,
     PUT,
@@ -33,8 +33,8 @@ def refusals() -> list[type[Exception]]:
 def test_every_refusal_has_a_code_and_a_status(kind: type[Exception]) -> None:
     error = kind(1, 2) if kind is errors.MessageTooLarge else kind()
     assert isinstance(error, errors.StoreError | errors.OutcomeUnknown)
-    assert error_codes.http_status(error) >= 400
-    assert error_codes.error_line(error).endswith(b"}\n")
+    assert http_exchange.http_status(error) >= 400
+    assert http_exchange.error_line(error).endswith(b"}\n")
 
 
 @pytest.mark.parametrize(

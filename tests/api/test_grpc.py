@@ -21,12 +21,10 @@ from jobguard.etcd.wire import (
     WatchRequest,
     WatchResponse,
 )
-from jobguard_store.api import grpc_process
-from jobguard_store.api.grpc_process import NOT_INSTALLED
-from jobguard_store.api.grpc_refusal import PREFACE, GrpcRefusal
+from jobguard_store.api import grpc_clients
+from jobguard_store.api.grpc_clients import NOT_INSTALLED, PREFACE, GrpcRefusal
 from jobguard_store.api.routes import RPCS
-from jobguard_store.grpc.field_numbers import CALLS
-from jobguard_store.grpc.protobuf import decode, encode
+from jobguard_store.grpc.protobuf import CALLS, decode, encode
 from tests.api.conftest import Inside
 from tests.api.test_misbehaving import connected, open_connections
 from tests.harness.gateway import PATIENCE_S
@@ -76,7 +74,7 @@ def answer(inside: Inside, *pieces: bytes, ends: bytes = NOT_INSTALLED) -> bytes
 
 
 def uninstall_grpcio(inside: Inside, patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(grpc_process, "find_spec", lambda _: None)
+    patch.setattr(grpc_clients, "find_spec", lambda _: None)
     patch.setattr(inside.server._api.grpc, "_process", None)
 
 
@@ -164,7 +162,7 @@ def test_a_watch_may_be_idle_and_ends_with_its_client(inside: Inside) -> None:
         assert decode(next(answers), WatchResponse).created
         assert inside.watchers() == 1
         connections = open_connections(inside)
-        assert any(isinstance(each, grpc_process.Relay) for each in connections)  # it takes a file, too
+        assert any(isinstance(each, grpc_clients.Relay) for each in connections)  # it takes a file, too
         for connection in 2 * connections:
             inside.see(getattr(connection, "close_if_slow", bool))
         call(inside, "/etcdserverpb.KV/Put", PutRequest(key=b"k"), PutResponse)
@@ -202,7 +200,7 @@ def test_aetcd_puts_watches_and_locks(inside: Inside) -> None:
 
 def test_a_deleted_socket_is_made_again(inside: Inside) -> None:
     call(inside, "/etcdserverpb.KV/Range", RangeRequest(key=b"k"), RangeResponse)
-    (inside.config.data_dir / grpc_process.GRPC_SOCKET).unlink()
+    (inside.config.data_dir / grpc_clients.GRPC_SOCKET).unlink()
     call(inside, "/etcdserverpb.KV/Range", RangeRequest(key=b"k"), RangeResponse)
 
 
@@ -214,7 +212,7 @@ def test_a_process_that_cannot_start_is_named(
     monkeypatch.setattr(sys, "executable", "/bin/false")
     with pytest.raises(grpc.RpcError) as failed:
         call(inside, "/etcdserverpb.KV/Range", RangeRequest(key=b"k"), RangeResponse)
-    assert failed.value.details() == grpc_process.NOT_STARTED.decode()
+    assert failed.value.details() == grpc_clients.NOT_STARTED.decode()
     assert "the gRPC process ended with code 1" in caplog.text
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from jobguard import Client, observe
-from jobguard.doctor import _check_access
-from jobguard_store.api.node_report import node_report
+from jobguard.doctor.store import _check_access
+from jobguard_store.api.cluster import node_report
 from jobguard_store.node.node import Node
-from jobguard_store.tls.flags import NO_TLS, TlsFiles
+from jobguard_store.tls import NO_TLS, TlsFiles
 from tests.harness.members import members
 from tests.harness.ports import REFUSING
 

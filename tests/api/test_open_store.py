@@ -5,10 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from jobguard_store.config import NodeConfig
+from jobguard_store.config import NodeConfig, open_port_warnings
 from jobguard_store.errors import StartupError
-from jobguard_store.open_ports import warnings
-from jobguard_store.tls.flags import TlsFiles
+from jobguard_store.tls import TlsFiles
 from tests.harness.gateway import b64
 from tests.harness.stores import eventually, make, nodes
 
@@ -49,7 +48,7 @@ def test_an_origin_needs_a_scheme() -> None:
 
 def said(client: str, peer: str, *, users: bool = False, **tls: TlsFiles) -> list[str]:
     config = replace(NodeConfig(), listen_client_urls=(client,), listen_peer_urls=(peer,), **tls)  # type: ignore[arg-type]
-    return [" ".join(each.split()[:4]) for each in warnings(config, authentication_is_on=users)]
+    return [" ".join(each.split()[:4]) for each in open_port_warnings(config, authentication_is_on=users)]
 
 
 def test_each_port_that_other_hosts_can_use_freely_has_a_warning() -> None:

@@ -17,8 +17,9 @@ from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 
 import jobguard
-from jobguard import schedules, stack_requests
+from jobguard import schedules
 from jobguard.apscheduler import Interrupted, OnceExecutor
+from jobguard.body import stacks
 from jobguard.client import Client
 from jobguard.errors import Unavailable
 from jobguard.history.one_offs import forget_ended_jobs
@@ -26,7 +27,7 @@ from jobguard.observe.facts import schedules as stored
 from jobguard.observe.facts.runs import runs
 from jobguard.observe.health import overdue
 from jobguard.observe.views.overview import status
-from jobguard.operate.ask_for_stack import stack
+from jobguard.operate.stacks import stack
 from jobguard.runs.keys import Keys
 from jobguard_webui import create_app
 from tests.harness.ports import REFUSING
@@ -464,7 +465,7 @@ def test_an_exit_with_0_is_a_success(processes: Processes) -> None:
 def test_an_operator_can_read_the_stack_of_a_job(
     processes: Processes, gate: Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stack_requests, "_SHORT_S", 0.0)
+    monkeypatch.setattr(stacks, "_SHORT_S", 0.0)
     processes.with_job(held, args=[gate], id="slow")
     eventually(lambda: DONE)
     (running,) = runs(processes.client).items

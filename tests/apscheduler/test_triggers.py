@@ -14,8 +14,7 @@ from apscheduler.triggers.combining import OrTrigger
 from apscheduler.triggers.cron import CronTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
-from jobguard.apscheduler.known_jobs import KnownJob, Name, name_of
-from jobguard.apscheduler.triggers import Timetable, anchored
+from jobguard.apscheduler.known_jobs import KnownJob, Name, Timetable, anchored, name_of
 from jobguard.errors import ConfigurationError
 from tests.harness.seeds import SEED
 

@@ -9,7 +9,7 @@ import pytest
 import redis
 from celery import _state
 
-from jobguard.celery.beat.campaign import Campaign
+from jobguard.celery.beat.election import Campaign
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from jobguard.celery.beat import recover_runs
+from jobguard.celery.beat import recovery as recover_runs
 from jobguard.runs import claims, recovery
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Attempt

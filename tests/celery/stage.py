@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from jobguard.celery.beat.check_namespace import NAMELESS, Project
+from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.entries import Job
-from jobguard.celery.beat.install_definitions import Definitions
-from jobguard.celery.beat.leader import Leader, OwnMessage, Sent
-from jobguard.celery.beat.recover_runs import Upkeep
+from jobguard.celery.beat.namespace import NAMELESS, Project
+from jobguard.celery.beat.planner import Leader, OwnMessage, Sent
+from jobguard.celery.beat.recovery import Upkeep
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.worker.shared import Shared
@@ -22,11 +22,11 @@ from jobguard.jobs.times import Every
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Claimed, Rejected
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.records.schedule import CODE, StoredSchedule
+from jobguard.runs.recovery import Workers
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 

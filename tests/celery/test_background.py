@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from jobguard.errors import Unavailable
-from jobguard.host.background import BackgroundWork
+from jobguard.system.threads import BackgroundWork
 from tests.harness.workers import PATIENCE_S
 
 

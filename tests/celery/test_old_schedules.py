@@ -18,9 +18,9 @@ from celery import Celery
 from celery.schedules import schedule
 from redbeat import RedBeatSchedulerEntry
 
-from jobguard.celery.doctor.app import changed_since_import
 from jobguard.celery.old_schedules import old_schedules
 from jobguard.client import Client
+from jobguard.doctor.celery_app import changed_since_import
 from jobguard.observe.facts.schedules import schedule as observed
 from jobguard.observe.facts.schedules import upcoming_fires
 from jobguard.operate.audited import Actor

@@ -8,7 +8,7 @@ import pytest
 
 from jobguard import observe
 from jobguard.client import Client
-from jobguard.doctor import Finding, check_store, fixed_in
+from jobguard.doctor.store import Finding, check_store, fixed_in
 from tests.client.test_keys_and_transactions import compact
 from tests.harness.accounts import PASSWORD, add_user, enable
 from tests.harness.beats import PATIENT, beats
@@ -114,7 +114,7 @@ def test_one_that_announces_its_grpc_port_alone_is_well(tmp_path: Path) -> None:
 def test_one_that_is_filling_up_is_told_of_with_its_own_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.doctor._CHANGES_MAX", 5)
+    monkeypatch.setattr("jobguard.doctor.store._CHANGES_MAX", 5)
     with running("etcd-now", tmp_path) as cluster, Client(cluster.endpoints, timeout=30) as client:
         for _ in range(6):
             client.put(client.key("k"), "v" * 200_000)

@@ -10,14 +10,14 @@ import pytest
 from celery import Celery
 
 import jobguard
-from jobguard.celery.beat import workers_with_message
-from jobguard.celery.beat.leader import Sent
+from jobguard.celery.beat import lost_messages
+from jobguard.celery.beat.lost_messages import Fleet
+from jobguard.celery.beat.planner import Sent
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.beat.workers_with_message import Fleet
-from jobguard.celery.doctor.app import check_app
 from jobguard.client import Client
+from jobguard.doctor.celery_app import check_app
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.lost_messages import Workers
+from jobguard.runs.recovery import Workers
 from tests.celery.beat.test_workers_with_message import DUE, WORK, answered, run
 from tests.celery.stage import publish
 from tests.harness import sqs
@@ -105,8 +105,8 @@ def test_a_message_is_unsent_if_sqs_has_become_unreachable(
 def test_a_message_is_followed_from_the_queue_to_a_worker_that_dies(
     bench: Bench, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(workers_with_message, "SQS_LAG_S", 0.0)
-    monkeypatch.setattr(workers_with_message, "_GAP_S", 0.0)
+    monkeypatch.setattr(lost_messages, "SQS_LAG_S", 0.0)
+    monkeypatch.setattr(lost_messages, "_GAP_S", 0.0)
     options = {"wait_time_seconds": 1, "predefined_queues": {"celery": {"url": queue}}}
     with project(bench, options) as app:
         unsure, sure = (Fleet(app, bench.client, bench.keys, all_guarded=each) for each in (False, True))

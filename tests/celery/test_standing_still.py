@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from celery.app.task import Context
 
-from jobguard.celery.beat.campaign import Campaign
-from jobguard.celery.task.call_limit_queue import Call
+from jobguard.celery.beat.election import Campaign
+from jobguard.celery.task.call_limits import Call
 from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory, WorkerLease
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.shared import Shared
@@ -18,8 +18,8 @@ from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.client import Client
 from jobguard.etcd.txn import put_op
 from jobguard.etcd.wire import TxnRequest, encode
-from jobguard.host.boot_clock import boottime
 from jobguard.settings import Settings
+from jobguard.system.boot_clock import boottime
 from tests.celery.stage import Stage
 from tests.harness.beats import campaigning
 from tests.harness.workers import until
@@ -33,7 +33,7 @@ class Lease:
         self.stands_still_s = stands_still_s
         self.then: Callable[[], None] = lambda: None
         clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep)
-        monkeypatch.setattr("jobguard.celery.task.call_limit_queue.time", clock)
+        monkeypatch.setattr("jobguard.celery.task.call_limits.time", clock)
 
     def sleep(self, seconds: float) -> None:
         self.now += seconds

@@ -14,14 +14,14 @@ from typing import IO
 
 import pytest
 
-from jobguard.host import command_watchdog
-from jobguard.host.leased_command import LeasedCommand
+from jobguard.hosts import command_watchdog
+from jobguard.hosts.leased_command import LeasedCommand
 from tests.harness.stores import eventually
 
 PROGRAM = """
 import sys
 from jobguard.cli.foreground_command import Foreground, environment, exit_like
-from jobguard.host.boot_clock import boottime
+from jobguard.system.boot_clock import boottime
 
 ttl, began = float(sys.argv[1]), boottime()
 until = (lambda: boottime() + ttl) if sys.argv[2] == "True" else (lambda: began + ttl)

@@ -11,9 +11,9 @@ from flask.testing import FlaskClient
 from jobguard import Client
 from jobguard.observe import job_id, runs
 from jobguard.once import Turn
-from jobguard.operate.run_again import Wanted, bad_runs
+from jobguard.operate.manual_runs import Wanted, bad_runs
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys
-from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard_webui import create_app
 

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from jobguard.cli import main
-from jobguard.cli.members import print_start_command
+from jobguard.cli.cluster import print_start_command
 from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
 from jobguard.observe import Cluster, Member

@@ -11,7 +11,7 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, Config, observe
 from jobguard.errors import ConfigurationError
-from jobguard.nested_json import DEPTH_MAX, is_too_deep
+from jobguard.inputs.harmful_text import DEPTH_MAX, is_too_deep
 from jobguard.settings import Settings
 from jobguard_webui import create_app
 

@@ -12,8 +12,7 @@ from jobguard import Client, observe, schedules
 from jobguard.etcd.txn import put_op
 from jobguard.once import Turn
 from jobguard.operate.audited import Actor
-from jobguard.operate.release_holders import HolderChanged
-from jobguard.operate.stop_run import run_to_stop, stop_run
+from jobguard.operate.release_holders import HolderChanged, run_to_stop, stop_run
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Active, Attempt, Open, Verdict

@@ -2,7 +2,8 @@
 
 import pytest
 
-from jobguard import Client, stack_requests
+from jobguard import Client
+from jobguard.body import stacks
 from jobguard.once import Turn
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Attempt, Verdict
@@ -11,7 +12,7 @@ from tests.harness.sample_records import done, ended, put
 
 
 def test_the_stack_of_code_under_once(client: Client, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stack_requests, "_SHORT_S", 0.0)
+    monkeypatch.setattr(stacks, "_SHORT_S", 0.0)
 
     @client.once("function", every="1d", zone="UTC")
     def export() -> str:

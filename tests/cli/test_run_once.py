@@ -14,7 +14,7 @@ from click.testing import Result
 
 from jobguard import Client
 from jobguard.observe.facts.runs import runs
-from jobguard.runs import once
+from jobguard.runs import host_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done
@@ -76,12 +76,12 @@ def test_a_host_that_loses_its_lease_and_lives_on_is_not_taken_for_dead(
     client: Client, jobguard_run: Start, tmp_path: Path
 ) -> None:
     """A busy host may lose it many times, and after four dead hosts the run would be given up."""
-    tries, losses = tmp_path / "tries", once.LOST_MAX + 2
+    tries, losses = tmp_path / "tries", host_runs.LOST_MAX + 2
     work = f"echo tried >>{tries}; test $(wc -l <{tries}) -gt {losses} || sleep 600"
     host = jobguard_run(*NIGHTLY, "--ttl", "3", "--", "sh", "-c", work)
     for number in range(1, losses + 1):
         eventually(lambda number=number: tries.exists() and tries.read_text().count("\n") == number)
-        holder = client.get(once.holder_key(Keys(client.namespace), "backup"))
+        holder = client.get(host_runs.holder_key(Keys(client.namespace), "backup"))
         assert holder is not None
         client.revoke(holder.lease)
     told = host.communicate(timeout=60)[1]

@@ -526,7 +526,7 @@ def test_the_import_says_what_this_hosts_cron_makes_of_zones(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: bytes, zoned: bool
 ) -> None:
     (tmp_path / "crond").write_bytes(program)
-    monkeypatch.setattr("jobguard.cli.import_crontab._DAEMONS", (tmp_path / "none", tmp_path / "crond"))
+    monkeypatch.setattr("jobguard.cli.schedules._DAEMONS", (tmp_path / "none", tmp_path / "crond"))
     (tmp_path / "crontab").write_text("TZ=Asia/Dili\nCRON_TZ=Asia/Baku\n0 2 * * * ./backup\n@reboot ./warm\n")
     told = run("schedules", "import", "crontab", str(tmp_path / "crontab"))
     assert ("--zone Asia/Baku" in told.stdout) is zoned

@@ -17,7 +17,7 @@ from django.db import transaction
 from django.test import TestCase
 
 import jobguard
-from jobguard.celery.current import HandedOver
+from jobguard.body.current import HandedOver
 from jobguard.errors import LockLost
 from jobguard.once import Turn
 from jobguard.runs.keys import Keys

@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
-from jobguard.blocks import Block
 from jobguard.client import Client
 from jobguard.errors import NotAcquired, NotHolder
 from jobguard.lock import holders
+from jobguard.locking.blocks import Block
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 

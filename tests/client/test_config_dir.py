@@ -7,7 +7,7 @@ import pytest
 from celery import Celery
 
 from jobguard import Client
-from jobguard.cli.connection import read_settings
+from jobguard.cli.options import read_settings
 from jobguard.errors import ConfigurationError
 from jobguard.settings import Settings
 

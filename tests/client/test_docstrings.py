@@ -11,7 +11,17 @@ import pytest
 import jobguard
 from jobguard.client import Client
 
-MODULES = ("blocks", "client", "election", "lock", "mirror", "semaphore", "session", "typed_config", "watch")
+MODULES = (
+    "locking.blocks",
+    "client",
+    "election",
+    "lock",
+    "mirror",
+    "semaphore",
+    "session",
+    "typed_config",
+    "watch",
+)
 EXAMPLES = [
     test
     for module in MODULES

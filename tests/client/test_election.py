@@ -11,12 +11,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobguard import lock_queue
 from jobguard.client import Client, put_op
 from jobguard.election import Election
 from jobguard.errors import NotHolder, OutcomeUnknown
 from jobguard.lock import Seat, holders
-from jobguard.lock_queue import Place
+from jobguard.locking import lock_queue
+from jobguard.locking.lock_queue import Place
 from jobguard.session import Session, spare_sessions
 from jobguard.watch import Batch, Watch
 from tests.client.test_keys_and_transactions import compact

@@ -16,7 +16,7 @@ def test_a_thread_that_logs_waits_for_no_greenlet() -> None:
         monkey.patch_all()
         import io, logging
         import gevent
-        from jobguard.host.threads import native_thread, write_log
+        from jobguard.system.threads import native_thread, write_log
 
         written, went_on = io.StringIO(), []
         handler = logging.StreamHandler(written)
@@ -52,7 +52,7 @@ def test_each_greenlet_has_with_blocks_of_its_own() -> None:
         import gevent
         from jobguard.client import Client
         from jobguard.lock import enter_block, refuse_endless_wait, root
-        from jobguard.lock_queue import Place
+        from jobguard.locking.lock_queue import Place
 
         client = Client()
         line = root(client, "lock", "l")
@@ -76,7 +76,7 @@ def test_a_thread_that_reads_a_renewed_certificate_waits_for_no_greenlet(tmp_pat
         import io, logging, sys
         from pathlib import Path
         import gevent
-        from jobguard.host.threads import native_thread
+        from jobguard.system.threads import native_thread
         from jobguard.etcd.tls import Certificates
 
         written = io.StringIO()
@@ -117,7 +117,7 @@ def test_a_thread_that_ended_leaves_no_descriptors() -> None:
         monkey.patch_all()
         import os
         import gevent
-        from jobguard.host.threads import native_thread
+        from jobguard.system.threads import native_thread
 
         def descriptors():
             return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
@@ -149,7 +149,7 @@ def test_a_thread_whose_starter_is_gone_logs_all_the_same_and_goes_on() -> None:
         import io, logging, os, time
         import gevent
         from gevent import threadpool
-        from jobguard.host.threads import native_thread, write_log
+        from jobguard.system.threads import native_thread, write_log
 
         written, hubs, went_on = io.StringIO(), [], []
         log = logging.getLogger("beside")
@@ -188,8 +188,8 @@ def test_all_threads_have_ended_when_the_interpreter_ends() -> None:
         # Registered first, so called last.
         atexit.register(lambda: os._exit(len(sys._current_frames()) - 1))
 
-        from jobguard.host import threads
-        from jobguard.host.threads import native_thread
+        from jobguard.system import threads
+        from jobguard.system.threads import native_thread
 
         threads._PATIENCE_AT_EXIT_S = 60
         begun, stopping = Event(), Event()
@@ -210,7 +210,7 @@ def test_a_forked_child_waits_for_no_thread_of_its_parent() -> None:
         monkey.patch_all()
         import os
         from threading import Event
-        from jobguard.host import threads
+        from jobguard.system import threads
 
         threads._PATIENCE_AT_EXIT_S = 1000
         begun, stopping = Event(), Event()

@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobguard import lock_queue
 from jobguard.client import Client, put_op
 from jobguard.errors import LeaseExpired, LockLost, NotAcquired, NotHolder, Unavailable
-from jobguard.host.boot_clock import boottime
 from jobguard.lock import holders, root
-from jobguard.lock_queue import Contender, Place
+from jobguard.locking import lock_queue
+from jobguard.locking.lock_queue import Contender, Place
 from jobguard.session import spare_sessions
+from jobguard.system.boot_clock import boottime
 from jobguard.watch import Watch
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
@@ -350,7 +350,7 @@ def test_an_exception_while_waiting_leaves_the_queue(
 
     lock = other.lock("l")
     with client.lock("l"):
-        monkeypatch.setattr("jobguard.lock_queue.Watch", Interrupted)
+        monkeypatch.setattr("jobguard.locking.lock_queue.Watch", Interrupted)
         with pytest.raises(SoftTimeLimit):
             lock.acquire(timeout=60)
         eventually(lambda: waiters(client) == 0)

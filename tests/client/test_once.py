@@ -13,7 +13,6 @@ import pytest
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, Skipped
-from jobguard.host import local_zone
 from jobguard.jobs.times import cron
 from jobguard.observe.facts.locks import locks
 from jobguard.observe.facts.runs import run, runs
@@ -23,11 +22,12 @@ from jobguard.observe.health.job_health import job_health
 from jobguard.observe.views.overview import overview
 from jobguard.once import Ended, Turn
 from jobguard.operate.release_holders import Then, release
+from jobguard.runs.host_runs import LOST_MAX, OnceJob
 from jobguard.runs.keys import Keys
-from jobguard.runs.once import LOST_MAX, OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.schedules import Actor, Definition, add, pause
+from jobguard.system import local_zone
 from tests.harness.stores import eventually
 
 NIGHTLY = {"cron": "0 2 * * *", "zone": "Europe/Berlin"}

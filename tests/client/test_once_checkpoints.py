@@ -7,12 +7,12 @@ from datetime import timedelta
 import pytest
 
 import jobguard
-from jobguard.celery.current import HandedOver
+from jobguard.body.current import HandedOver
 from jobguard.client import Client
 from jobguard.errors import LockLost
 from jobguard.observe.facts.runs import runs
 from jobguard.once import Once, Turn
-from jobguard.runs import once
+from jobguard.runs import host_runs
 from jobguard.runs.keys import Keys
 from tests.harness.stores import eventually
 
@@ -52,7 +52,7 @@ def test_a_function_that_loses_its_lease_resumes_without_a_further_try(client: C
         found.append(run.last_checkpoint)
         run.checkpoint(1)
         if run.attempt == 1:
-            holder = client.get(once.holder_key(Keys(client.namespace), "report"))
+            holder = client.get(host_runs.holder_key(Keys(client.namespace), "report"))
             assert holder
             client.revoke(holder.lease)
         run.checkpoint(2)
@@ -102,5 +102,5 @@ def test_a_run_is_left_to_the_next_attempt_of_the_task_around_it(client: Client)
     """If it had failed, that attempt would skip the block, and end as if all were done."""
     with pytest.raises(HandedOver), client.once("report", **YEARLY):
         raise HandedOver
-    eventually(lambda: not client.get(once.holder_key(Keys(client.namespace), "report")))
+    eventually(lambda: not client.get(host_runs.holder_key(Keys(client.namespace), "report")))
     assert client.once("report", **YEARLY)(lambda: "done")() == "done"

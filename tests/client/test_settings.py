@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from jobguard.cli.connection import connect
+from jobguard.cli.options import connect
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.settings import Settings

@@ -17,10 +17,10 @@ from jobguard.errors import LeaseExists, LeaseExpired, LockLost
 from jobguard.etcd.endpoints import Node
 from jobguard.etcd.http import AnswerLost, Connection, NotConnected
 from jobguard.etcd.wire import KeyValue
-from jobguard.host.boot_clock import boottime
 from jobguard.lock import holders, root
-from jobguard.lock_queue import Kind, Place
+from jobguard.locking.lock_queue import Kind, Place
 from jobguard.session import Session, State
+from jobguard.system.boot_clock import boottime
 from tests.client.test_transport import answering
 from tests.harness.stores import eventually
 

@@ -13,7 +13,7 @@ from tests.test_architecture import MODULES, within
 
 AT_ONCE = """
 import sys, threading, types, msgspec
-from jobguard.host.struct_types import build_decoders, structs_in
+from jobguard.system.struct_types import build_decoders, structs_in
 
 sys.setswitchinterval(1e-6)
 code = '''

@@ -8,8 +8,8 @@ import pytest
 from celery import Celery
 
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.hide_secrets import hide_secret_settings
-from jobguard.cli.connection import read_settings
+from jobguard.celery.install import hide_secret_settings
+from jobguard.cli.options import read_settings
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.settings import Settings

@@ -28,7 +28,7 @@ from jobguard_store.errors import StartupError
 from jobguard_store.machine.commands import Origin, Put, encode
 from jobguard_store.raft import FIRST_LEVEL
 from jobguard_store.raft.messages import MESSAGES, AppendEntries, Entry, EntryId, EntryKind
-from jobguard_store.tls.flags import PeerTls
+from jobguard_store.tls import PeerTls
 from tests.harness.members import eventually, soon
 from tests.harness.ports import free_ports
 

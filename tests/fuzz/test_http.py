@@ -8,8 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jobguard_store.api.fast_path import HEAD_BYTES_MAX
-from jobguard_store.api.grpc_process import START_S
-from jobguard_store.api.grpc_refusal import PREFACE
+from jobguard_store.api.grpc_clients import PREFACE, START_S
 from jobguard_store.api.server import PAGES
 from tests.api.test_grpc import PING, PLAIN, SETTINGS, headers, uninstall_grpcio
 from tests.fuzz.conftest import ANSWER_S, Victim

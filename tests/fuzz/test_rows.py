@@ -29,8 +29,8 @@ from jobguard_store.raft.configuration import Configuration
 from jobguard_store.raft.messages import EntryId, Snapshot
 from jobguard_store.storage import open_sqlite
 from jobguard_store.storage.database import Database, Identity, InitialMember
-from jobguard_store.storage.disk_identity import Life
 from jobguard_store.storage.file_errors import DiskFull
+from jobguard_store.storage.meta import Life
 from jobguard_store.storage.snapshot import Unfit, stage
 from jobguard_store.storage.tables import metadata
 from tests.fuzz.garbage import damaged, fuzzed

@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
-from jobguard_store.grpc.field_numbers import CALLS, FIELD_NUMBERS
-from jobguard_store.grpc.protobuf import MalformedMessage, decode, encode
+from jobguard_store.grpc.protobuf import CALLS, FIELD_NUMBERS, MalformedMessage, decode, encode
 
 INT64 = st.integers(-(2**63), 2**63 - 1).map(int64)
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import redis
 
-from jobguard.celery.beat.campaign import Campaign
+from jobguard.celery.beat.election import Campaign
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, Header, read_header

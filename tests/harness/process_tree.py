@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 
-from jobguard.host.command_watchdog import adopt_orphans
+from jobguard.hosts.command_watchdog import adopt_orphans
 
 
 def family() -> dict[int, list[str]]:

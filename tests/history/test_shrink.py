@@ -6,21 +6,20 @@ from typing import Any
 
 import pytest
 
-from jobguard.celery.beat.trim_history import BudgetKeeper
+from jobguard.celery.beat.history import BudgetKeeper
 from jobguard.client import Client, put_op
-from jobguard.history.budget import weighed
+from jobguard.history.budget import forget_completed_calls, weighed
 from jobguard.history.one_offs import REMEMBERED, remove_finished
-from jobguard.history.shrink import forget_completed_calls
 from jobguard.history.summarise import catch_up
 from jobguard.observe.facts.due_runs import names_in_history
 from jobguard.operate.definition import Definition
-from jobguard.runs.history_budget import budget, weight
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import Cursor
+from jobguard.runs.trimming import budget, weight
 from jobguard.settings import Settings
 from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind
 

@@ -7,11 +7,8 @@ import pytest
 
 from jobguard.client import Client
 from jobguard.etcd.space import DEFAULT_QUOTA, Space
-from jobguard.history import after_run, budget
-from jobguard.history.after_run import trim_after_run
-from jobguard.history.budget import Budget
-from jobguard.history.shrink import Shrink
-from jobguard.history.weigh import JobHistory
+from jobguard.history import budget
+from jobguard.history.budget import Budget, JobHistory, Shrink, trim_after_run
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
@@ -34,7 +31,7 @@ class Scales:
         monkeypatch.setattr(client, "store_time", lambda: self.now)
         monkeypatch.setattr(budget, "read_space", lambda _: Space(DEFAULT_QUOTA // 3, DEFAULT_QUOTA))
         monkeypatch.setattr(budget, "weighed", self._weigh)
-        monkeypatch.setattr(after_run, "_budgets", {})
+        monkeypatch.setattr(budget, "_budgets", {})
 
     def _weigh(self, client: Client) -> Shrink:
         self.weighings += 1
@@ -87,7 +84,7 @@ def test_many_jobs_are_weighed_less_often(client: Client, scales: Scales) -> Non
 
 def test_a_host_leaves_the_weighing_to_a_beat_that_keeps_the_budget(client: Client, scales: Scales) -> None:
     def run_ends() -> None:
-        after_run._budgets.clear()  # each run is a new process
+        budget._budgets.clear()  # each run is a new process
         trim_after_run(client, "job")
 
     add_beat(client)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from jobguard.jobs.crontab_file import COMMAND_MAX, Daemon, converted, names_users
+from jobguard.hosts.crontab_file import COMMAND_MAX, Daemon, converted, names_users
 
 
 @pytest.mark.parametrize(

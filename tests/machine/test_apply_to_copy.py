@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 
 from jobguard_store.errors import CorruptCluster
-from jobguard_store.machine import keyspace, leases
+from jobguard_store.machine import keyspace
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import (
     AlarmKind,
@@ -34,7 +34,7 @@ def short_chunks() -> Iterator[None]:
     """Treat a few keys as if they were many."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(keyspace, "CHUNK_KEYS", 2)
-        patch.setattr(leases, "CHUNK_KEYS", 2)
+        patch.setattr(keyspace, "CHUNK_KEYS", 2)
         yield
 
 

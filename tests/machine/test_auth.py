@@ -21,7 +21,7 @@ from jobguard_store.errors import (
     UserExists,
     UserNotFound,
 )
-from jobguard_store.machine.auth_types import Permission
+from jobguard_store.machine.auth import Rights
 from jobguard_store.machine.commands import (
     Access,
     AddRole,
@@ -42,6 +42,7 @@ from jobguard_store.machine.commands import (
     GrantLease,
     GrantPermission,
     GrantRole,
+    Permission,
     Put,
     RaiseAlarm,
     Range,
@@ -50,7 +51,6 @@ from jobguard_store.machine.commands import (
     RevokeRole,
     Txn,
 )
-from jobguard_store.machine.permissions import Rights
 from jobguard_store.machine.results import Authenticated
 from tests.machine.started import TERM, Started
 

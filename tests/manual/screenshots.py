@@ -13,7 +13,7 @@ from pathlib import Path
 from playwright.sync_api import Page
 
 from jobguard import Client, observe, schedules
-from jobguard.alarms.trial import send_test
+from jobguard.cli.notify import send_test
 from jobguard.demo.processes import DemoSystem, stopped_at_the_end
 from jobguard.demo.scenario import JOB, Scenario
 from jobguard.runs.keys import Occurrence

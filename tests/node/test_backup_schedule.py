@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from jobguard.etcd import wire
-from jobguard_store.backup.schedule import BackupSchedule
-from jobguard_store.backup.sending import BackupPart
+from jobguard_store.backup.schedule import BackupPart, BackupSchedule
 from jobguard_store.config import NodeConfig
 from jobguard_store.errors import NoLeader
 

@@ -7,8 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from jobguard_store.machine.results import ChangeEvent, Record, Rows, tombstone
-from jobguard_store.node.journal import ENTRIES_WITH_ROWS_MIN, PART_EVENTS, Journal
-from jobguard_store.node.writer import QueuedBatch, Writer
+from jobguard_store.node.journal import ENTRIES_WITH_ROWS_MIN, PART_EVENTS, Journal, QueuedBatch, Writer
 from jobguard_store.raft.messages import AppendReply, Entry, EntryId, EntryKind, HardState, Ready
 from jobguard_store.storage.database import Database
 from tests.harness.members import soon

@@ -25,7 +25,7 @@ from jobguard_store.errors import (
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import Compact, DeleteRange, GrantLease, Put, Range, RevokeLease, Txn
 from jobguard_store.machine.results import Applied
-from jobguard_store.node import writer
+from jobguard_store.node import journal
 from jobguard_store.node.journal import Journal
 from jobguard_store.node.node import GIVE_WAY_S, Node
 from jobguard_store.raft.core import Raft
@@ -267,7 +267,7 @@ async def test_damage_in_the_history_is_found_after_the_start(tmp_path: Path) ->
 async def test_a_full_disk_rejects_new_writes_and_finishes_accepted_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writer, "DISK_FULL_RETRY_S", 0.02)
+    monkeypatch.setattr(journal, "DISK_FULL_RETRY_S", 0.02)
     there_is_space = threading.Event()
     fail_unless(there_is_space, DiskFull(), monkeypatch)
     there_is_space.set()

@@ -19,7 +19,7 @@ from jobguard_store.machine.commands import (
     RevokeLease,
     Txn,
 )
-from jobguard_store.node import forward_to_leader, writer
+from jobguard_store.node import forward_to_leader, journal
 from jobguard_store.node.access_control import GuardedNode
 from jobguard_store.node.answer_types import Answer
 from jobguard_store.node.node import Node
@@ -501,7 +501,7 @@ async def test_a_leader_whose_disk_is_full_goes_on_if_the_others_need_its_vote(
 
     The others need its vote if the third member is down, or has a full disk, too.
     """
-    monkeypatch.setattr(writer, "DISK_FULL_RETRY_S", 0.02)
+    monkeypatch.setattr(journal, "DISK_FULL_RETRY_S", 0.02)
     full: list[Database] = []
     write = Database.write
 
@@ -537,7 +537,7 @@ async def test_a_leader_whose_disk_is_full_hands_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without another leader, one full disk of three would stop all writes."""
-    monkeypatch.setattr(writer, "DISK_FULL_RETRY_S", 0.02)
+    monkeypatch.setattr(journal, "DISK_FULL_RETRY_S", 0.02)
     full: list[Database] = []
     write = Database.write
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from jobguard_store.node import writer as module
-from jobguard_store.node.writer import QueuedBatch, Writer
+from jobguard_store.node import journal as module
+from jobguard_store.node.journal import QueuedBatch, Writer
 from jobguard_store.raft.messages import Entry, EntryId, EntryKind
 from jobguard_store.storage.file_errors import DiskFull, Locked
 from jobguard_store.storage.write_batch import Batch

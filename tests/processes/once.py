@@ -20,8 +20,8 @@ from heapq import heapify, heapreplace
 from pathlib import Path
 
 from jobguard import Client
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys
-from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done
 from tests.harness.hosts import Host, hosts, parent

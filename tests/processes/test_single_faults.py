@@ -11,10 +11,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from jobguard import Client
-from jobguard.celery.beat.campaign import Campaign
-from jobguard.celery.beat.leader_transactions import isolated
+from jobguard.celery.beat.election import Campaign
+from jobguard.celery.beat.leader_store import isolated
 from jobguard.cli import main
-from jobguard.observe.facts import store_notices
+from jobguard.observe.facts import cluster as store_notices
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Identity
@@ -241,7 +241,7 @@ def test_a_store_that_comes_back_empty_is_reported_but_not_one_that_is_brought_b
 def test_a_full_store_is_named_in_one_sentence_with_its_fix(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.celery.beat.campaign._quiet_until", 0.0)
+    monkeypatch.setattr("jobguard.celery.beat.election._quiet_until", 0.0)
     with running("jobguard", tmp_path) as store, Client(store.endpoints, timeout=30) as client:
         leading = client.election("beat", 300)
         leading.campaign()

@@ -23,8 +23,8 @@ from jobguard_store.raft import (
     Snapshot,
     SnapshotOffer,
 )
+from jobguard_store.raft.leader import PeerProgress, PeerState
 from jobguard_store.raft.log import RaftLog
-from jobguard_store.raft.peer_progress import PeerProgress, PeerState
 from tests.raft.alone import (
     append,
     carry_out,

@@ -274,7 +274,7 @@ def _parameter(name: str, told: click.Parameter, context: click.Context) -> Iter
 
 
 def exit_codes() -> Iterator[str]:
-    from jobguard.error_codes import KINDS
+    from jobguard.operate.error_codes import KINDS
 
     yield from (f"exit code {kind.exit_code} for {kind.name}" for _, kind in KINDS)
 
@@ -296,7 +296,7 @@ def settings() -> Iterator[str]:
 def rest() -> Iterator[str]:
     """What GET /api/v1/openapi.json says."""
     from jobguard import Client
-    from jobguard.error_codes import KINDS
+    from jobguard.operate.error_codes import KINDS
     from jobguard.testing import node
     from jobguard_webui import create_app
 

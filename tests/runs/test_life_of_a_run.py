@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from jobguard.client import Client
-from jobguard.runs import beat_transactions, claim_endings, claims, history_transactions
+from jobguard.runs import beat_transactions, claim_endings, claims, trimming
 from jobguard.runs.claim_endings import Gone
 from jobguard.runs.claims import Claimed, RejectionReason
 from jobguard.runs.keys import Keys, Occurrence, task_id
@@ -106,7 +106,7 @@ def test_a_deposed_leader_plans_publishes_and_reopens_nothing(world: World) -> N
         beat_transactions.close(world.keys, old, planned, world.done()),
     ]
     assert [world.do(step) for step in steps] == [Deposed()] * 4
-    assert not world.do(history_transactions.trim(world.keys, old, [world.occurrence]))
+    assert not world.do(trimming.trim(world.keys, old, [world.occurrence]))
     assert world.open() == planned
 
 
@@ -504,7 +504,7 @@ def test_no_worker_starts_a_run_that_the_leading_beat_has_ended(world: World) ->
 def test_trimmed_history_lets_nothing_run_again(world: World) -> None:
     world.plan()
     world.finish(world.claimed("n1"))
-    assert world.do(history_transactions.trim(world.keys, world.fence, [world.occurrence]))
+    assert world.do(trimming.trim(world.keys, world.fence, [world.occurrence]))
     assert not world.exists(world.keys.attempt(world.occurrence, 1))
     assert world.rejected("n2").reason is RejectionReason.UNKNOWN
 

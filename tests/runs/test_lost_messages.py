@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from jobguard.runs.lost_messages import Look, Workers, follow, whereabouts
+from jobguard.runs.recovery import Look, Workers, follow, whereabouts
 
 QUEUED, LOST = Workers.QUEUED, Workers.GUARDED
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from jobguard.runs.masking import (
+from jobguard.inputs.masking import (
     ERROR_TEXT_MAX,
     MASK,
     TRACEBACK_MAX,

@@ -17,7 +17,7 @@ import pytest
 from jobguard.etcd import wire
 from jobguard.etcd.wire import int64
 from jobguard.jobs.times import Every
-from jobguard.runs import once
+from jobguard.runs import host_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
@@ -45,7 +45,7 @@ class Clock:
 class Process:
     """One start of the job on a host. `steps` goes on with it, from one request to the store to the next."""
 
-    me: once.Candidate
+    me: host_runs.Candidate
     steps: Iterator[None] = field(default_factory=lambda: iter(()))
     token: int = 0  # while it runs the job, and its host is awake
     slept: bool = False  # for longer than its lease
@@ -83,7 +83,7 @@ class World:
                     assert before.n < min(done.n, self.processes[0].me.tries), f"{done} after {before}"
                     self.reopened += 1
                 self.verdicts[done.nominal] = done
-                if done.verdict is Verdict.LOST and done.lost <= once.LOST_MAX:
+                if done.verdict is Verdict.LOST and done.lost <= host_runs.LOST_MAX:
                     there = [each for each in self.processes if each.me.nominal == done.nominal]
                     assert not any(each.stands_by and not each.over for each in there), done.reason
 
@@ -114,7 +114,7 @@ class World:
 
     def start(self, number: int, nominal: datetime, habits: dict[str, Any]) -> None:
         lease = self.lease()
-        job = once.OnceJob(
+        job = host_runs.OnceJob(
             job="tick",
             task="tick",
             text="every 10 s",
@@ -122,10 +122,10 @@ class World:
             since=nominal,
             latest=nominal,
         )
-        holder = once.OnceHolder(
+        holder = host_runs.OnceHolder(
             nominal=nominal, host=f"h{number}", pid=lease, nonce=f"p{lease}", since=nominal
         )
-        process = Process(once.Candidate(job, holder, lease, **habits))
+        process = Process(host_runs.Candidate(job, holder, lease, **habits))
         process.steps = self.live(process)
         self.processes.append(process)
 
@@ -135,14 +135,14 @@ class World:
             if process.slept:
                 process.me = replace(self.anew(process.me), seen=True, survived=False)
                 process.slept = False
-            now = self.send(once.read(KEYS, "tick", process.me.nominal))
+            now = self.send(host_runs.read(KEYS, "tick", process.me.nominal))
             yield
             if now is None or process.slept:
                 continue
             process.me = replace(process.me, seen=process.me.seen or now.has_open(process.me.nominal))
-            step = once.next_step(KEYS, now, process.me)
+            step = host_runs.next_step(KEYS, now, process.me)
             match step:
-                case once.Run(token):
+                case host_runs.Run(token):
                     self.began(process, token)
                     yield
                     if (
@@ -155,18 +155,18 @@ class World:
                     if not (yield from self.finish(process, error)):
                         break
                     process.me = replace(self.anew(process.me), survived=False)
-                case once.Write(transaction):
+                case host_runs.Write(transaction):
                     self.send(transaction)
                     yield
-                case once.Leave():
+                case host_runs.Leave():
                     break
                 case _:
-                    assert isinstance(step, once.Wait)
+                    assert isinstance(step, host_runs.Wait)
                     process.stands_by = True
         process.over = True
         self.lease_ends(process.me.lease)
 
-    def anew(self, me: once.Candidate) -> once.Candidate:
+    def anew(self, me: host_runs.Candidate) -> host_runs.Candidate:
         """Return the same start of the job with another lease, as `Once.take` has after a failure."""
         self.lease_ends(me.lease)
         lease = self.lease()
@@ -184,11 +184,11 @@ class World:
         me, process.token = process.me, 0
         stays = process.me.lease % 2 == 0  # or else it is a `with` block, which cannot try again
         while True:
-            now = self.send(once.read(KEYS, "tick", me.nominal))
+            now = self.send(host_runs.read(KEYS, "tick", me.nominal))
             yield
             if now is None:
                 continue
-            ending = once.end(KEYS, now, me, me.nominal, error=error, stays=stays)
+            ending = host_runs.end(KEYS, now, me, me.nominal, error=error, stays=stays)
             if ending is None or ending.transaction is None or self.send(ending.transaction):
                 if ending and not error:
                     self.completed[me.nominal] += 1
@@ -255,7 +255,7 @@ def test_each_run_ends_once(part: int) -> None:
 
 @pytest.mark.parametrize(
     ("survives", "starts"),
-    [(False, once.LOST_MAX + 1), (True, once.STOPPED_MAX + 1)],
+    [(False, host_runs.LOST_MAX + 1), (True, host_runs.STOPPED_MAX + 1)],
     ids=["dies", "survives"],
 )
 def test_a_run_that_each_host_loses_ends_later_if_they_live_on(survives: bool, starts: int) -> None:

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.run import Active, Attempt, Open, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
@@ -18,6 +17,7 @@ from jobguard.runs.recovery import (
     Rerun,
     Step,
     Wait,
+    Workers,
     decide,
 )
 from jobguard.runs.restore import RESTORED

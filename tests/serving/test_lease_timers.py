@@ -6,7 +6,7 @@ from jobguard_store.cluster.messages import REFUSED, Ask, Question
 from jobguard_store.errors import CorruptCluster
 from jobguard_store.machine.commands import ExpireLease, GrantLease, RevokeLease
 from jobguard_store.machine.results import Applied, ExpireResult, GrantResult, RevokeResult, Rows
-from jobguard_store.serving.lease_timers import EXPIRIES_PER_TICK_MAX, RETRY_S, Lessor
+from jobguard_store.serving.leases import EXPIRIES_PER_TICK_MAX, RETRY_S, Lessor
 
 pytestmark = pytest.mark.covers("E12", "E13")
 

@@ -9,7 +9,7 @@ from jobguard_store.cluster.messages import Ask, Question
 from jobguard_store.config import RequestLimits
 from jobguard_store.errors import NoLeader, RequestTimedOut, ServerStopped
 from jobguard_store.raft.core import Raft
-from jobguard_store.serving.lease_questions import LeaseQuestions
+from jobguard_store.serving.leases import LeaseQuestions
 from jobguard_store.serving.linearizable_reads import ROUND_TICKS_MAX, Reads
 from tests.harness.members import get, members, put
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from jobguard_store.machine.commands import GrantLease
-from jobguard_store.serving.lease_timers import EXPIRIES_PER_TICK_MAX
+from jobguard_store.serving.leases import EXPIRIES_PER_TICK_MAX
 from tests.harness.members import Members, eventually, members, put, soon
 
 pytestmark = pytest.mark.covers("E13")

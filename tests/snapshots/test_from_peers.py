@@ -27,7 +27,7 @@ from jobguard_store.raft.messages import EntryId, Snapshot, SnapshotOffer
 from jobguard_store.snapshots import from_peers
 from jobguard_store.snapshots.from_peers import SnapshotReceiver
 from jobguard_store.storage.snapshot import Staged
-from jobguard_store.tls.flags import PeerTls
+from jobguard_store.tls import PeerTls
 from tests.harness.members import eventually, soon
 from tests.harness.ports import free_ports
 from tests.storage.member import TERM, member_on_a_new_file

@@ -8,7 +8,7 @@ from jobguard_store.cluster.identity import identity_from
 from jobguard_store.cluster.members import Members, founders
 from jobguard_store.cluster.messages import Hello
 from jobguard_store.config import NodeConfig
-from jobguard_store.storage.disk_identity import Life
+from jobguard_store.storage.meta import Life
 
 CONFIG = NodeConfig()
 KNOWN = Life(disk=5, boot=3, nonce=9)

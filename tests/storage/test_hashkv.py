@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from jobguard_store.errors import Compacted, DatabaseDamaged
 from jobguard_store.machine.commands import Command, Compact, DeleteRange, Put
-from jobguard_store.storage import hashkv
+from jobguard_store.storage import history as hashkv
 from tests.machine.commands import histories
 from tests.storage.member import Member, member_on_a_new_file
 

@@ -21,7 +21,7 @@ from jobguard_store.raft.configuration import Configuration
 from jobguard_store.raft.messages import EntryId, Snapshot
 from jobguard_store.storage import meta, open_sqlite
 from jobguard_store.storage.database import Database, Identity
-from jobguard_store.storage.disk_identity import Life
+from jobguard_store.storage.meta import Life
 from jobguard_store.storage.snapshot import stage
 from jobguard_store.storage.tables import metadata
 from tests.storage.member import TERM, Member, sql

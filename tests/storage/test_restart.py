@@ -8,7 +8,7 @@ from jobguard_store.errors import DatabaseDamaged
 from jobguard_store.machine.commands import Command, Compact, DeleteRange, Put
 from jobguard_store.machine.results import ChangeEvent, tombstone
 from jobguard_store.storage import machine_state
-from jobguard_store.storage.disk_identity import Life
+from jobguard_store.storage.meta import Life
 from jobguard_store.storage.write_batch import Batch
 from tests.machine.commands import histories
 from tests.storage.member import Member, member_on_a_new_file

@@ -27,11 +27,11 @@ from jobguard_store.machine.commands import (
 from jobguard_store.machine.results import HistoricRange
 from jobguard_store.raft.configuration import Configuration
 from jobguard_store.raft.messages import EntryId, HardState, Snapshot
-from jobguard_store.snapshots.copy_state import cut_state
-from jobguard_store.storage import disk_identity, meta
+from jobguard_store.snapshots.to_peers import cut_state
+from jobguard_store.storage import meta
 from jobguard_store.storage.database import Database, Identity
-from jobguard_store.storage.disk_identity import Life
 from jobguard_store.storage.file_errors import DiskFull
+from jobguard_store.storage.meta import Life
 from jobguard_store.storage.snapshot import Cut, Staged, Unfit, stage
 from jobguard_store.storage.tables import driver
 from jobguard_store.storage.write_batch import Batch
@@ -395,7 +395,7 @@ def test_a_full_disk_while_a_snapshot_is_made_or_installed(
         raise error
 
     with monkeypatch.context() as patched:
-        patched.setattr(disk_identity, "remember", full)
+        patched.setattr(meta, "remember_life", full)
         with pytest.raises(DiskFull):
             other.database.adopt(staged, None)
     with monkeypatch.context() as patched:

@@ -13,10 +13,9 @@ from typing import Any
 
 import pytest
 
+from jobguard_store import tls as listening
 from jobguard_store.__main__ import unexpected
-from jobguard_store.tls import listener as listening
-from jobguard_store.tls.flags import TlsFiles
-from jobguard_store.tls.listener import TlsListener, bound
+from jobguard_store.tls import TlsFiles, TlsListener, bound
 from tests.harness.certificates import Authority, Pair
 from tests.harness.members import eventually, soon
 

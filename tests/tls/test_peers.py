@@ -15,7 +15,7 @@ import pytest
 from jobguard_store.addresses import Address
 from jobguard_store.cluster.messages import RosterRequest, Welcome
 from jobguard_store.cluster.transport import encode_frame, read_frame
-from jobguard_store.tls.flags import PeerTls, TlsFiles
+from jobguard_store.tls import PeerTls, TlsFiles
 from tests.cluster.test_transport import Endpoint, append
 from tests.harness.certificates import Authority, Pair
 from tests.harness.members import Members, eventually, get, members, put, run, soon

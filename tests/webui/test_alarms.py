@@ -9,7 +9,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
-from jobguard_webui.shared_reading import expire_all
+from jobguard_webui.reading import expire_all
 from tests.alarms.desk import TOKEN, Desk, chat_texts, chat_url, work
 from tests.harness.receiver import receiver
 from tests.webui.conftest import OURS
@@ -64,7 +64,7 @@ def test_a_card_shows_who_is_on_it_until_its_problem_is_over(
 def test_the_first_page_says_whether_alarms_get_through_and_their_links_open(
     app: Flask, desk: Desk, pages: FlaskClient, api: FlaskClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.alarms.causes.GATHER_MAX", timedelta())
+    monkeypatch.setattr("jobguard.alarms.incidents.GATHER_MAX", timedelta())
     assert "No beat and no web UI sends alarms" in pages.get("/").text
     desk.add("digest")
     desk.fail("digest")

@@ -9,10 +9,10 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, observe
 from jobguard.config import editable_text, read_value
+from jobguard.inputs.masking import MASK
 from jobguard.operate.audited import Actor
 from jobguard.operate.config import put_config
 from jobguard.runs.keys import Keys
-from jobguard.runs.masking import MASK
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Audit, RefusedConfig
 from tests.harness.sample_records import NOW

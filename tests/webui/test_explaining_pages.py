@@ -16,7 +16,7 @@ from jobguard.runs.keys import Keys, task_id
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Active, Attempt, Open, Verdict
-from jobguard_webui.shared_reading import expire_all
+from jobguard_webui.reading import expire_all
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, run_of, worker
 from tests.harness.stores import Kind
 from tests.webui.conftest import OURS

@@ -9,7 +9,7 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
 from jobguard.etcd.txn import put_op
-from jobguard.observe.facts import job_summaries
+from jobguard.observe import records_by_job
 from jobguard.observe.health.job_health import HealthCheck, JobHealth, is_slower, job_health
 from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import JobSummary, Pace, Summarised, add, summed_up
@@ -124,7 +124,7 @@ def test_a_repeated_look_keeps_no_more_than_a_new_one_reads(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a beat of an older version leads, no verdict is summed up."""
-    monkeypatch.setattr(job_summaries, "NEWER_MAX", 3)
+    monkeypatch.setattr(records_by_job, "NEWER_MAX", 3)
     schedules.add(client, "digest", NIGHTLY, actor=ANN)
     check = HealthCheck(client)
     for day in range(5, 0, -1):

@@ -11,7 +11,7 @@ from werkzeug.test import TestResponse
 from jobguard import Client, observe
 from jobguard_webui import create_app
 from jobguard_webui.app import STORE_TIMEOUT_S
-from jobguard_webui.freshness import stale_because
+from jobguard_webui.reading import stale_because
 from tests.harness.ports import free_ports
 from tests.harness.sample_records import queue
 from tests.harness.stores import SURVIVES_KILLS, Cluster, Kind, eventually, running

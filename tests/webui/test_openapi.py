@@ -14,7 +14,7 @@ from flask.testing import FlaskClient
 from openapi_spec_validator import validate
 
 from jobguard import Client, observe
-from jobguard.error_codes import KINDS
+from jobguard.operate.error_codes import KINDS
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.schedule import Deploy
 from jobguard_webui.api.openapi import PLACE, PREFIX, describe

@@ -14,7 +14,7 @@ from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.operator import Role
 from jobguard_webui import auth, create_app
-from jobguard_webui import people as directory
+from jobguard_webui import auth as directory
 from tests.harness.ports import REFUSING
 from tests.webui.conftest import OURS, TOKEN
 

@@ -22,23 +22,23 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from jobguard import Client, observe
-from jobguard.alarms.causes import Causes, Problem
+from jobguard.alarms.incidents import Causes, Problem
 from jobguard.alarms.webhook import news
-from jobguard.celery.beat.heartbeat import Heartbeat
+from jobguard.celery.beat.monitoring import Heartbeat
 from jobguard.cli import main
-from jobguard.doctor import check_store
+from jobguard.doctor.store import check_store
 from jobguard.etcd import wire
 from jobguard.etcd.client import NodeStatus
-from jobguard.jobs.about import About
+from jobguard.jobs.policy import About
 from jobguard.jobs.times import Every
 from jobguard.observe.facts import workers
 from jobguard.observe.facts.cluster import State
 from jobguard.observe.problems import KINDS, Kind, Part
 from jobguard.runs import recovery
 from jobguard.runs.claim_endings import held_open
+from jobguard.runs.host_runs import OnceJob, OnceRun
 from jobguard.runs.job_summary import JobSummary, Pace, add
 from jobguard.runs.keys import Keys, cluster_name
-from jobguard.runs.once import OnceJob, OnceRun
 from jobguard.runs.records.alarm import NOTIFY, Emptied
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import BROADCAST, Active, Attempt, Checkpoint, Ground, Open, Verdict, Waiting
@@ -46,7 +46,7 @@ from jobguard.runs.records.schedule import CLEAN_UP, HOSTS, NoBroker, StoredSche
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.subtasks import Failing, Outstanding, Tally
-from jobguard_webui.shared_reading import expire_all
+from jobguard_webui.reading import expire_all
 from tests.harness import stores
 from tests.harness.receiver import receiver
 from tests.harness.sample_records import NOW, done, ended, occurrence, put
@@ -567,7 +567,7 @@ def test_the_reasons_that_beats_write_are_understood() -> None:
 
 # --- rewording ----------------------------------------------------------------------------------
 
-JUDGES = ("jobguard.observe.", "jobguard.doctor", "jobguard.cli.doctor", "jobguard.alarms.")
+JUDGES = ("jobguard.observe.", "jobguard.doctor.store", "jobguard.cli.doctor", "jobguard.alarms.")
 NAMES = {*KINDS, *Part, *get_args(State), *get_args(workers.Problem)}
 """Values of JSON fields that have a blank. They are released, and so are never reworded."""
 

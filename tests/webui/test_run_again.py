@@ -11,7 +11,7 @@ from jobguard.observe import job_id, late, run_id
 from jobguard.observe.facts.runs import occurrence_of
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
-from jobguard.operate.run_again import run_again
+from jobguard.operate.manual_runs import run_again
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit

@@ -9,15 +9,14 @@ from flask.testing import FlaskClient
 from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
-from jobguard.host.stacks import Call
+from jobguard.body.stacks import Call, StackRequests
 from jobguard.observe.facts.runs import RunProgress
-from jobguard.operate import backfill, people
-from jobguard.operate.run_again import repeat_of
+from jobguard.operate import manual_runs, people
+from jobguard.operate.manual_runs import repeat_of
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Active, Attempt, Checkpoint, Verdict
-from jobguard.stack_requests import StackRequests
-from jobguard_webui import people as directory
+from jobguard_webui import auth as directory
 from tests.harness.sample_records import done, ended, put, run_of, worker
 from tests.webui.test_people import ANN, sign_in
 
@@ -89,7 +88,7 @@ def test_a_run_names_the_operator_who_started_it(client: Client, pages: FlaskCli
         "bob": schedules.trigger(client, "digest", actor=by("bob")),
         "eve": repeat_of(client, finished(client, 86400 * 30), actor=by("eve")),
     }
-    backfill.backfill(client, "digest", now - timedelta(days=1), now, count=1, actor=by("joe"))
+    manual_runs.backfill(client, "digest", now - timedelta(days=1), now, count=1, actor=by("joe"))
     (filled,) = (each for each in observe.runs(client).items if each.trigger == "backfill")
     started["joe"] = Occurrence("digest", filled.nominal_time)
     for number in range(600):  # more than one page of the audit log

@@ -15,8 +15,8 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import StoredSchedule
-from jobguard_webui.pause_form import next_morning
-from jobguard_webui.shared_reading import expire_all
+from jobguard_webui.reading import expire_all
+from jobguard_webui.schedule_form import next_morning
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 from tests.webui.conftest import OURS
 

@@ -8,9 +8,9 @@ import pytest
 from flask.testing import FlaskClient
 
 from jobguard import Client, schedules
+from jobguard.inputs.masking import MASK
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
-from jobguard.runs.masking import MASK
 from jobguard.runs.records.schedule import Deploy, StoredSchedule
 from tests.harness.sample_records import NOW, put
 

@@ -6,8 +6,8 @@ from threading import Event
 import pytest
 
 from jobguard.observe.views.overview import Kept
-from jobguard_webui import shared_reading
-from jobguard_webui.shared_reading import SharedReading
+from jobguard_webui import reading as shared_reading
+from jobguard_webui.reading import SharedReading
 from tests.harness.stores import eventually
 
 

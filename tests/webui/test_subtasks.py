@@ -13,11 +13,10 @@ from msgspec.structs import replace
 from jobguard import Client, observe
 from jobguard.alarms.incidents import is_alarming
 from jobguard.errors import ConfigurationError
-from jobguard.jobs.about import About
-from jobguard.jobs.policy import policy_of
+from jobguard.jobs.policy import About, policy_of
 from jobguard.operate.audited import Actor
 from jobguard.operate.release_holders import Then, release
-from jobguard.runs import history_transactions, recovery, subtasks
+from jobguard.runs import recovery, subtasks, trimming
 from jobguard.runs.job_summary import Day, JobDays
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import encode
@@ -249,7 +248,7 @@ def test_a_problem_of_two_jobs_says_whose_subtasks_it_counts(scene: Scene) -> No
 
 def test_a_tally_ends_with_its_runs_history(scene: Scene) -> None:
     run = fan_out(scene, 60, good=1)
-    history_transactions.trim(scene.keys, None, [run]).send(scene.client)
+    trimming.trim(scene.keys, None, [run]).send(scene.client)
     assert scene.client.get(scene.keys.subtasks(run)) is None
 
 
@@ -267,7 +266,7 @@ def test_what_went_wrong_and_the_last_days_have_the_runs_whose_subtasks_failed(
     assert "2 runs of digest" in pages.get("/runs/went-wrong", follow_redirects=True).text
     yesterday = Day(date=NOW.date() - timedelta(days=1), ran=1)
     scene.put(scene.keys.days("digest"), JobDays(days=[yesterday]))  # a single day is not drawn
-    history_transactions.trim(scene.keys, None, bad).send(client)
+    trimming.trim(scene.keys, None, bad).send(client)
     job = observe.job(client, "digest")
     assert job.history
     assert sum(job.history.failed_subtasks.values()) == 2, "also after their history has gone"
@@ -338,7 +337,7 @@ def test_the_subtasks_of_a_rare_job_get_their_time_in_each_run(scene: Scene) -> 
     for seconds_ago in (86400, 120):
         run = fan_out(scene, seconds_ago, good=0, silent=5)
     assert standing(scene) == ("well", ["subtasks outstanding"])
-    history_transactions.trim(scene.keys, None, [run], forget_job=True).send(scene.client)
+    trimming.trim(scene.keys, None, [run], forget_job=True).send(scene.client)
     assert scene.client.get(scene.keys.outstanding_subtasks("digest")) is None
 
 

@@ -6,12 +6,12 @@ from flask.testing import FlaskClient
 from jobguard import Client, observe, schedules
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
-from jobguard.operate.run_again import repeat_of
+from jobguard.operate.manual_runs import repeat_of
 from jobguard.runs.job_summary import JobDays, JobSummary, Summarised
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import Deploy
-from jobguard_webui.shared_reading import expire_all
+from jobguard_webui.reading import expire_all
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put, rejected, run_of, worker
 
 ANN = Actor(by="ann", via="test", reason="asked for")

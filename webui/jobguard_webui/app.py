@@ -4,6 +4,7 @@ Everything that must outlive a request is in the store.
 """
 
 import atexit
+import gzip
 from collections.abc import Iterable
 from importlib.metadata import version
 from typing import Any
@@ -12,16 +13,16 @@ from flask import Flask, g, request
 from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.wrappers import Response
 
-from jobguard import Client, config_dir
+from jobguard import Client
 from jobguard.alarms.sender import Sender
 from jobguard.errors import ConfigurationError
+from jobguard.inputs import config_dir
+from jobguard.inputs.variables import misspelt_variable, variable
 from jobguard.jobs.time_zones import zone_name
 from jobguard.settings import Settings
-from jobguard.variables import misspelt_variable, variable
-from jobguard_webui import api, auth, charts, compression, errors, formats, health, metrics
-from jobguard_webui.auth import Visitor
-from jobguard_webui.freshness import Store, stale_because, store
-from jobguard_webui.log_links import log_url_from_environment
+from jobguard_webui import api, auth, charts, errors, formats, health, metrics
+from jobguard_webui.auth import People, ProxySignOn, Visitor
+from jobguard_webui.formats import viewer_zone
 from jobguard_webui.pages import (
     acknowledge,
     again,
@@ -41,11 +42,9 @@ from jobguard_webui.pages import (
     time_zone,
     workers,
 )
-from jobguard_webui.people import People
-from jobguard_webui.proxy_sign_on import ProxySignOn
-from jobguard_webui.shared_reading import expire_after_change
+from jobguard_webui.pages.runs import log_url_from_environment
+from jobguard_webui.reading import Store, expire_after_change, stale_because, store
 from jobguard_webui.shared_token import configured_token, generate_token, print_once
-from jobguard_webui.viewer_zone import viewer_zone
 
 VERSION = version("jobguard")  # which is slow to find
 
@@ -112,7 +111,7 @@ def build(client: Client | None, token: str | None) -> Flask:
         api,
     ):
         app.register_blueprint(part.bp)
-    compression.install(app)
+    install(app)
     app.after_request(_add_headers)
     app.after_request(expire_after_change)
     app.context_processor(_values_for_every_page)
@@ -171,3 +170,26 @@ def send_alarms(senders: Iterable[Sender]) -> None:
     for sender in senders:
         sender.start()
         atexit.register(sender.close, _EXIT_S)
+
+
+# --- Compression --------------------------------------------------------------------------------------------
+# Compress pages, because each open page is fetched again every two seconds.
+
+_LEVEL = 5
+_WORTH_IT = 1024  # bytes
+
+
+def install(app: Flask) -> None:
+    app.after_request(_compress)
+
+
+def _compress(response: Response) -> Response:
+    # If a link could add text to the answer, its length would help to guess secrets in it.
+    if request.query_string or response.mimetype != "text/html" or response.is_streamed:
+        return response
+    response.vary.add("Accept-Encoding")
+    body = response.get_data()
+    if len(body) >= _WORTH_IT and request.accept_encodings["gzip"] > 0:
+        response.set_data(gzip.compress(body, _LEVEL, mtime=0))
+        response.headers["Content-Encoding"] = "gzip"
+    return response

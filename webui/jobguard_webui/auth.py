@@ -9,10 +9,13 @@ Invariant: only the paths in OPEN need no token, and the cookie does not open th
 """
 
 import hmac
+import logging
 import time
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from hashlib import sha256
+from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from threading import Lock
 from urllib.parse import urlsplit
 
 from flask import Flask, Request, current_app, g, redirect, request, session, url_for
@@ -21,10 +24,124 @@ from flask.typing import ResponseReturnValue
 from werkzeug.datastructures import WWWAuthenticate
 from werkzeug.exceptions import Forbidden, TooManyRequests, Unauthorized
 
+from jobguard import Client
+from jobguard.errors import ConfigurationError, OutcomeUnknown, Unavailable
+from jobguard.inputs.variables import variable
+from jobguard.observe.consistent_reads import read_records
 from jobguard.operate.audited import Actor
+from jobguard.operate.people import digest
 from jobguard.runs.records.operator import Person, Role
-from jobguard_webui.people import People
-from jobguard_webui.proxy_sign_on import ProxySignOn
+
+log = logging.getLogger(__name__)
+
+
+# --- People -------------------------------------------------------------------------------------------------
+# Know the people and programs that have a role of their own.
+# Each server process reads them at most every half minute, so a removed person is signed out within a minute.
+# While the store does not answer, the last reading counts.
+
+KEPT_S = 30.0
+NEW_S = 0.2
+"""An unknown name or token may have been added just now. So the store is asked again after this time."""
+
+
+@dataclass
+class People:
+    client: Client
+    _known: dict[str, Person] | None = None
+    _read_at: float = float("-inf")
+    _reading: Lock = field(default_factory=Lock)
+
+    def named(self, name: str) -> Person | None:
+        return self._look(KEPT_S).get(name) or self._look(NEW_S).get(name)
+
+    def check_known(self) -> None:
+        """Raise Unavailable if the store has not answered since this server's start, so no user is known."""
+        if self._known is None:
+            raise Unavailable("the list of users has not been loaded yet")
+
+    def with_token(self, token: str) -> Person | None:
+        wanted = digest(token)
+        for age in (KEPT_S, NEW_S):
+            found = next((each for each in self._look(age).values() if each.digest == wanted), None)
+            if found:
+                return found
+        return None
+
+    def _look(self, age: float) -> dict[str, Person]:
+        """Return the people as they were at most `age` seconds ago, if the store answers."""
+        never = self._read_at == float("-inf")
+        if time.monotonic() - self._read_at > age and self._reading.acquire(blocking=never):
+            try:
+                self._known = self._read()
+            except (Unavailable, OutcomeUnknown) as error:
+                log.warning("it is not known whether people were added or removed: %s", error)
+            finally:
+                self._read_at = time.monotonic()
+                self._reading.release()
+        return self._known or {}
+
+    def _read(self) -> dict[str, Person]:
+        try:
+            found = read_records(self.client, "people", Person)
+        except (Unavailable, OutcomeUnknown):
+            found = read_records(self.client, "people", Person, stale=True)
+        return {each.name: each for each in found}
+
+
+# --- Proxy sign on ------------------------------------------------------------------------------------------
+# Believe a proxy that has signed people in, and names them in a header of each request.
+# Invariant: the header counts only if the request comes straight from a listed address, since any program can
+# write it.
+
+HEADER, FROM = "JOBGUARD_WEB_SIGN_ON_HEADER", "JOBGUARD_WEB_SIGN_ON_FROM"
+SOCKET = "unix"
+"""Stands for a proxy that reaches this server through a Unix socket, and so has no address."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProxySignOn:
+    header: str
+    networks: tuple[IPv4Network | IPv6Network, ...]
+    by_socket: bool
+
+    @classmethod
+    def from_environment(cls) -> "ProxySignOn | None":
+        """Raises ConfigurationError if one variable lacks the other, or has no addresses."""
+        header, said = (variable(name) or "" for name in (HEADER, FROM))
+        if not header and not said:
+            return None
+        if not header or not said:
+            raise ConfigurationError(
+                f"{HEADER} and {FROM} must be set together: the header in which a proxy names the user, "
+                "and the addresses of such proxies"
+            )
+        parts = [part.strip() for part in said.split(",") if part.strip()]
+        try:
+            networks = tuple(ip_network(part) for part in parts if part != SOCKET)
+        except ValueError as error:
+            raise ConfigurationError(f"{FROM} = {said!r}: {error}") from None
+        return cls(header, networks, SOCKET in parts)
+
+    def name(self, request: Request) -> str:
+        """Return who has signed in at the proxy, or an empty text."""
+        name = (
+            request.headers.get(self.header, "").encode("latin-1", "replace").decode(errors="replace").strip()
+        )
+        return name[:80] if name.isprintable() and self._trusts(request) else ""
+
+    def _trusts(self, request: Request) -> bool:
+        # ProxyFix has replaced the address of the proxy by that of the browser.
+        peer = request.environ.get("werkzeug.proxy_fix.orig", request.environ).get("REMOTE_ADDR") or ""
+        if not peer:
+            return self.by_socket
+        address = ip_address(peer)
+        if isinstance(address, IPv6Address):  # a server that listens on [::] sees 10.0.0.5 as ::ffff:10.0.0.5
+            address = address.ipv4_mapped or address
+        return any(address in network for network in self.networks)
+
+
+# --- Auth ---------------------------------------------------------------------------------------------------
 
 OPEN = frozenset({"static", "session.sign_in", "session.open_session", "health.livez", "health.readyz"})
 SAFE = frozenset({"GET", "HEAD", "OPTIONS"})

@@ -9,9 +9,9 @@ from gunicorn.app.base import BaseApplication
 from gunicorn.arbiter import Arbiter
 
 from jobguard.alarms.sender import WEB, senders
-from jobguard.cli.connection import read_settings, store_options
+from jobguard.cli.options import read_settings, store_options
 from jobguard.errors import ConfigurationError
-from jobguard.variables import variable
+from jobguard.inputs.variables import variable
 from jobguard_webui.app import build, client_for, send_alarms
 from jobguard_webui.shared_token import configured_token, generate_token
 

@@ -11,14 +11,14 @@ from flask.typing import ResponseReturnValue
 from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import HTTPException
 
-from jobguard import error_codes
-from jobguard.error_codes import ProblemKind, kind_of, whole_truth
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
 from jobguard.observe import NotFound, to_json
+from jobguard.operate import error_codes
 from jobguard.operate.audited import begin_request
+from jobguard.operate.error_codes import ProblemKind, kind_of, whole_truth
 from jobguard_webui.auth import OPEN, SAFE, SignedOut, is_api
-from jobguard_webui.freshness import sentence, store
 from jobguard_webui.hidden_fields import form_key
+from jobguard_webui.reading import sentence, store
 
 STORE_IS_DOWN = "The store does not answer in time. If it is down, no job can start."
 TOO_LARGE = "nothing was changed, because a request may have 64 KiB at most"

@@ -2,19 +2,19 @@
 
 from datetime import UTC, datetime, timedelta, tzinfo
 
-from flask import Flask
+from flask import Flask, g, request
+from werkzeug.wrappers import Response
 
 from jobguard.config import editable_text
-from jobguard.jobs.time_zones import zone_name
+from jobguard.inputs.masking import MASK, masked
+from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.observe import ConfigEntry, Run, Schedule, job_id, to_json
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.runs import clock as utc_clock
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.overdue import LATE
-from jobguard.runs.masking import MASK, masked
-from jobguard_webui.freshness import sentence
 from jobguard_webui.hidden_fields import form_key
-from jobguard_webui.viewer_zone import viewer_zone
+from jobguard_webui.reading import sentence
 
 
 def install(app: Flask) -> None:
@@ -174,3 +174,30 @@ def exactly(name: str) -> str:
 
 def unless_secret(entry: ConfigEntry) -> str:
     return editable_text(masked({entry.key: entry.value})[entry.key])
+
+
+# --- Viewer zone --------------------------------------------------------------------------------------------
+# The time zone of the person who looks at the pages, kept in a cookie.
+# The person chooses it on the page Time zone. Until then, `static/live.js` reports the browser's.
+
+COOKIE = "jobguard_zone"
+YEAR_S = 365 * 24 * 3600
+
+
+def viewer_zone() -> tzinfo:
+    """Return the viewer's time zone, or UTC if it is not known."""
+    if "viewer_zone" not in g:  # a page shows hundreds of times
+        try:
+            g.viewer_zone = zone_called(request.cookies.get(COOKIE, "UTC"))
+        except ValueError:
+            g.viewer_zone = UTC
+    found: tzinfo = g.viewer_zone
+    return found
+
+
+def remember_zone(response: Response, zone: tzinfo | None) -> None:
+    """Keep the viewer's choice. With None, the browser's zone counts again."""
+    if zone:
+        response.set_cookie(COOKIE, zone_name(zone), max_age=YEAR_S, samesite="Lax")
+    else:
+        response.delete_cookie(COOKIE, samesite="Lax")

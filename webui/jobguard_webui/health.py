@@ -9,7 +9,7 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard.errors import JobguardError
-from jobguard_webui.freshness import store
+from jobguard_webui.reading import store
 
 bp = Blueprint("health", __name__)
 PLAIN = {"Content-Type": "text/plain; charset=utf-8"}

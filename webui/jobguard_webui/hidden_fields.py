@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from flask import request
 from werkzeug.exceptions import BadRequest
 
-from jobguard.operate.requests_once import Once
+from jobguard.operate.audited import Once
 from jobguard_webui.auth import own_key
-from jobguard_webui.freshness import store
+from jobguard_webui.reading import store
 
 DIGITS_MAX = 18  # so a number fits into 64 bits
 SENT_BEFORE = (

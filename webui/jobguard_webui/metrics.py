@@ -13,8 +13,7 @@ from flask import Blueprint, Response
 
 from jobguard import observe
 from jobguard.observe.problems import Kind
-from jobguard_webui.freshness import store
-from jobguard_webui.shared_reading import first_page
+from jobguard_webui.reading import first_page, store
 
 bp = Blueprint("metrics", __name__)
 

@@ -1,4 +1,4 @@
-"""The fields of the form that defines a schedule, and the definition that they make."""
+"""The fields of the forms that define a schedule or pause a job, and what they make."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -9,15 +9,13 @@ import msgspec
 from werkzeug.datastructures import MultiDict
 
 from jobguard.errors import ConfigurationError
-from jobguard.jobs.about import READERS
+from jobguard.inputs.harmful_text import TooDeep, read_json
 from jobguard.jobs.host_times import period_text, seconds_in
-from jobguard.jobs.policy import Unchosen
+from jobguard.jobs.policy import READERS, Unchosen
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.jobs.times import At, Cron, Every, cron
-from jobguard.nested_json import TooDeep, read_json
 from jobguard.operate.definition import Definition
-from jobguard_webui.formats import in_zone
-from jobguard_webui.viewer_zone import viewer_zone
+from jobguard_webui.formats import here, in_zone, viewer_zone, wall
 
 WEEKDAYS = {"1": "Mon", "2": "Tue", "3": "Wed", "4": "Thu", "5": "Fri", "6": "Sat", "0": "Sun"}
 _MISSED_MAX = 50
@@ -246,3 +244,46 @@ def _reading(field: str, needed: str = "") -> Iterator[None]:
         yield
     except (ValueError, OverflowError) as error:
         raise WrongField(field, needed or str(error)) from None
+
+
+# --- Pause form ---------------------------------------------------------------------------------------------
+# The part of a form that says until when jobs are paused, for one job and for many.
+
+
+def pause_ends() -> dict[str, Any]:
+    """Return what the template needs to offer its choices, in the viewer's time zone."""
+    zone = viewer_zone()
+    today = datetime.now(zone)
+    morning = next_morning(today)
+    return {"zone": zone_name(zone), "morning": morning, "tomorrow": morning.date() > today.date()}
+
+
+def next_morning(now: datetime) -> datetime:
+    morning = now.replace(hour=8, minute=0, second=0, microsecond=0)
+    return morning if morning > now else morning + timedelta(days=1)
+
+
+def end_of_pause(form: Mapping[str, str]) -> datetime | None:
+    """Return when a pause ends, or None if it lasts until the job is resumed.
+
+    Each button of the form sends another `end`: "2h", a time, "resumed", or "until" for the time in the
+    field of that name. The Enter key sends "enter", which means that time if there is one, and else "2h".
+    Times are in the `zone` that the page had shown.
+    """
+    end, typed = form.get("end", ""), form.get("until", "").strip()
+    if end == "2h" or (end == "enter" and not typed):
+        return datetime.now(UTC) + timedelta(hours=2)
+    if end == "until" and not typed:
+        raise ConfigurationError("enter the time at which the pause ends")
+    text = typed if end in ("", "until", "enter") else end
+    if text in ("", "resumed"):
+        return None
+    try:
+        zone, found = zone_called(form.get("zone", "") or "UTC"), datetime.fromisoformat(text)
+        return (found if found.tzinfo else found.replace(tzinfo=zone)).astimezone(UTC)
+    except (ValueError, OverflowError):
+        raise ConfigurationError(f"{text} is not a time such as 2026-12-01T06:00") from None
+
+
+def in_words(until: datetime | None) -> str:
+    return f"until {wall(here(until))}" if until else "until you resume it"

@@ -15,9 +15,9 @@ from base64 import urlsafe_b64encode
 from hashlib import sha256
 from typing import NamedTuple
 
-from jobguard import config_dir
 from jobguard.errors import ConfigurationError
-from jobguard.variables import variable
+from jobguard.inputs import config_dir
+from jobguard.inputs.variables import variable
 
 
 class Token(NamedTuple):

@@ -15,8 +15,8 @@ from zoneinfo import available_timezones
 from celery.utils.time import LocalTimezone
 
 from jobguard.errors import ConfigurationError
-from jobguard.host.local_zone import host_zone, local_zone
 from jobguard.jobs.time_zones import zone_called, zone_name
+from jobguard.system.local_zone import host_zone, local_zone
 
 _SAMPLES = [datetime(2026, 1, 1, tzinfo=UTC) + hours * timedelta(hours=6) for hours in range(2 * 365 * 4)]
 """Every six hours of two years. Zones whose clocks agree at all of these have the same rules."""

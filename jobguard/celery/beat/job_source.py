@@ -6,16 +6,15 @@ from typing import Any, Protocol
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.entries import Job, jobs
-from jobguard.celery.beat.ignored_settings import check, without_effect
-from jobguard.celery.beat.leader import OwnMessage, Sent, has_left
+from jobguard.celery.beat.entries import Job, check, jobs, without_effect
+from jobguard.celery.beat.planner import OwnMessage, Sent, has_left
 from jobguard.celery.beat.publisher import Publisher
 from jobguard.celery.beat.term import Term
 from jobguard.errors import ConfigurationError
-from jobguard.host.boot_clock import boottime
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CODE
 from jobguard.settings import Settings
+from jobguard.system.boot_clock import boottime
 
 logger = get_logger("jobguard.beat")
 

@@ -18,32 +18,31 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.alarms.sender import BEAT, senders
-from jobguard.celery.beat import answer_callers, give_way, heartbeat, overdue_log, unsent_entries
-from jobguard.celery.beat.campaign import Campaign
-from jobguard.celery.beat.check_namespace import NamespaceOwner
-from jobguard.celery.beat.cut_off_workers import CutOffWorkers, Promises
-from jobguard.celery.beat.install_definitions import Definitions
+from jobguard.celery.beat import election, monitoring, recovery, unsent_entries
+from jobguard.celery.beat.definitions import Definitions
+from jobguard.celery.beat.election import Campaign
+from jobguard.celery.beat.history import BudgetKeeper, HistoryLimits, HistoryTrimmer
 from jobguard.celery.beat.job_source import JobSource
-from jobguard.celery.beat.leader import Leader
-from jobguard.celery.beat.leader_transactions import LeadershipEnded, NamespaceTaken, Stale
+from jobguard.celery.beat.leader_store import LeadershipEnded, NamespaceTaken, Stale
+from jobguard.celery.beat.lost_messages import Fleet
+from jobguard.celery.beat.namespace import NamespaceOwner
+from jobguard.celery.beat.planner import Leader
 from jobguard.celery.beat.publisher import Publisher
-from jobguard.celery.beat.recover_runs import Upkeep
-from jobguard.celery.beat.send_without_store import OfflineSender
+from jobguard.celery.beat.recovery import Upkeep
 from jobguard.celery.beat.term import Term
-from jobguard.celery.beat.trim_history import BudgetKeeper, HistoryLimits, HistoryTrimmer
-from jobguard.celery.beat.workers_with_message import Fleet
+from jobguard.celery.beat.without_store import CutOffWorkers, OfflineSender, Promises
 from jobguard.client import Client
 from jobguard.errors import OutcomeUnknown, Unavailable, WrongCluster
 from jobguard.etcd.txn import get_op
-from jobguard.host.background import BackgroundWork
-from jobguard.host.beat_pulse import Pulse, Role
-from jobguard.host.boot_clock import boottime
 from jobguard.operate.audited import store_time
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.schedule import CODE
 from jobguard.runs.recovery import PACE
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
+from jobguard.system.beat_pulse import Pulse, Role
+from jobguard.system.boot_clock import boottime
+from jobguard.system.threads import BackgroundWork
 
 logger = get_logger("jobguard.beat")
 
@@ -81,7 +80,7 @@ class Loop:
         self._offline: OfflineSender | None = None
         self._sent_offline: dict[str, set[datetime]] = {}
         self._leftovers = unsent_entries.Leftovers(app, self._leader)
-        self._give_way = give_way.GiveWay(app, self._client, self._campaign, self._leader)
+        self._give_way = election.GiveWay(app, self._client, self._campaign, self._leader)
         self._promises = Promises(
             app, settings.session_ttl, self._store_answers, lambda: self._campaign.campaigning_since
         )
@@ -96,22 +95,22 @@ class Loop:
     def _make_services(self, app: Celery) -> list[Service]:
         """Work gets a thread of its own if it waits for something else than the store."""
         settings, leader = self._settings, self._leader
-        overdue = overdue_log.OverdueLog(settings, leader, self._steps_down)
-        budget, callers = BudgetKeeper(settings, leader), answer_callers.Callers(app, leader)
-        store = BackgroundWork("store").every(overdue_log.LOOK_S, overdue.look)
+        overdue = monitoring.OverdueLog(settings, leader, self._steps_down)
+        budget, callers = BudgetKeeper(settings, leader), recovery.Callers(app, leader)
+        store = BackgroundWork("store").every(monitoring.LOOK_S, overdue.look)
         services: list[Service] = [
             self._campaign,
             store.every(1.0, budget.round).every(1.0, self._trim),
-            BackgroundWork("callers").every(answer_callers.ROUND_S, callers.round),
-            BackgroundWork("broker").every(give_way.LOOK_S, self._give_way.look),
+            BackgroundWork("callers").every(recovery.ROUND_S, callers.round),
+            BackgroundWork("broker").every(election.LOOK_S, self._give_way.look),
             self._cut_off_work,
             *senders(settings, BEAT, may_send=lambda: not self._campaign.stands_back),
         ]
         if self.source.name == CODE and self._leftovers.are_possible():
             services.append(BackgroundWork("leftovers").every(1.0, self._leftovers.look))
         if settings.heartbeat:
-            calls = heartbeat.Heartbeat(settings.heartbeat, lambda: self._ticks_led, self._client)
-            services.append(BackgroundWork("heartbeat").every(heartbeat.LOOK_S, calls.look))
+            calls = monitoring.Heartbeat(settings.heartbeat, lambda: self._ticks_led, self._client)
+            services.append(BackgroundWork("heartbeat").every(monitoring._HEARTBEAT_LOOK_S, calls.look))
         return services
 
     def close(self) -> None:

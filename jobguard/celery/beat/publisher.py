@@ -10,7 +10,8 @@ is the run. The others are ordinary calls, so they are left out when the run is 
 import copy
 import hmac
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -18,21 +19,20 @@ from typing import Any
 import celery.beat
 import msgspec
 from celery.result import denied_join_result
+from celery.signals import after_task_publish, before_task_publish
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import connection_error
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
-from jobguard.celery.beat.broadcast import unguarded_if_broadcast
 from jobguard.celery.beat.entries import Job, stored_entry
-from jobguard.celery.beat.leader import OwnMessage, Sent
-from jobguard.celery.beat.sent_queues import SentQueues
+from jobguard.celery.beat.planner import OwnMessage, Sent
 from jobguard.celery.message_header import header_kept
+from jobguard.inputs.masking import error_text
 from jobguard.runs.keys import Occurrence, task_id
-from jobguard.runs.masking import error_text
 from jobguard.runs.records.header import HEADER, header
-from jobguard.runs.records.run import Open
+from jobguard.runs.records.run import BROADCAST, Open
 from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
@@ -236,3 +236,67 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 def _now() -> datetime:
     return datetime.now(UTC)
+
+
+# --- Broadcast ----------------------------------------------------------------------------------------------
+# Recognise a message that the broker gives to several workers.
+# All of them get the same task id and header, so only one could claim the run. Such a message therefore
+# leaves without our header, as an ordinary call. Its run ends as `unclaimed`, so that no beat sends it again.
+
+
+def why_unguarded(app: Any, exchange: Any, declare: Sequence[Any] | None) -> str:
+    """Return the reason for the verdict if a message is a broadcast, or else "".
+
+    `exchange` and `declare` are those of the signal `before_task_publish`.
+    """
+    name = getattr(exchange, "name", exchange)
+    if not name:
+        return ""
+    bound = {
+        queue.name: queue
+        for queue in (*app.amqp.queues.values(), *(declare or ()))
+        if (its := getattr(queue, "exchange", None)) and (its.name, its.type) == (name, "fanout")
+    }
+    if not bound:
+        return ""
+    # On RabbitMQ, the workers that share a queue get a message once. Redis gives it to each of them.
+    is_shared = len(bound) == 1 and not any(each.auto_delete or each.exclusive for each in bound.values())
+    if is_shared and app.connection_for_write().transport.driver_type != "redis":
+        return ""
+    return f"{BROADCAST} through the fanout exchange {name!r}, so each worker runs it as an ordinary call"
+
+
+@contextmanager
+def unguarded_if_broadcast(app: Any, header: dict[str, Any]) -> Iterator[list[str]]:
+    """Clear `header` in a broadcast that is published meanwhile. The list then has the reason."""
+    found: list[str] = []
+
+    def look(headers: dict[str, Any], exchange: Any = None, declare: Any = None, **_: Any) -> None:
+        is_ours = header.items() <= (headers.get(HEADER) or {}).items()
+        if is_ours and (why := why_unguarded(app, exchange, declare)):
+            headers[HEADER] = None
+            found.append(why)
+
+    before_task_publish.connect(look, weak=False)
+    try:
+        yield found
+    finally:
+        before_task_publish.disconnect(look)
+
+
+# --- Sent queues --------------------------------------------------------------------------------------------
+# Note to which queue each job's message went, so that operators can see why no worker starts a run.
+# Routers and hooks may choose the queue at the last moment. So this listens to what Celery has really sent.
+
+
+class SentQueues:
+    def __init__(self) -> None:
+        self.by_job: dict[str, str] = {}  # empty for a message whose queue only the broker knows
+        self.count = 0  # of all messages of runs that the broker has taken
+        after_task_publish.connect(self._note)  # a weak reference, which ends with this object
+
+    def _note(self, headers: dict[str, Any], exchange: Any = None, routing_key: Any = None, **_: Any) -> None:
+        if job := (headers.get(HEADER) or {}).get("job"):
+            self.count += 1
+            # Only the default exchange delivers by the queue's name. Celery uses it for direct queues.
+            self.by_job[job] = "" if exchange else str(routing_key or "")

@@ -20,10 +20,10 @@ from jobguard.celery import compat
 from jobguard.celery.beat.job_source import BeatSchedule, JobSource
 from jobguard.celery.beat.loop import Loop
 from jobguard.celery.beat.publisher import Publisher
-from jobguard.celery.startup_errors import in_one_sentence
+from jobguard.celery.compat import in_one_sentence
 from jobguard.errors import ConfigurationError
-from jobguard.host.threads import green
 from jobguard.settings import Settings
+from jobguard.system.threads import green
 
 _EXIT_S = 3.0
 """A beat that was closed has ended within this time, unless its SystemExit was swallowed."""

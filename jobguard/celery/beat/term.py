@@ -6,12 +6,10 @@ from datetime import UTC, datetime
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.changes import Changes
-from jobguard.celery.beat.leader import Leader
-from jobguard.celery.beat.leader_transactions import isolated
-from jobguard.celery.beat.recover_runs import Upkeep
-from jobguard.celery.beat.summarise_jobs import Summaries
-from jobguard.celery.beat.trim_history import HistoryTrimmer
+from jobguard.celery.beat.history import HistoryTrimmer, Summaries
+from jobguard.celery.beat.leader_store import Changes, isolated
+from jobguard.celery.beat.planner import Leader
+from jobguard.celery.beat.recovery import Upkeep
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 
 logger = get_logger("jobguard.beat")

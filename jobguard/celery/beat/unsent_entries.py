@@ -14,7 +14,7 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.job_source import JobSource
-from jobguard.celery.beat.leader import Leader
+from jobguard.celery.beat.planner import Leader
 from jobguard.celery.scheduler_tables import RedbeatKeys, enabled_django_rows, has_django_table
 from jobguard.client import Client
 from jobguard.runs.keys import Keys

@@ -19,11 +19,10 @@ from jobguard.celery.beat.crontab_zones import named_zone
 from jobguard.celery.beat.entries import Job, job_of
 from jobguard.celery.scheduler_tables import disabled_sqlalchemy_rows
 from jobguard.errors import ConfigurationError
-from jobguard.jobs.about import shortened
-from jobguard.jobs.policy import Policy, policy_of
+from jobguard.inputs.masking import masked
+from jobguard.jobs.policy import Policy, policy_of, shortened
 from jobguard.jobs.rows import Row
 from jobguard.jobs.times import GRACE
-from jobguard.runs.masking import masked
 from jobguard.settings import Settings
 
 _SENDING = ("apply_entry", "apply_async", "send_task")

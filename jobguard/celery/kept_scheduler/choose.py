@@ -17,11 +17,11 @@ from celery import Celery
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 
 from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.celery.compat import in_one_sentence
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, name_of
 from jobguard.celery.kept_scheduler.django_rows import DjangoRows, has_django_rows, with_all_rows
 from jobguard.celery.kept_scheduler.kept_jobs import KeptJobs
 from jobguard.celery.kept_scheduler.main_thread import MainThread
-from jobguard.celery.startup_errors import in_one_sentence
 from jobguard.errors import ConfigurationError
 from jobguard.settings import is_enabled
 

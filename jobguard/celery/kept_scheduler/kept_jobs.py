@@ -6,35 +6,123 @@ Invariant: a leader changes the stored schedule only by a reading that began aft
 has one, it plans the jobs as they are stored.
 """
 
+import threading
 import time
-from collections.abc import Container
+from collections import deque
+from collections.abc import Container, Iterator
 from concurrent.futures import Future, wait
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import partial
+from typing import Any
 
 import msgspec
+from celery.result import denied_join_result
+from celery.signals import after_task_publish, before_task_publish
 from celery.utils.log import get_logger
 
+from jobguard.celery.beat.definitions import OTHER_CALL
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.beat.job_source import JobSource
-from jobguard.celery.beat.leader import Leader, OwnMessage, Sent, has_left
-from jobguard.celery.beat.leader_transactions import Stale, send_all
-from jobguard.celery.beat.original_jobs import OTHER_CALL
-from jobguard.celery.beat.publisher import Publisher, timed_options
+from jobguard.celery.beat.leader_store import Stale, send_all
+from jobguard.celery.beat.planner import Leader, OwnMessage, Sent, has_left
+from jobguard.celery.beat.publisher import Publisher, timed_options, unguarded_if_broadcast
 from jobguard.celery.beat.term import Term
-from jobguard.celery.kept_scheduler.count_runs import RunCounter
+from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, copy_of
 from jobguard.celery.kept_scheduler.main_thread import MainThread, Snapshot
-from jobguard.celery.kept_scheduler.own_messages import send_through
-from jobguard.etcd.txn import compare_mod, delete_op, put_op
-from jobguard.etcd.wire import KeyValue
-from jobguard.host.boot_clock import boottime
-from jobguard.observe.consistent_reads import read_parts
+from jobguard.celery.worker.unguarded import BEAT_HEADER
+from jobguard.etcd.txn import compare_mod, delete_op, prefix_end, put_op
+from jobguard.etcd.wire import KeyValue, RangeRequest
+from jobguard.observe.consistent_reads import read, read_parts, under
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.encoding import encode, first_readable
-from jobguard.runs.records.run import Open
+from jobguard.runs.records.encoding import encode, first_readable, readable
+from jobguard.runs.records.header import HEADER
+from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.schedule import StoredSchedule, digest_of
 from jobguard.runs.transaction_parts import TOGETHER, Transaction, only_if
+from jobguard.system.boot_clock import boottime
 
 logger = get_logger("jobguard.beat")
+
+
+# --- Count runs ---------------------------------------------------------------------------------------------
+# Decide when a scheduler counts a run that was sent. It keeps a last run and a count for each job.
+# Tasks often read their own row's `last_run_at`, to learn since when they have to work. django-celery-beat
+# saves it minutes after the message, so they find the run before. Here a run is counted when it has ended.
+# A row counts only runs that are later than its last one. That makes it safe for each new leader to hand in
+# what its predecessor may not have counted. It also means that the runs of a job must be handed in in order.
+
+_SCHEDULED = ("schedule", "catch-up")
+_HOLD_S = 180.0  # for a long run; django-celery-beat itself waits so long at most
+
+
+class RunCounter:
+    """Hands runs to the main thread for counting, during one term of leadership."""
+
+    def __init__(self, main: MainThread) -> None:
+        self._main = main
+        self._sent: deque[Occurrence] = deque()
+        self._held: dict[Occurrence, float] = {}  # until when at the latest
+        self._knows_earlier_runs = False
+
+    def sent(self, record: Open) -> None:
+        """Note that a run's message has left. Any thread may call this."""
+        if (record.n, record.r, record.published) != (1, 0, 0) or record.trigger not in _SCHEDULED:
+            return
+        if self._main.source.reads_table:
+            self._sent.append(record.occurrence)
+        else:  # no successor could make up for it, so it does not wait
+            self._main.note_run(record.job, record.nominal)
+
+    def round(self, leader: Leader, open_runs: Container[Occurrence]) -> None:
+        """Hand in the runs that have ended. `open_runs` was read after the last message was sent."""
+        if not self._knows_earlier_runs and leader.definitions.is_code_current:
+            if self._main.source.reads_table:  # earlier leaders may have sent runs that their rows lack
+                self._sent.extend([each for job in leader.jobs.values() for each in _uncounted(leader, job)])
+            self._knows_earlier_runs = True
+        now, waiting = time.monotonic(), set()
+        while self._sent:
+            self._held.setdefault(self._sent.popleft(), now + _HOLD_S)
+        for run in sorted(self._held) if self._knows_earlier_runs else ():
+            job = leader.jobs.get(run.job)
+            is_one_off = job is not None and job.row is not None and job.row.once
+            if run.job in waiting or (run in open_runs and now < self._held[run] and not is_one_off):
+                waiting.add(run.job)
+            else:
+                self._main.note_run(run.job, run.nominal)
+                del self._held[run]
+
+
+def _uncounted(leader: Leader, job: Job) -> Iterator[Occurrence]:
+    if job.row is None or job.since is None:
+        return
+    keys, counted = leader.keys, max(job.row.last_run or job.row.changed or job.since, job.since)
+    if leader.definitions.cursors[job.name].record.nominal <= counted:
+        return
+    ended = RangeRequest(
+        key=keys.key("done", job.name, _second_of(counted)),
+        range_end=prefix_end(keys.prefix("done", job.name)),
+    )
+    asked = [ended, under(keys.prefix("open", job.name)), under(keys.prefix("running", job.name))]
+    dones, opens, claims = read(leader.client, asked).ranges
+    claimed = {keys.occurrence(kv.key) for kv in claims}
+    sent: list[Open | Done] = [*filter(_was_sent, readable(dones, Done))]
+    for each in readable(opens, Open):
+        if each.published or each.occurrence in claimed:
+            sent.append(each)
+    yield from (each.occurrence for each in sent if each.trigger in _SCHEDULED and each.nominal > counted)
+
+
+def _second_of(moment: datetime) -> str:
+    """Return what the keys of all runs in this second begin with."""
+    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%S}"
+
+
+def _was_sent(done: Done) -> bool:
+    return bool(done.blocked_by) or done.verdict not in (Verdict.MISSED, Verdict.SKIPPED)
+
+
+# --- Kept jobs ----------------------------------------------------------------------------------------------
 
 _FIRST_READING_S = 3.0
 _SENDING_S = 5.0
@@ -187,3 +275,88 @@ def _take_over(
         seen.append(compare_mod(pause.key, pause.mod_revision))
         writes.append(delete_op(pause.key))
     return only_if(seen, *writes)
+
+
+# --- Own messages -------------------------------------------------------------------------------------------
+# Send a run through a scheduler's own `apply_entry` and `apply_async`, and watch which message leaves.
+# Such methods may choose the task id, replace the options, write rows of their own, or send nothing at all.
+# So our header does not travel through them. It is added as the message is published.
+# Only the first message for the entry's task gets the header. Any further ones, such as one for each tenant,
+# run as ordinary calls.
+
+
+def send_through(
+    source: AnyScheduler, entry: Any, options: dict[str, Any], header: dict[str, Any]
+) -> OwnMessage:
+    """Have the scheduler send an entry with these options. Raises the error that kept the message back."""
+    scheduler, entry = source.scheduler, copy_of(entry)
+    entry.options = options
+    watch = _Watch(entry.task, header)
+    own_apply_async = scheduler.apply_async
+
+    def apply_async(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return own_apply_async(*args, **kwargs)
+        except Exception as error:
+            watch.error = error  # `apply_entry` only logs it
+            raise
+
+    scheduler.apply_async = apply_async
+    before_task_publish.connect(watch.before, weak=False)
+    after_task_publish.connect(watch.after, weak=False)
+    broadcast: list[str] = []
+    try:
+        with (
+            denied_join_result(),
+            unguarded_if_broadcast(source.app, header) as broadcast,
+            source.app.producer_or_acquire() as producer,
+        ):
+            scheduler.apply_entry(entry, producer=producer)
+    except Exception as error:  # noqa: BLE001 - raised below, unless the message has left
+        watch.error = error
+    finally:
+        before_task_publish.disconnect(watch.before)
+        after_task_publish.disconnect(watch.after)
+        del scheduler.apply_async
+    return OwnMessage(unguarded=broadcast[0]) if broadcast and watch.has_left else watch.outcome(source.name)
+
+
+@dataclass(eq=False)
+class _Watch:
+    """Notes the messages that this thread publishes, and adds the header to the run's."""
+
+    task: str
+    header: dict[str, Any]
+    thread: int = field(default_factory=threading.get_ident)
+    task_id: str = ""  # of the message that got the header
+    has_left: bool = False
+    other_tasks: list[str] = field(default_factory=list)  # of the messages that left without it
+    error: Exception | None = None
+
+    def before(self, sender: str, headers: dict[str, Any], **_: Any) -> None:
+        if threading.get_ident() != self.thread:
+            return
+        if sender == self.task and not self.task_id and "id" in headers:
+            self.task_id, headers[HEADER] = headers["id"], self.header | {"task_id": headers["id"]}
+        else:
+            headers.pop(BEAT_HEADER, None)  # or workers would report a beat without jobguard
+
+    def after(self, sender: str, headers: dict[str, Any], **_: Any) -> None:
+        if threading.get_ident() != self.thread:
+            return
+        if self.task_id and headers.get("id") == self.task_id:
+            self.has_left = True
+        else:
+            self.other_tasks.append(sender)
+
+    def outcome(self, scheduler: str) -> OwnMessage:
+        if self.has_left:
+            return OwnMessage(task_id=self.task_id)
+        if self.other_tasks and not self.task_id:
+            sent = f"{self.other_tasks[0]} instead of {self.task}"
+            return OwnMessage(unguarded=f"{scheduler} sent {sent}, so the message has no jobguard header")
+        if self.error is not None:
+            raise self.error
+        return OwnMessage(
+            unguarded=f"{scheduler} sent no message; it skipped the run, or started it another way"
+        )

@@ -1,6 +1,6 @@
 """Call a task's body, and turn the way it ended into a value, from which each layer records its part.
 
-    how          with a claim (guard.py)       without the store        its key (call_limit.py)
+    how          with a claim (guard.py)       without the store        its key (call_limits.py)
     RETURNED     ran                           ran                      completed, or given up
     IGNORED      ran                           ran                      given up
     RAISED       failed                        failed                   given up
@@ -27,10 +27,10 @@ from typing import Any
 
 from celery.exceptions import Ignore, Reject, WorkerShutdown, WorkerTerminate
 
-from jobguard.celery.current import HandedOver
+from jobguard.body.current import HandedOver
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.stopping import RunAborted
-from jobguard.runs.masking import error_text, kept_text
+from jobguard.inputs.masking import error_text, kept_text
 
 
 class How(Enum):

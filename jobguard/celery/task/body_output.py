@@ -20,12 +20,12 @@ from pathlib import Path
 from celery.exceptions import SoftTimeLimitExceeded
 from msgspec.structs import replace
 
-from jobguard.celery.current import within
+from jobguard.body.current import within
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import WorkerDirectory
-from jobguard.host.mapped_file import MappedRecord
-from jobguard.runs.masking import error_text, kept_text, value_text
+from jobguard.inputs.masking import error_text, kept_text, value_text
 from jobguard.runs.records.run import Attempt, Verdict
+from jobguard.system.mapped_file import MappedRecord
 
 LOG_BYTES_MAX = 4000
 LINE_MAX = 800  # characters, of up to four bytes each

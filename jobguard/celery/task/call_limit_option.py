@@ -22,10 +22,10 @@ from typing import Any
 import msgspec
 
 from jobguard.celery import compat
-from jobguard.celery.protocols import Task
+from jobguard.celery.compat import Task
 from jobguard.errors import ConfigurationError
+from jobguard.inputs.masking import is_secret
 from jobguard.jobs.policy import suggest
-from jobguard.runs.masking import is_secret
 
 OPTION = "jobguard"
 """The name of the task option, which Celery makes an attribute of the task's class."""

@@ -13,24 +13,24 @@ from celery.exceptions import SoftTimeLimitExceeded
 from jobguard.celery.task import resend
 from jobguard.celery.task.body_end import How, how_of
 from jobguard.celery.task.call_limit_option import OPTION
-from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.delivery import Delivery
 from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.message_fate import Callers, Event
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import reject, reject_other_namespace
-from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.shared_files import Activity, WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
+from jobguard.celery.task.without_store import UnguardedRun
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.host.boot_clock import boottime
 from jobguard.jobs.policy import is_set
 from jobguard.runs import checkpoints, claim_endings, claims
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.run import Attempt, Done, Open
 from jobguard.runs.recovery import is_last
 from jobguard.runs.transaction_parts import Seen
+from jobguard.system.boot_clock import boottime
 
 # Reasons that may be gone a moment later. A process's incarnation ends with the worker's lease, and another
 # lease has taken its place by then.
@@ -148,7 +148,7 @@ def _send_claim(
 
 
 def _may_spare(process: PoolProcess, delivery: Delivery) -> bool:
-    """Whether the body may outlive its lease: see worker/spared_bodies.py."""
+    """Whether the body may outlive its lease: see worker/lease_keeper.py."""
     job = delivery.header.job
     must_stop = process.policy(job).on_suspect == "stop" and is_set(process.settings.jobs, job, "on_suspect")
     # The key of a `jobguard` option, such as `lock`, passes to the next call when the lease expires.

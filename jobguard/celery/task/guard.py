@@ -23,35 +23,35 @@ from celery.states import RETRY
 from celery.utils.log import get_logger
 from celery.worker.state import revoked
 
-from jobguard.celery import compat, current
-from jobguard.celery.protocols import Context, Task
-from jobguard.celery.task import body_end, body_stack, resend, saved_results, subtasks
+from jobguard.body import current
+from jobguard.body.checkpoints import StoredProgress
+from jobguard.celery import compat
+from jobguard.celery.compat import Context, Task
+from jobguard.celery.task import body_end, resend, saved_results, stacks, subtasks
 from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.body_output import BodyOutput
 from jobguard.celery.task.claiming import Claim, claim
-from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.delivery import Delivery, noted, notes_of
 from jobguard.celery.task.dropped import Dropped, Revoked
 from jobguard.celery.task.message_fate import Event
-from jobguard.celery.task.notes import noted, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import replay
-from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory
 from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted
+from jobguard.celery.task.without_store import UnguardedRun
 from jobguard.errors import JobguardError, LockLost, NotGuarded
 from jobguard.etcd.txn import get_prefix_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.host.boot_clock import boottime
-from jobguard.progress import StoredProgress
+from jobguard.inputs.masking import traceback_text
 from jobguard.runs import checkpoints, claim_endings
 from jobguard.runs.keys import Keys, Occurrence, cluster_name
-from jobguard.runs.masking import traceback_text
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Active, Done, Open, Outcome, Verdict, Waiting
 from jobguard.runs.recovery import DEADLINE_GRACE
 from jobguard.runs.restore import RESTORED, is_from_backup
 from jobguard.runs.transaction_parts import Transaction, Written, kvs
 from jobguard.settings import Settings
+from jobguard.system.boot_clock import boottime
 
 T = TypeVar("T")
 
@@ -95,7 +95,7 @@ class Guard:
 
             return body_end.run(process, partial(run.call, begin), run.record)
         except Dropped:
-            _hear_of_ends()  # so that before_body.py can free the memory of the error
+            _hear_of_ends()  # so that wrap_tasks.py can free the memory of the error
             raise
         finally:
             if notes.hand_over is None:
@@ -229,7 +229,7 @@ class ClaimedRun:
         )
         run = self.delivery.as_run(claim.token, process.client.cluster_id(), check, self.progress)
         watched = process.watched(claim.stoppable, claim.lease, may_stop=claim.may_stop)
-        readable = body_stack.readable(process, claim.stoppable)
+        readable = stacks.readable(process, claim.stoppable)
         logged = self.output.collected(process, claim.attempt.nonce)
         with current.within(current.RUN, run), readable, logged, watched:
             return claim.stoppable.call(body)

@@ -7,6 +7,7 @@ Invariant: this process connects to the store, and starts a thread, only when th
 process forked from it uses none of its objects.
 """
 
+import fcntl
 import math
 import os
 import signal
@@ -29,15 +30,13 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError, LeaseNotFound, LockLost, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd import wire
 from jobguard.etcd.txn import put_op
-from jobguard.host import group_kill
-from jobguard.host.boot_clock import boottime
 from jobguard.jobs.policy import policy_of
 from jobguard.runs.keys import Keys
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
+from jobguard.system.boot_clock import boottime
 
 T = TypeVar("T")
-
 logger = get_logger(__name__)
 
 HOST = socket.gethostname()
@@ -106,7 +105,7 @@ class PoolProcess:
         # Signals to the worker's group no longer reach what our bodies start. If the main process is killed,
         # Celery has the kernel kill this process too, so neither is left to end our group.
         try:
-            group_kill.arm()
+            arm()
         except OSError as error:  # a sandbox that imitates only a part of Linux
             logger.warning("jobguard: programs that a task starts will outlive a killed worker: %s", error)
         signals.worker_process_shutdown.connect(self._before_exit)
@@ -115,7 +114,7 @@ class PoolProcess:
         """Spare programs that finished tasks have left running, unless this process ends during a run."""
         report = self.report_file.read() if self.report_file else None
         if report is not None and not report.nonce:
-            group_kill.disarm()
+            disarm()
 
     @property
     def incarnation(self) -> str:
@@ -303,3 +302,40 @@ class PoolProcess:
 
 def _left(give_up_at: float) -> float:
     return max(give_up_at - time.monotonic(), 0.1)
+
+
+# --- Group kill ---------------------------------------------------------------------------------------------
+# Have the kernel kill this process's group when this process dies, even by SIGKILL. Needs Linux.
+# A process can ask for a signal when the other end of a pipe is closed, and choose both the signal and the
+# process group that gets it. This process holds both ends of such a pipe. When it dies, the kernel closes one
+# end first, and the other end then sends SIGKILL to the group.
+# So no second process is needed, which would cost memory and could be killed first. command_watchdog.py can
+# do more, but only because it is the parent of what it watches.
+# Invariant: no other process keeps the pipe open, and only a group that this process leads is killed.
+
+_ends: list[int] = []
+
+
+def arm() -> None:
+    """Kill the process group that this process leads, when this process ends in any way."""
+    if sys.platform == "linux" and not _ends and os.getpgrp() == os.getpid():
+        _ends.extend(os.pipe())  # `exec` closes them
+        for end in _ends:
+            fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpgrp())
+            fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+
+
+def disarm() -> None:
+    """Let the group outlive this process."""
+    for end in _ends:
+        fcntl.fcntl(end, fcntl.F_SETFL, 0)
+    _close()
+
+
+def _close() -> None:
+    while _ends:
+        os.close(_ends.pop())
+
+
+os.register_at_fork(after_in_child=_close)  # not `disarm`, because a child shares the flags with its parent

@@ -12,7 +12,7 @@ from typing import Any
 from celery.utils.log import get_logger
 
 from jobguard.celery.task import resend
-from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.delivery import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Event
 from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.saved_results import (

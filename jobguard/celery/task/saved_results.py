@@ -16,7 +16,7 @@ from celery.backends.rpc import RPCBackend
 from celery.states import READY_STATES, RETRY
 from kombu.utils import json  # Celery's own, which keeps dates, bytes and decimals
 
-from jobguard.celery.protocols import Context, Task
+from jobguard.celery.compat import Context, Task
 from jobguard.runs.records.run import Done
 
 RESULT_BYTES_MAX = 4 * 1024

@@ -19,8 +19,8 @@ from dataclasses import astuple, dataclass
 from enum import IntEnum
 from pathlib import Path
 
-from jobguard.host.boot_clock import boottime
-from jobguard.host.mapped_file import MappedRecord
+from jobguard.system.boot_clock import boottime
+from jobguard.system.mapped_file import MappedRecord
 
 #: Names the directory for a worker's pool processes, forked or spawned.
 ENVIRONMENT = "JOBGUARD_WORKER_DIRECTORY"
@@ -37,7 +37,7 @@ class WorkerLease:
     """The lease in the store that a worker's claims and keys depend on. Id 0 means no lease.
 
     Before it expires, a running body is asked to stop (at `stop_at`), and then its process is killed (at
-    `kill_at`). So no body runs after the lease, unless it is spared: see worker/spared_bodies.py.
+    `kill_at`). So no body runs after the lease, unless it is spared: see worker/lease_keeper.py.
     """
 
     id: int = 0

@@ -3,7 +3,7 @@
 A thread, the watchdog, looks at the lease. Shortly before the lease expires, it sends the process a signal of
 our own, whose handler raises RunAborted inside the body. It repeats the signal until the body has ended. If
 the body still runs just before the lease expires, the watchdog kills the process. So a body is stopped in
-time even if the main process hangs. A spared body has more time: see worker/spared_bodies.py.
+time even if the main process hangs. A spared body has more time: see worker/lease_keeper.py.
 
 Celery's soft time limit (SIGUSR1) would not do, because a body's `except Exception` catches it.
 
@@ -25,7 +25,7 @@ from types import FrameType
 from typing import Any
 
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
-from jobguard.host.boot_clock import boottime
+from jobguard.system.boot_clock import boottime
 
 RESEND_S = 0.25
 

@@ -21,13 +21,12 @@ from celery.states import SUCCESS
 from celery.utils.log import get_logger
 from msgspec.structs import replace
 
+from jobguard.body.current import RUN, ParentRun
 from jobguard.celery import compat
-from jobguard.celery.current import RUN, ParentRun
-from jobguard.celery.protocols import Context, Task
-from jobguard.celery.task.notes import Notes, noted, notes_of
+from jobguard.celery.compat import Context, Task
+from jobguard.celery.task.delivery import Notes, noted, notes_of
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.errors import NotGuarded
-from jobguard.host.struct_types import build_decoders
 from jobguard.jobs.policy import Policy
 from jobguard.runs.keys import run_key
 from jobguard.runs.records.encoding import Record, decode, encode
@@ -43,6 +42,7 @@ from jobguard.runs.subtasks import (
     Subtask,
     read_subtask,
 )
+from jobguard.system.struct_types import build_decoders
 
 logger = get_logger(__name__)
 

@@ -16,19 +16,18 @@ from celery.app.trace import build_tracer
 from celery.worker import state as worker_state
 
 from jobguard.celery import compat
-from jobguard.celery.startup_errors import in_one_sentence
+from jobguard.celery.compat import in_one_sentence
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.celery.worker import remote_control
+from jobguard.celery.worker.lease_keeper import self_check
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.celery.worker.request import GuardedRequest
-from jobguard.celery.worker.revoked_messages import on_revoked
+from jobguard.celery.worker.request import GuardedRequest, on_revoked
 from jobguard.celery.worker.shared import Shared
-from jobguard.celery.worker.spared_bodies import self_check
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.jobs.policy import policy_of
-from jobguard.settings import Settings
+from jobguard.settings import Settings, current_app
 
 _MAINTAIN_S = 0.5
 _BRPOP_S = 1.0
@@ -47,7 +46,7 @@ def guard_if_spawned() -> None:
 def _guard_spawned_process(sender: str, **_: object) -> None:
     """Guard the tasks of a spawned pool process, which has no boot steps and gets a pickled app."""
     # Nothing here talks to the store, because the pool gives a process four seconds to come up.
-    app = compat.current_app()
+    app = current_app()
     wrap_tasks(app, Guard(app))
     # Celery has already made the tracers, which call the tasks. Make them again for the guarded tasks.
     for name, task in app.tasks.items():

@@ -2,7 +2,7 @@
 
 It has four threads besides Celery's event loop. The keeper's thread never waits for the store. The
 background thread talks to the store, which may take long. The third sleeps until an operator asks for a
-body's stack, and the fourth talks to the broker if the store is unreachable (spared_bodies.py).
+body's stack, and the fourth talks to the broker if the store is unreachable (lease_keeper.py).
 
 Invariant: nothing talks to the store in the event loop.
 """
@@ -13,20 +13,19 @@ from functools import partial
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.worker import claim_audit, spared_bodies
-from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
-from jobguard.celery.worker.body_stacks import stack_of
+from jobguard.body.stacks import StackRequests
+from jobguard.celery.task.stacks import stack_of
+from jobguard.celery.worker import lease_keeper, reaper
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
-from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, Outbox
 from jobguard.celery.worker.reaper import Reaper
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.subtasks import REPORT_S, SubtaskReports
+from jobguard.celery.worker.unguarded import WRITE_S, OtherBeatMessages, UnclaimedRuns
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
-from jobguard.host.background import LOOK_S, BackgroundWork
 from jobguard.runs.records.worker import Worker
-from jobguard.stack_requests import StackRequests
+from jobguard.system.threads import LOOK_S, BackgroundWork
 
 logger = get_logger(__name__)
 
@@ -66,18 +65,18 @@ class MainProcess:
     def _regain(self) -> float:
         shared = self.shared
         if (lease := shared.lease.id) not in (0, shared.regained_on):
-            spared_bodies.regain_claims(shared, lease)
+            lease_keeper.regain_claims(shared, lease)
             shared.regained_on, shared.clock_offset = lease, shared.client.clock_offset()
-            spared_bodies.read_beats(shared)
+            lease_keeper.read_beats(shared)
         return LOOK_S
 
     def _audit(self) -> float:
         self.shared.directory.touch()
         self.reaper.forget_dead_processes()
         if lease := self.shared.lease.id:
-            self.keeper.log_unstoppable(claim_audit.compare_claims(self.shared, lease), "has lost its claim")
+            self.keeper.log_unstoppable(reaper.compare_claims(self.shared, lease), "has lost its claim")
             self.shared.clock_offset = self.shared.client.clock_offset()
-            spared_bodies.read_beats(self.shared)
+            lease_keeper.read_beats(self.shared)
         return self.shared.settings.session_ttl / 3
 
     def stop(self) -> None:

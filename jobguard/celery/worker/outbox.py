@@ -14,7 +14,7 @@ from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError, NotPermitted, ServerError
 from jobguard.etcd import wire
 from jobguard.etcd.txn import put_op
-from jobguard.host.background import LOOK_S
+from jobguard.system.threads import LOOK_S
 
 logger = get_logger(__name__)
 

@@ -11,7 +11,7 @@ import os
 import signal
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
@@ -19,28 +19,28 @@ import billiard
 from celery.utils.log import get_logger
 
 from jobguard.celery.task.body_output import log_left_by
-from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.delivery import Delivery
 from jobguard.celery.task.guard import abandoning, verdict_of
 from jobguard.celery.task.message_fate import Death
 from jobguard.celery.task.pool_process import HOST
-from jobguard.celery.task.run_without_store import UNGUARDED
 from jobguard.celery.task.shared_files import Activity, ActivityReport
 from jobguard.celery.task.stopping import kill_group
-from jobguard.celery.worker import claim_audit
-from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
+from jobguard.celery.task.without_store import UNGUARDED
 from jobguard.celery.worker.outbox import Outbox
 from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.unguarded import UnclaimedRuns
 from jobguard.errors import JobguardError
-from jobguard.etcd.txn import delete_op
-from jobguard.host.background import AGAIN_S
-from jobguard.host.boot_clock import boottime
+from jobguard.etcd.txn import compare_present, delete_op
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.claims import Rejected, RejectionReason
+from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import Header
-from jobguard.runs.records.run import Attempt, Verdict
+from jobguard.runs.records.run import Active, Attempt, Verdict
 from jobguard.runs.state import Standing, reads, state_of
 from jobguard.runs.transaction_parts import see
+from jobguard.system.boot_clock import boottime
+from jobguard.system.threads import AGAIN_S
 
 logger = get_logger(__name__)
 
@@ -160,9 +160,9 @@ class Reaper:
         report = None if pid is None else shared.directory.reports().get(pid)
         self._outbox.send_unsent()  # first, because a run whose outcome the process left behind is not lost
         if report is not None and (lease := self._delete_incarnation(report)):
-            for key, nonce in claim_audit.places_among(shared, claim_audit.keys_on(shared, lease)).items():
+            for key, nonce in places_among(shared, keys_on(shared, lease)).items():
                 if nonce.removesuffix(KEY_OF_RUN) == report.nonce:
-                    claim_audit.remove_place(shared, key)
+                    remove_place(shared, key)
         return report or ActivityReport("none", Activity.NOTHING, "", 0)
 
     def _delete_incarnation(self, report: ActivityReport) -> int:
@@ -286,3 +286,90 @@ def lose_unstarted(shared: Shared, header: Header, attempt: Attempt) -> float | 
     reason = "each process that had its message died before the body began, or ran it without the store"
     shared.send(abandoning(keys, run, attempt, answer.token, reason))
     return None
+
+
+# --- Claim audit --------------------------------------------------------------------------------------------
+# Compare the claims and lock places on a worker's lease with what its processes report.
+# A claim is left over if its answer was lost, or if its process died between two deliveries. It is freed. A
+# running task's claim is gone if an operator has released it. That task is stopped.
+
+Claims = dict[bytes, tuple[int, Active]]  # by key, with their tokens
+
+
+def compare_claims(shared: Shared, lease: int) -> list[ActivityReport]:
+    """Free claims that no process reports. Return the bodies that were asked to stop, as theirs are gone."""
+    # Claims begin and end meanwhile. So a body is stopped only if its process had reported it before we read
+    # the claims. A claim is freed only if no process reports it after that.
+    before = shared.reports()
+    keys = keys_on(shared, lease)
+    places, claims = places_among(shared, keys), _claims_among(shared, keys, lease)
+    claimed = {active.nonce for _, active in claims.values()} | set(places.values())
+    stopped = _stop_bodies_without_claim(shared, before, claimed, lease)
+    if claims or places:
+        _free_abandoned(shared, claims, places)
+    return stopped
+
+
+def keys_on(shared: Shared, lease: int) -> tuple[bytes, ...]:
+    return shared.client.time_to_live(lease, keys=True).keys
+
+
+def places_among(shared: Shared, keys: Iterable[bytes]) -> dict[bytes, str]:
+    """Return those `keys` that are places in the queue of a lock, each with the nonce of its call."""
+    return {key: parts[3] for key in keys if (parts := shared.keys.parts(key))[0] == "locks"}
+
+
+def _claims_among(shared: Shared, keys: Iterable[bytes], lease: int) -> Claims:
+    found = (shared.client.get(key) for key in keys if shared.keys.parts(key)[0] == "active")
+    # Another worker may have begun a retry of the run since we listed the keys.
+    return {
+        kv.key: (kv.create_revision, decode(kv.value, Active)) for kv in found if kv and kv.lease == lease
+    }
+
+
+def _stop_bodies_without_claim(
+    shared: Shared, reports: list[ActivityReport], claimed: set[str], lease: int
+) -> list[ActivityReport]:
+    """Stop the tasks in `reports` whose claims are gone. `claimed` has the nonces of the claims found."""
+    regained = shared.regained_on == lease
+    ours = (each for each in reports if each.has_body and (each.lease == lease or (each.spared and regained)))
+    missing = {report.nonce for report in ours} - claimed
+    # `claimed` may lack a new claim, because a node lists the keys of a lease without asking a quorum. So ask
+    # a quorum for the missing claims and places before their bodies are stopped.
+    if missing:
+        active = shared.client.prefix(shared.keys.prefix("active")).kvs
+        missing -= {decode(kv.value, Active).nonce for kv in active if kv.lease == lease}
+        places = shared.client.prefix(shared.keys.prefix("locks"), keys_only=True).kvs
+        missing -= {kv.key.rpartition(b"/")[2].decode() for kv in places}
+        missing &= {report.nonce for report in shared.reports() if report.has_body}  # not ended since
+    # If the lease has expired meanwhile, all its claims are missing. Spared bodies get theirs back.
+    if missing and shared.client.time_to_live(lease).TTL < 0:
+        missing -= {report.nonce for report in reports if report.spared}
+    for nonce in missing:
+        shared.directory.ask_to_stop(nonce)
+    for nonce in set(shared.directory.asked_to_stop()) - {report.nonce for report in reports}:
+        shared.directory.forget_stop(nonce)
+    return [report for report in reports if report.nonce in missing]
+
+
+def _free_abandoned(shared: Shared, claims: Claims, places: dict[bytes, str]) -> None:
+    """Free the claims on runs, and the places in queues of locks, that no process reports."""
+    # A process reports a claim before it sends it, and these reports are read after the claims. So a claim
+    # that is in no report was abandoned or has just ended. If it has ended, freeing it changes nothing,
+    # because the store rejects its token.
+    known = {report.nonce for report in shared.reports()}
+    known |= {name.partition("-")[0] for name in shared.directory.unsent()}  # a batch leaves several
+    for key, (token, active) in claims.items():
+        if active.nonce not in known:
+            reason = "no process of its worker runs it"
+            if shared.send(abandoning(shared.keys, shared.keys.occurrence(key), active, token, reason)):
+                logger.warning("jobguard: gave back %s: %s", key.decode(), reason)
+    for key, nonce in places.items():
+        if not {nonce, nonce.removesuffix(KEY_OF_RUN)} & known:
+            remove_place(shared, key)
+
+
+def remove_place(shared: Shared, key: bytes) -> None:
+    """Remove a call that no process runs any more from its lock's queue. A later call has another key."""
+    if shared.client.txn_until_known((compare_present(key),), (delete_op(key),)).succeeded:
+        logger.warning("jobguard: freed %s: no process of its worker runs it", key.decode())

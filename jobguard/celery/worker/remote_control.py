@@ -20,9 +20,9 @@ from celery.worker.control import Panel, inspect_command
 
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import GUARDED, priority_number
-from jobguard.celery.protocols import Request
-from jobguard.host.struct_types import build_decoders
+from jobguard.celery.compat import Request
 from jobguard.runs.records.schedule import Identity
+from jobguard.system.struct_types import build_decoders
 
 RECEIVED = "jobguard_received"
 

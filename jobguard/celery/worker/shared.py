@@ -5,11 +5,11 @@ from typing import TypeVar
 
 from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory, WorkerLease
 from jobguard.client import Client
-from jobguard.host.background import BackgroundWork
 from jobguard.runs.keys import Keys
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.session import Session
 from jobguard.settings import Settings
+from jobguard.system.threads import BackgroundWork
 
 T = TypeVar("T")
 

@@ -26,13 +26,13 @@ from jobguard.celery.task.dropped import Dropped, Revoked
 from jobguard.celery.task.subtasks import Counter, leads_to, locked, read_counter
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError, Skipped
+from jobguard.inputs.masking import error_text, kept_text
 from jobguard.runs import subtasks
-from jobguard.runs.masking import error_text, kept_text
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.subtasks import ERROR_TEXT_MAX, SUBTASK, Ended, Origin, Report, read_subtask
 
 if TYPE_CHECKING:
-    from jobguard.celery.protocols import Request
+    from jobguard.celery.compat import Request
 else:
     Request = object  # `guarded_request` supplies the real class
 

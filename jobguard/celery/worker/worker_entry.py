@@ -14,16 +14,16 @@ from celery.worker import state as worker_state
 from jobguard.celery.ask_workers import can_be_asked
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.worker import remote_control
-from jobguard.celery.worker.bodies_without_claim import UnclaimedRuns
 from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.unguarded import UnclaimedRuns
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import delete_op, put_op
-from jobguard.host.background import AGAIN_S, LOOK_S
 from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Identity
 from jobguard.runs.records.worker import Deliveries, Worker, task_digests
 from jobguard.runs.transaction_parts import see
+from jobguard.system.threads import AGAIN_S, LOOK_S
 
 _LEAVE_S = 0.2
 HELD_S = 2.0

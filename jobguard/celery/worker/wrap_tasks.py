@@ -13,33 +13,35 @@ Invariant: a task that cannot be guarded is an error, and the worker does not st
 import sys
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from functools import partial, partialmethod
+from functools import partial, partialmethod, wraps
 from types import TracebackType
 from typing import Any
 
 import celery
 from celery.canvas import Signature
 from celery.exceptions import Ignore, Reject, Retry
-from celery.states import FAILURE
+from celery.states import FAILURE, STARTED
 from celery.utils.imports import symbol_by_name
 from celery.utils.saferepr import saferepr
 
+from jobguard.celery import compat
 from jobguard.celery.ask_workers import route_of
+from jobguard.celery.compat import Context, Task
 from jobguard.celery.message_header import header_kept, hide_from_subtasks, set_header
-from jobguard.celery.protocols import Context, Task
-from jobguard.celery.task import before_body, call_limit, celery_aio_pool, celery_batches, subtasks
+from jobguard.celery.task import call_limits, other_libraries, subtasks
 from jobguard.celery.task.call_limit_option import read_option
+from jobguard.celery.task.delivery import Notes, noted, notes_of
+from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.guard import Guard
-from jobguard.celery.task.notes import Notes, noted, notes_of
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import ConfigurationError, JobguardError
-from jobguard.runs.masking import error_text, kept_text
+from jobguard.inputs.masking import error_text, kept_text
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.subtasks import SUBTASK
 
 _MARK = "__jobguard__"
-_NOT_THE_BODY = ("jobguard.celery.", "celery.app.trace")  # modules between the tracer and a body
+_NOT_THE_BODY = ("jobguard.celery.", "jobguard.body.", "celery.app.trace")  # between the tracer and a body
 
 Method = Callable[..., Any]
 
@@ -59,8 +61,8 @@ def wrap_tasks(app: celery.Celery, guard: Guard, main: MainProcess | None = None
     for name, task in app.tasks.items():
         try:
             _wrap_class(type(task), guard, main)
-            if celery_aio_pool.LIBRARY not in sys.modules:  # its hooks and its body see different requests
-                before_body.hold_back(task)
+            if other_libraries.LIBRARY not in sys.modules:  # its hooks and its body see different requests
+                hold_back(task)
             task._jobguard_option = read_option(task)  # on the task, because a class may have several
         except (TypeError, AttributeError, ImportError, ConfigurationError) as error:
             raise CannotGuard(f"task {name} cannot be guarded: {error}") from error
@@ -90,17 +92,17 @@ def _wrap_class(cls: Any, guard: Guard, main: MainProcess | None) -> None:
 def _wrapped_call(cls: type) -> Method:
     """Make a `__call__` that claims a scheduled run, and takes the lock that a `jobguard` option asks for."""
     previous = _previous_method(cls, "__call__")
-    if celery_batches.takes_batches(cls):
+    if other_libraries.takes_batches(cls):
         return lambda self, *args, **kwargs: _guard_batch(self, previous, *args, **kwargs)
-    if celery_aio_pool.LIBRARY in sys.modules:
-        previous = celery_aio_pool.awaiting_coroutines(previous)
+    if other_libraries.LIBRARY in sys.modules:
+        previous = other_libraries.awaiting_coroutines(previous)
 
     # Several calls may come for one delivery: a class and its base may both be tasks of the app, and a body
     # may call its own task. So the first call marks the request.
     def __call__(self: Task, *args: Any, **kwargs: Any) -> Any:
         request = self.request_stack.top
-        if request is None and (left := celery_aio_pool.request_left_by_pool(self)) is not None:
-            return celery_aio_pool.call_with_request(self, left, lambda: __call__(self, *args, **kwargs))
+        if request is None and (left := other_libraries.request_left_by_pool(self)) is not None:
+            return other_libraries.call_with_request(self, left, lambda: __call__(self, *args, **kwargs))
         header, option = getattr(request, HEADER, None), getattr(self, "_jobguard_option", None)
         # Plain and eager calls pass, because no message was delivered. A message without our header, for a
         # task without our option, passes after three look-ups.
@@ -115,13 +117,13 @@ def _wrapped_call(cls: type) -> Method:
 
         def in_turn() -> Any:
             nonlocal args, kwargs
-            if before_body.catch_up(notes):
+            if catch_up(notes):
                 args, kwargs = tuple(request.args or ()), dict(request.kwargs or {})  # a hook may change them
             if option is None or notes.in_turn:
                 return previous(self, *args, **kwargs)
             notes.in_turn = True
             key, body = option.name(args, kwargs), partial(previous, self, *args, **kwargs)
-            return call_limit.run(guard.own_process(), option, self, request, key, body)
+            return call_limits.run(guard.own_process(), option, self, request, key, body)
 
         try:
             if header is None or notes.passed:
@@ -144,9 +146,9 @@ def _with_paired_hooks(notes: Notes, run: Callable[[], Any]) -> Any:
     except (Ignore, Reject):
         raise
     except Exception:
-        before_body.catch_up(notes)
+        catch_up(notes)
         raise
-    before_body.catch_up(notes)
+    catch_up(notes)
     return result
 
 
@@ -154,7 +156,7 @@ def _guard_batch(self: Task, previous: Method, /, requests: Any, *args: Any, **k
     def body(accepted: list[Any]) -> Any:
         return previous(self, accepted, *args, **kwargs)
 
-    return celery_batches.run_batch(self._jobguard_guard, self, requests, body)
+    return other_libraries.run_batch(self._jobguard_guard, self, requests, body)
 
 
 def _traceback_of_body(error: Exception) -> TracebackType | None:
@@ -286,3 +288,85 @@ def _previous_method(cls: type, name: str) -> Method:
         return getattr(super(cls, self), name)(*args, **kwargs)
 
     return inherited
+
+
+# --- Before body --------------------------------------------------------------------------------------------
+# Hold back what Celery does before the body of a scheduled run, until the run is claimed.
+# Celery sends `task_prerun`, stores the state STARTED and calls `before_start` before it calls the task, and
+# so before the claim. All copies of a message have one task id. So a copy that we drop would overwrite the
+# run's result with STARTED, and the application's own record of the task, too.
+# Invariant: a delivery sends both `task_prerun` and `task_postrun`, or neither.
+
+
+def hold_back(task: Any) -> None:
+    """Wrap the signals, the task's `before_start` and its result backend. A second call does nothing."""
+    compat.wrap_run_signals(_held_prerun, _paired_postrun)
+    if type(task).before_start is not celery.Task.before_start and not hasattr(task.before_start, _MARK):
+        task.before_start = _held_hook(task, task.before_start)
+    # The backend's class is wrapped, because each thread has a backend of its own.
+    if task.track_started and not hasattr((backend := type(task.backend)).store_result, _MARK):
+        backend.store_result = _held_state(backend.store_result)
+
+
+def catch_up(notes: Notes) -> bool:
+    """Do what was held back, in Celery's order, and return whether there was anything."""
+    steps = (notes.prerun, *notes.held_back) if notes.prerun else notes.held_back
+    notes.prerun, notes.held_back, notes.began = None, (), True
+    try:
+        for step in steps:
+            step()
+    except Ignore:
+        notes.skipped = "the task's before_start raised Ignore"
+        raise
+    return bool(steps)
+
+
+def _held_prerun(send: Callable[..., Any], *, task: Any, **named: Any) -> None:
+    if _is_unclaimed(task.request):
+        notes_of(task.request).prerun = partial(send, task=task, **named)
+    else:
+        send(task=task, **named)
+
+
+def _paired_postrun(send: Callable[..., Any], *, task: Any, **named: Any) -> None:
+    notes, error = noted(task.request), named["retval"]
+    if notes and notes.passed and not notes.began:
+        if isinstance(error, Dropped):
+            # The traceback has the frame of Celery's tracer, which has the error. Python would find this
+            # circle only after hundreds of them, with 200 kB each.
+            error.__traceback__ = error.__context__ = error.__cause__ = None
+        return
+    if notes and notes.prerun:  # a library has called the body past the guard
+        notes.prerun()
+    send(task=task, **named)
+
+
+def _held_hook(task: Any, hook: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(hook)
+    def before_start(*args: Any, **kwargs: Any) -> Any:
+        return _now_or_later(task.request, partial(hook, *args, **kwargs))
+
+    setattr(before_start, _MARK, True)
+    return before_start
+
+
+def _held_state(store: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(store)
+    def store_result(backend: Any, *args: Any, **kwargs: Any) -> Any:
+        request, step = kwargs.get("request"), partial(store, backend, *args, **kwargs)
+        return _now_or_later(request, step) if request and args[2:3] == (STARTED,) else step()
+
+    setattr(store_result, _MARK, True)
+    return store_result
+
+
+def _now_or_later(request: Context, step: Callable[[], Any]) -> Any:
+    if not _is_unclaimed(request):
+        return step()
+    notes_of(request).held_back += (step,)
+    return None
+
+
+def _is_unclaimed(request: Context) -> bool:
+    is_scheduled = getattr(request, HEADER, None) is not None
+    return is_scheduled and not (request.called_directly or request.is_eager or notes_of(request).passed)

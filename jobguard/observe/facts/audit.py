@@ -8,9 +8,9 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.config import editable_text, operators_value
+from jobguard.inputs.masking import masked
 from jobguard.observe.consistent_reads import Page, cursor_text, last_keys, opaque, read
 from jobguard.runs.keys import Keys
-from jobguard.runs.masking import masked
 from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control, StoredSchedule

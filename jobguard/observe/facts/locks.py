@@ -17,7 +17,7 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest
-from jobguard.lock_queue import Contender
+from jobguard.locking.lock_queue import Contender
 from jobguard.observe.consistent_reads import (
     NotFound,
     Page,
@@ -30,8 +30,8 @@ from jobguard.observe.consistent_reads import (
     under,
 )
 from jobguard.runs.call_limits import KEY_OF_RUN
+from jobguard.runs.host_runs import OnceHolder
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.once import OnceHolder
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Active
 from jobguard.runs.records.schedule import HOSTS

@@ -15,7 +15,8 @@ import msgspec
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.nested_json import TooDeep, read_json
+from jobguard.inputs.harmful_text import TooDeep, read_json
+from jobguard.inputs.masking import masked
 from jobguard.observe.consistent_reads import (
     BadCursor,
     NotFound,
@@ -33,9 +34,8 @@ from jobguard.observe.facts.due_runs import EARLIEST, DueRuns, in_reach, names_i
 from jobguard.observe.facts.locks import lock_id
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.subtasks import RunSubtasks, subtasks_of, with_failed_subtasks
+from jobguard.runs.host_runs import OnceHolder, OnceJob, OnceRun, holder_key
 from jobguard.runs.keys import Keys, Occurrence, moment
-from jobguard.runs.masking import masked
-from jobguard.runs.once import OnceHolder, OnceJob, OnceRun, holder_key
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import (
     FINE,

@@ -5,6 +5,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -12,6 +13,7 @@ import msgspec
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import KeyValue, RangeRequest
+from jobguard.inputs.masking import masked
 from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import Cron, Every, times_of
 from jobguard.jobs.window import ALWAYS, split_window
@@ -26,10 +28,12 @@ from jobguard.observe.consistent_reads import (
     transparent,
     under,
 )
+from jobguard.observe.facts.audit import latest
 from jobguard.runs.keys import Keys
-from jobguard.runs.masking import masked
-from jobguard.runs.records.encoding import decode, first_readable, readable
+from jobguard.runs.records.encoding import decode, decode_if_readable, first_readable, readable
+from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
+from jobguard.runs.records.schedule import Deploy as StoredDeploy
 from jobguard.runs.transaction_parts import Seen
 
 _JUST_BEFORE = timedelta(microseconds=1)  # a run that is due at the very end of a pause is planned
@@ -262,3 +266,68 @@ def _due_next(definition: StoredSchedule, planned_until: datetime, since: dateti
     except (ValueError, OverflowError):  # paused until the year 9999, for example
         return None
     return fires[0].nominal if fires else None
+
+
+# --- Deploys ------------------------------------------------------------------------------------------------
+# Read which version of the code has the active schedule, and whether an operator rolled back to it.
+
+_ENTRIES = 2000  # of the audit log, where each changed job has one
+
+
+class Deploy(msgspec.Struct, frozen=True, kw_only=True):
+    """The version of the code whose schedule is active.
+
+    `registered_at` is null until a beat of that version has led. `rolled_back_from` is the version that an
+    operator has rolled back from. Beats of that version and of the versions in between install no schedule.
+    """
+
+    version: int
+    by: str
+    registered_at: datetime | None
+    rolled_back_from: int | None
+    revision: int
+
+
+def deploy(client: Client, *, stale: bool = False) -> Deploy:
+    """Return the version whose schedule is active. Raises NotFound if no beat has led yet."""
+    found = find_deploy(client, stale=stale)
+    if found is None:
+        raise NotFound("no schedule was installed yet: no beat has led")
+    return found
+
+
+def find_deploy(client: Client, *, stale: bool = False) -> Deploy | None:
+    (found,) = read(client, [RangeRequest(key=Keys(client.namespace).deploy())], stale=stale).ranges
+    record = first_readable(found, StoredDeploy)
+    if record is None:
+        return None
+    return Deploy(
+        version=record.version,
+        by=record.by,
+        registered_at=record.registered if record.registered.timestamp() > 0 else None,
+        rolled_back_from=record.over or None,
+        revision=int(found[0].mod_revision),
+    )
+
+
+class Installed(msgspec.Struct, frozen=True, kw_only=True):
+    """A version of the code that has changed the schedule, when it did so last, and the host of its beat."""
+
+    version: int
+    at: datetime
+    by: str
+
+
+def installed_versions(client: Client, *, limit: int = 10, stale: bool = False) -> list[Installed]:
+    """Return the versions that have changed the schedule lately, the latest first."""
+
+    def installed(audit: Audit, revision: int) -> Installed | None:
+        if audit.action != "install":
+            return None
+        schedule = decode_if_readable(audit.after.encode(), StoredSchedule)
+        return Installed(version=schedule.version, at=audit.at, by=audit.by) if schedule else None
+
+    found: dict[int, Installed] = {}
+    for each in latest(client, installed, limit=_ENTRIES, cursor=None, stale=stale).items:
+        found.setdefault(each.version, each)
+    return list(islice(found.values(), limit))

@@ -11,13 +11,13 @@ from typing import Literal
 import msgspec
 
 from jobguard.client import Client
-from jobguard.host.struct_types import build_decoders
 from jobguard.observe.consistent_reads import Page, read_parts, read_records
 from jobguard.observe.duration_text import named
 from jobguard.observe.facts.locks import Lock, held_locks
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.worker import Worker
+from jobguard.system.struct_types import build_decoders
 
 
 class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,17 +11,16 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue
-from jobguard.jobs.about import NOTHING, About
+from jobguard.jobs.policy import NOTHING, About
 from jobguard.observe.consistent_reads import Page, run_id, under
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.audit import BadEnd
-from jobguard.observe.facts.job_summaries import JobSummaries
 from jobguard.observe.facts.runs import Run, clock, ending, open_ranges, open_runs
 from jobguard.observe.facts.schedules import no_such_job
 from jobguard.observe.facts.workers import Route, route
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.observe.problems import KINDS, URGENT, Kind
-from jobguard.observe.records_by_job import RecordsByJob, read_again
+from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, read_again
 from jobguard.runs.job_summary import Blocked, JobSummary, Pace, usual
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Done, Ground, Open, Verdict

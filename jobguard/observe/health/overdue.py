@@ -17,8 +17,8 @@ from jobguard.observe.consistent_reads import Page, under
 from jobguard.observe.facts.locks import election_leaders
 from jobguard.observe.problems import Kind
 from jobguard.observe.records_by_job import RecordsByJob, read_again
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.once import OnceJob
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import attempt_text, with_send_error

@@ -1,5 +1,6 @@
 """Show jobs with their schedule, their open and last runs, their last 90 days, and their next times."""
 
+import re
 from collections.abc import Collection, Iterable, Sequence
 from datetime import UTC, date, datetime, timedelta
 from itertools import islice
@@ -11,13 +12,15 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.preview import Fire
-from jobguard.observe.consistent_reads import Page, last_keys, read
+from jobguard.observe.consistent_reads import Page, last_keys, last_written, read, read_parts, run_id, under
 from jobguard.observe.facts.runs import Run, clock, ended_runs, open_ranges, open_runs, unended, with_subtasks
 from jobguard.observe.facts.schedules import Schedule, schedule, schedules, upcoming_fires
 from jobguard.observe.health.job_health import is_slower
 from jobguard.runs.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
-from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import first_readable
+from jobguard.runs.keys import Keys, task_id
+from jobguard.runs.records.encoding import first_readable, readable
+from jobguard.runs.records.run import Open
+from jobguard.runs.records.schedule import StoredSchedule
 from jobguard.runs.subtasks import FailedDays
 
 LAST_RUNS = 30
@@ -173,3 +176,31 @@ def _runs(client: Client, names: list[str], stale: bool) -> list[tuple[list[Run]
         runs.append((_started(ours), both[-LAST_RUNS:]))
     full = iter(with_subtasks(client, [run for _, last in runs for run in last], stale=stale))
     return [(going, list(islice(full, len(last)))) for going, last in runs]
+
+
+# --- Search -------------------------------------------------------------------------------------------------
+# Find jobs by the name of their task, and runs by their Celery task id.
+
+ATTEMPTS_SEARCHED = 5000
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+def jobs_with_task(client: Client, text: str, *, stale: bool = False) -> dict[str, str]:
+    """Return the task or command of each job that has `text` in it, by job."""
+    planned, once = read_parts(client, "schedules", "once", stale=stale).ranges
+    jobs = readable((*once, *planned), StoredSchedule)
+    return {each.job: each.task for each in jobs if text.casefold() in each.task.casefold()}
+
+
+def run_with_task_id(client: Client, text: str, *, stale: bool = False) -> str | None:
+    """Return the id of the run with this task id, if it is open or among the latest attempts."""
+    keys, wanted = Keys(client.namespace), text.lower()
+    if not _UUID.fullmatch(wanted):
+        return None
+    latest = last_written(keys.prefix("attempts"), ATTEMPTS_SEARCHED)
+    opened, attempts = read(client, [under(keys.prefix("open")), latest], stale=stale).ranges
+    for each in readable(opened, Open):
+        if wanted == (each.task_id or task_id(client.namespace, each.occurrence, each.n)):
+            return run_id(each.occurrence)
+    field = f'"task_id":"{wanted}"'.encode()
+    return next((run_id(keys.occurrence(kv.key)) for kv in attempts if field in kv.value), None)

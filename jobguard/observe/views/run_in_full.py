@@ -1,6 +1,6 @@
 """Show one run with what it was sent with, who started it, whether it hangs, and what came of it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
@@ -8,16 +8,15 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest
-from jobguard.observe.consistent_reads import Page, last_keys, read, under
-from jobguard.observe.facts.runs import Run, occurrence_of, run
+from jobguard.inputs.masking import arguments_text
+from jobguard.observe.consistent_reads import Page, last_keys, read, read_each, under
+from jobguard.observe.facts.runs import WENT_WRONG, Run, as_run, occurrence_of, run, unended, with_subtasks
 from jobguard.observe.health.job_health import SHORTEST_HANG, JobHealth, job_health
 from jobguard.observe.problems import Kind
-from jobguard.observe.views.repeats import latest_repeat
-from jobguard.runs.keys import Keys, Occurrence, moment, stamp
-from jobguard.runs.masking import arguments_text
+from jobguard.runs.keys import REPEATS, Keys, Occurrence, moment, stamp
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Attempt
+from jobguard.runs.records.run import Attempt, Done, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
 
 _AUDITS_PAGE, _PAGES_MAX = 500, 20  # a program may have changed thousands of schedules at that time
@@ -115,3 +114,42 @@ def _has_started(entry: Audit, occurrence: Occurrence) -> bool:
             # Two backfills of one window differ in their microseconds.
             return first <= occurrence.nominal <= last and first.microsecond == occurrence.nominal.microsecond
     return entry.action in ("trigger", "run again") and entry.after.partition(",")[0] == occurrence.stamp
+
+
+# --- Repeats ------------------------------------------------------------------------------------------------
+# Find the repeats of a run: the runs that an operator has started for the same planned time.
+# Each repeat is due one microsecond after the one before.
+
+_MICROSECOND = timedelta(microseconds=1)
+
+
+def latest_repeat(client: Client, run: Occurrence, *, stale: bool = False) -> Run | None:
+    """Return the last repeat of a run, whether it has ended or not. None if the run was not repeated."""
+    keys = Keys(client.namespace)
+    # Read the open runs before the verdicts, so that a repeat that ends between the two reads is found.
+    going, _ = unended(client, keys, run.job, stale)
+    (kvs,) = read(client, [_repeats(keys, run)], stale=stale).ranges
+    found = [*map(as_run, readable(kvs, Done)), *going]
+    repeats = (each for each in found if run.nominal < each.nominal_time < run.nominal + REPEATS)
+    last = max(repeats, key=lambda each: each.nominal_time, default=None)
+    return last and with_subtasks(client, [last], stale=stale)[0]
+
+
+def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = False) -> dict[str, Run]:
+    """Return the repeat that succeeded for each run that went wrong and has one, by that run's id."""
+    keys = Keys(client.namespace)
+    wrong = [run for run in runs if run.verdict in WENT_WRONG or run.shown_as != run.verdict]
+    repeats = read_each(client, [_repeats(keys, run.occurrence) for run in wrong], stale=stale)
+    ran = {
+        run.id: as_run(done)
+        for run, kvs in zip(wrong, repeats, strict=True)
+        for done in readable(kvs, Done)
+        if done.verdict is Verdict.RAN and done.nominal > run.nominal_time
+    }
+    in_full = zip(ran, with_subtasks(client, list(ran.values()), stale=stale), strict=True)
+    return {id: repeat for id, repeat in in_full if repeat.shown_as == Verdict.RAN}
+
+
+def _repeats(keys: Keys, run: Occurrence) -> RangeRequest:
+    first, end = (keys.done(Occurrence(run.job, run.nominal + later)) for later in (_MICROSECOND, REPEATS))
+    return RangeRequest(key=first, range_end=end)

@@ -9,8 +9,8 @@ from typing import Literal
 
 import msgspec
 
-from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.records.encoding import Record
+from jobguard.system.struct_types import build_decoders, structs_in
 
 NOTIFY, WEBHOOK = "jobguard-notify", "jobguard-webhook"
 """The elections of the processes that send to `jobguard_notify` and to `jobguard_webhook`."""

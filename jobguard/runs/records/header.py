@@ -4,9 +4,9 @@ from typing import Any
 
 import msgspec
 
-from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Occurrence, moment, task_id
 from jobguard.runs.records.encoding import Record
+from jobguard.system.struct_types import build_decoders, structs_in
 
 HEADER = "jobguard"
 """The one message header of jobguard. Celery merges it with its own."""

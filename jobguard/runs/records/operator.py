@@ -1,10 +1,12 @@
-"""Define the records of operators: who they are, and what they have changed."""
+"""Define the records of operators: who they are, what they have changed, and which stacks they ask for."""
 
 from datetime import datetime
 from typing import Literal
 
-from jobguard.host.struct_types import build_decoders, structs_in
+import msgspec
+
 from jobguard.runs.records.encoding import Record
+from jobguard.system.struct_types import build_decoders, structs_in
 
 Role = Literal["viewer", "operator", "admin"]
 
@@ -50,6 +52,35 @@ class RefusedConfig(Record, frozen=True, kw_only=True):
     host: str
     pid: int
     since: datetime
+
+
+build_decoders(*structs_in(globals()))
+
+
+# --- Stack --------------------------------------------------------------------------------------------------
+# Define the records by which an operator asks for the stack of a running body, and gets it.
+# Both are attached to a short lease of the operator's, so neither stays in the store.
+
+
+class StackRequest(Record, frozen=True, kw_only=True):
+    """A request to the process that has a claim, stored under stack-requests/<id>."""
+
+    nonce: str  # of the claim
+
+
+class StackFrame(msgspec.Struct, frozen=True):
+    """One call in a stack. `code` is its line of source code, with secrets masked."""
+
+    file: str
+    line: int
+    function: str
+    code: str = ""
+
+
+class StackAnswer(Record, frozen=True, kw_only=True):
+    """The answer, stored under stack-answers/<id>."""
+
+    frames: tuple[StackFrame, ...] = ()  # the most recent call last; none if the stack could not be read
 
 
 build_decoders(*structs_in(globals()))

@@ -8,9 +8,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record
+from jobguard.system.struct_types import build_decoders, structs_in
 
 RERUN_PATIENCE = timedelta(days=1)  # how long a rerun or retry, which blocks its job, may wait for a worker
 

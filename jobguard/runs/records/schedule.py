@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from jobguard.host.struct_types import build_decoders, structs_in
-from jobguard.jobs.about import NOTHING, READERS, About
-from jobguard.jobs.spread import delay_of
+from jobguard.jobs.policy import NOTHING, READERS, About
 from jobguard.jobs.times import Times, times_of
+from jobguard.jobs.window import delay_of
 from jobguard.runs.records.encoding import Record
+from jobguard.system.struct_types import build_decoders, structs_in
 
 CODE, RUN_TIME, HOSTS = "code", "run time", "hosts"
 """Where a schedule comes from. No deploy changes or removes one that was made at run time.

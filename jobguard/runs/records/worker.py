@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
-from jobguard.host.struct_types import build_decoders, structs_in
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import Record
+from jobguard.system.struct_types import build_decoders, structs_in
 
 
 class Deliveries(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -3,11 +3,12 @@
 from importlib.metadata import version
 
 from jobguard.etcd import wire
+from jobguard.etcd.tls import expiries
 from jobguard.etcd.wire import int64
 from jobguard_store.addresses import parse_urls
 from jobguard_store.api.http_exchange import decode
-from jobguard_store.api.node_report import node_report
 from jobguard_store.api.responses import Body, header
+from jobguard_store.config import NodeConfig, open_to_other_hosts, without_certificate
 from jobguard_store.errors import BadMemberURLs, StartupError
 from jobguard_store.node.node import Node
 
@@ -120,3 +121,26 @@ async def status(node: Node, body: bytes) -> Body:
             jobguard_node=node_report(node),
         )
     )
+
+
+# --- Node report --------------------------------------------------------------------------------------------
+# Report what only a node can know about its host: its disk, its certificates, and who may connect to it.
+
+
+def node_report(node: Node) -> wire.NodeReport:
+    config, has_users = node.config, node.authentication_is_on
+    return wire.NodeReport(
+        disk_full=node.disk_full,
+        certificates=certificate_expiries(config),
+        open_urls=() if has_users else open_to_other_hosts(config.listen_client_urls, config.client_tls),
+        open_peer_urls=without_certificate(config.listen_peer_urls, config.peer_tls) if has_users else (),
+    )
+
+
+def certificate_expiries(config: NodeConfig) -> dict[str, int]:
+    """Return when each certificate file expires, as it is now, in seconds since 1970."""
+    return {
+        path: int(expires.timestamp())
+        for files in (config.client_tls, config.peer_tls)
+        for path, expires in expiries(files.cert, files.cacert).items()
+    }

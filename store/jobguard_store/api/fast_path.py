@@ -23,7 +23,7 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 from uvicorn.server import ServerState
 
-from jobguard_store.api.grpc_refusal import PREFACE
+from jobguard_store.api.grpc_clients import PREFACE
 from jobguard_store.api.http_exchange import BODY_BYTES_MAX, TEXT, Scope
 
 log = logging.getLogger("jobguard_store.api")

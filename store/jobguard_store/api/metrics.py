@@ -8,10 +8,9 @@ import resource
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
 
-from jobguard_store.api.cluster import BUILD, ETCD_CLUSTER_VERSION, ETCD_VERSION
-from jobguard_store.api.error_codes import CODE_NAMES
+from jobguard_store.api.cluster import BUILD, ETCD_CLUSTER_VERSION, ETCD_VERSION, certificate_expiries
 from jobguard_store.api.health import Page
-from jobguard_store.api.node_report import certificate_expiries
+from jobguard_store.api.http_exchange import CODE_NAMES
 from jobguard_store.api.routes import RPCS
 from jobguard_store.counters import Calls, Histogram
 from jobguard_store.node.node import Node

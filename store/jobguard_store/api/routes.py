@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, NamedTuple
 
-from jobguard_store.api import auth, cluster, election, kv, lease, lock, maintenance, watch
+from jobguard_store.api import auth, cluster, kv, lease, locks, maintenance, watch
 from jobguard_store.api.http_exchange import Exchange
 from jobguard_store.api.responses import Body
 from jobguard_store.node.node import Node
@@ -74,18 +74,18 @@ _UNARY: dict[str, tuple[Unary, Rpc]] = {
     "/auth/role/delete": (auth.role_delete, Rpc(_AUTH, "RoleDelete")),
     "/auth/role/grant": (auth.role_grant, Rpc(_AUTH, "RoleGrantPermission")),
     "/auth/role/revoke": (auth.role_revoke, Rpc(_AUTH, "RoleRevokePermission")),
-    "/lock/unlock": (lock.unlock, Rpc(_LOCK, "Unlock")),
-    "/election/proclaim": (election.proclaim, Rpc(_ELECTION, "Proclaim")),
-    "/election/leader": (election.leader, Rpc(_ELECTION, "Leader")),
-    "/election/resign": (election.resign, Rpc(_ELECTION, "Resign")),
+    "/lock/unlock": (locks.unlock, Rpc(_LOCK, "Unlock")),
+    "/election/proclaim": (locks.proclaim, Rpc(_ELECTION, "Proclaim")),
+    "/election/leader": (locks.leader, Rpc(_ELECTION, "Leader")),
+    "/election/resign": (locks.resign, Rpc(_ELECTION, "Resign")),
 }
 _STREAMING: dict[str, tuple[Streaming, Rpc]] = {
     "/watch": (watch.watch, Rpc(_WATCH, "Watch", "bidi_stream")),
     "/lease/keepalive": (lease.keepalive, Rpc(_LEASE, "LeaseKeepAlive", "bidi_stream")),
-    "/election/observe": (election.observe, Rpc(_ELECTION, "Observe", "server_stream")),
+    "/election/observe": (locks.observe, Rpc(_ELECTION, "Observe", "server_stream")),
     # One answer each, which may take long. They end like streams, when the client leaves or the server stops.
-    "/lock/lock": (lock.lock, Rpc(_LOCK, "Lock")),
-    "/election/campaign": (election.campaign, Rpc(_ELECTION, "Campaign")),
+    "/lock/lock": (locks.lock, Rpc(_LOCK, "Lock")),
+    "/election/campaign": (locks.campaign, Rpc(_ELECTION, "Campaign")),
     "/maintenance/snapshot": (maintenance.snapshot, Rpc(_MAINTENANCE, "Snapshot", "server_stream")),
 }
 

@@ -1,34 +1,41 @@
 """Serve the node's API over HTTP: dispatch each request to its handler, and report errors as etcd does."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import logging
 import re
 import resource
 import socket
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
+from http import HTTPStatus
 from posixpath import normpath
 from typing import Any, NamedTuple, NoReturn
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import uvicorn
 
 from jobguard.etcd.tls import Certificates
 from jobguard_store.addresses import address, cannot_listen
-from jobguard_store.api import health, metrics, origins
+from jobguard_store.api import health, metrics
 from jobguard_store.api.date_header import DatedState
-from jobguard_store.api.error_codes import CANCELED, OK, GrpcCode, code_of
-from jobguard_store.api.grpc_process import GrpcProcess
+from jobguard_store.api.grpc_clients import GrpcProcess
+from jobguard_store.api.health import Page
 from jobguard_store.api.http_exchange import (
+    CANCELED,
     GRPC,
     JSON,
+    OK,
     TEXT,
     Disconnected,
     Exchange,
+    GrpcCode,
     Receive,
     Scope,
     Send,
+    code_of,
     unless,
 )
 from jobguard_store.api.responses import Body
@@ -46,7 +53,7 @@ from jobguard_store.errors import (
 )
 from jobguard_store.node.access_control import GuardedNode
 from jobguard_store.node.node import Node
-from jobguard_store.tls.listener import TlsListener, bound
+from jobguard_store.tls import TlsListener, bound
 
 log = logging.getLogger("jobguard_store.api")
 
@@ -101,11 +108,11 @@ class Api:
         self._stopping = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if (origin := origins.origin_of(scope)) is not None:
-            if not origins.is_listed(origin, self._node.config.cors):
-                await Exchange(receive, send, self._page_counts).answer(403, _PLAIN, origins.REFUSED)
+        if (origin := origin_of(scope)) is not None:
+            if not is_listed(origin, self._node.config.cors):
+                await Exchange(receive, send, self._page_counts).answer(403, _PLAIN, REFUSED)
                 return
-            send = origins.readable_by(origin, send)
+            send = readable_by(origin, send)
         path = scope["path"]
         if scope["method"] == "POST":
             if unary := UNARY.get(path):
@@ -143,7 +150,7 @@ class Api:
         finally:
             calls.handled[code] += 1
 
-    async def _with_options(self, handler: Unary, body: bytes, options: "CallOptions") -> Body:
+    async def _with_options(self, handler: Unary, body: bytes, options: CallOptions) -> Body:
         if options.requires_leader and not self._node.has_leader:
             raise NoLeader
         try:
@@ -421,3 +428,91 @@ async def serve(node: Node, config: NodeConfig, ports: ClientPorts) -> Server:
             urls = ", ".join(config.listen_client_urls)
             raise cannot_listen("--listen-client-urls", urls, error) from None
     return Server(api, server, running)
+
+
+# --- Origins ------------------------------------------------------------------------------------------------
+# Keep web pages from calling the store through a visitor's browser, unless --cors lists their origin.
+# A browser sends a plain POST to any address without asking first, also to 127.0.0.1. But it always adds the
+# header Origin, which other clients do not send. The store serves no pages, so no origin is its own.
+
+REFUSED = b"Requests from web pages are refused, unless the store's flag --cors lists their origin.\n"
+
+
+def origin_of(scope: Scope) -> bytes | None:
+    for name, value in scope["headers"]:
+        if name == b"origin":
+            return bytes(value.strip())
+    return None
+
+
+def is_listed(origin: bytes, listed: Collection[str]) -> bool:
+    return "*" in listed or origin.decode("latin-1").lower() in listed
+
+
+def readable_by(origin: bytes, send: Send) -> Send:
+    """Return a `send` that lets the page from `origin` read the answer."""
+    allowing = [
+        (b"access-control-allow-origin", origin),
+        (b"access-control-allow-methods", b"POST, GET, OPTIONS, PUT, DELETE"),
+        (b"access-control-allow-headers", b"accept, content-type, authorization"),
+        (b"vary", b"origin"),
+    ]
+
+    async def send_allowed(message: dict[str, Any]) -> None:
+        if message["type"] == "http.response.start":
+            message = {**message, "headers": [*message["headers"], *allowing]}
+        await send(message)
+
+    return send_allowed
+
+
+# --- Metrics port -------------------------------------------------------------------------------------------
+# Serve /metrics, /health and /version on ports of their own, for --listen-metrics-urls.
+# Monitoring needs no client certificate there, and works even if clients use up all connections. The API is
+# not served there.
+
+REQUEST_S = 15.0
+
+
+class MetricsPorts:
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._servers: list[asyncio.Server] = []
+
+    async def listen(self, urls: tuple[str, ...]) -> None:
+        """Listen at all `urls`. If one of them fails, close all and raise StartupError."""
+        for url in urls:
+            where = address(url)
+            try:
+                self._servers.append(await asyncio.start_server(self._answer, where.host, where.port))
+            except OSError as error:
+                self.stop()
+                raise cannot_listen("--listen-metrics-urls", url, error) from None
+
+    def stop(self) -> None:
+        for server in self._servers:
+            server.close()
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            async with asyncio.timeout(REQUEST_S):
+                head = await reader.readuntil(b"\r\n\r\n")
+                method, target, *_ = head.split(maxsplit=2)
+                code, kind, body = await self._page(method, urlsplit(target))
+                writer.write(
+                    b"HTTP/1.1 %d %b\r\n%b: %b\r\nContent-Length: %d\r\nConnection: close\r\n\r\n%b"
+                    % (code, HTTPStatus(code).phrase.encode(), *kind, len(body), body)
+                )
+                await writer.drain()
+        except (OSError, EOFError, TimeoutError, ValueError, asyncio.LimitOverrunError):
+            pass  # the client left, was too slow, or did not send an HTTP request
+        finally:
+            writer.close()
+
+    async def _page(self, method: bytes, target: tuple[bytes, bytes, bytes, bytes, bytes]) -> Page:
+        page = PAGES.get(target[2].decode("latin-1"))
+        if page is None:
+            return HTTPStatus.NOT_FOUND, TEXT, b"404 page not found\n"
+        if method != b"GET":
+            return HTTPStatus.METHOD_NOT_ALLOWED, TEXT, b"Method Not Allowed\n"
+        return await page(self._node, target[3])

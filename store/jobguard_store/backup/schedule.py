@@ -1,4 +1,4 @@
-"""Back this node up into a folder at intervals, and delete the oldest backups.
+"""Make backups of this node: for `jobguard store backup`, and into a folder at intervals.
 
 The files are the only record of what was done, so a restart neither repeats nor delays a backup.
 
@@ -15,15 +15,63 @@ import os
 import shutil
 import time
 from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 
 from jobguard.etcd import wire
-from jobguard_store.backup.sending import BackupPart
 from jobguard_store.config import NodeConfig
 from jobguard_store.errors import NoSpace, OutcomeUnknown, StoreError
+from jobguard_store.snapshots.to_peers import NameOf, cut_state
+from jobguard_store.storage import open_sqlite
+from jobguard_store.storage.database import Database
 from jobguard_store.storage.open_sqlite import sync_folder
 
 log = logging.getLogger("jobguard_store.backups")
+
+
+# --- Sending ------------------------------------------------------------------------------------------------
+# Send backups to operators, for `jobguard store backup`.
+# A backup is a snapshot's file in parts. The last part is the SHA-256 of the file, which reveals a truncated
+# copy. Only one backup is sent at a time. It delays neither writes nor peers that wait for a snapshot.
+
+PART_BYTES = 32 << 10  # as in etcd
+
+
+@dataclass(frozen=True, slots=True)
+class BackupPart:
+    remaining: int  # bytes that follow this part, without the checksum
+    data: bytes
+
+
+class Backups:
+    def __init__(self, database: Database, name_of: NameOf) -> None:
+        self._database = database
+        self._name_of = name_of
+        self._one_at_a_time = asyncio.Lock()
+
+    async def parts(self) -> AsyncGenerator[BackupPart]:
+        """Make a new backup, and yield it in parts. Raises DiskFull, OSError, Overtaken."""
+        async with self._one_at_a_time:
+            path = self._database.backup_path
+            digest = sha256()
+            try:
+                await cut_state(self._database, path, self._name_of)
+                # Opened here and not in a thread, which would leave the file open if this were cancelled
+                # meanwhile.
+                with path.open("rb") as state:
+                    remaining = os.fstat(state.fileno()).st_size
+                    while data := await asyncio.to_thread(state.read, PART_BYTES):
+                        digest.update(data)
+                        remaining -= len(data)
+                        yield BackupPart(remaining, data)
+                yield BackupPart(0, digest.digest())
+            finally:
+                await asyncio.to_thread(open_sqlite.remove, path)
+
+
+# --- Schedule -----------------------------------------------------------------------------------------------
+# Back this node up into a folder at intervals, and delete the oldest backups.
 
 LOOK_AGAIN_S = 60.0
 FIRST_PAUSE_S = 3600

@@ -14,7 +14,7 @@ from jobguard_store.cluster.messages import Hello, Unwelcome
 from jobguard_store.errors import TooOld
 from jobguard_store.raft import Configuration, Member
 from jobguard_store.storage.database import Identity
-from jobguard_store.storage.disk_identity import Life
+from jobguard_store.storage.meta import Life
 
 
 @dataclass(frozen=True, slots=True)

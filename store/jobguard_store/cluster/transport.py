@@ -41,8 +41,7 @@ from jobguard_store.cluster.messages import (
 from jobguard_store.counters import Traffic
 from jobguard_store.errors import StartupError
 from jobguard_store.raft.configuration import FIRST_LEVEL
-from jobguard_store.tls.flags import PeerTls
-from jobguard_store.tls.listener import TlsListener, bound
+from jobguard_store.tls import PeerTls, TlsListener, bound
 
 log = logging.getLogger("jobguard_store.transport")
 

@@ -24,10 +24,10 @@ from jobguard_store.errors import (
 )
 from jobguard_store.machine import txn as txns
 from jobguard_store.machine.auth import Auth
-from jobguard_store.machine.auth_types import AuthChange
 from jobguard_store.machine.commands import (
     ANONYMOUS,
     AlarmKind,
+    AuthChange,
     AuthCommand,
     Authenticate,
     Caller,
@@ -44,8 +44,7 @@ from jobguard_store.machine.commands import (
     RevokeLease,
     Txn,
 )
-from jobguard_store.machine.keyspace import Keyspace
-from jobguard_store.machine.leases import LeaseTable
+from jobguard_store.machine.keyspace import Keyspace, LeaseTable
 from jobguard_store.machine.results import (
     Alarm,
     AlarmResult,

@@ -12,8 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from jobguard_store.errors import StoreError
-from jobguard_store.machine.auth_types import AuthChange
-from jobguard_store.machine.commands import AlarmKind, Range
+from jobguard_store.machine.commands import AlarmKind, AuthChange, Range
 
 
 class _Value(msgspec.Struct, frozen=True, gc=False):

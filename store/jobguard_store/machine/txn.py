@@ -22,8 +22,7 @@ from jobguard_store.machine.commands import (
     Range,
     Txn,
 )
-from jobguard_store.machine.keyspace import Keyspace
-from jobguard_store.machine.leases import LeaseTable
+from jobguard_store.machine.keyspace import Keyspace, LeaseTable
 from jobguard_store.machine.results import (
     ChangeEvent,
     DeleteResult,

@@ -17,26 +17,46 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Coroutine, Iterable
+import logging
+from collections.abc import AsyncGenerator, Coroutine, Iterable, Iterator, Mapping
 from typing import Any
 
-from jobguard_store.backup.sending import BackupPart
+from jobguard_store.backup.schedule import BackupPart
 from jobguard_store.errors import (
     AuthRevisionOld,
     InvalidAuthToken,
+    NoLeader,
+    NotAllKnow,
     OutcomeUnknown,
+    RoleExists,
     StoreError,
     UserEmpty,
+    UserExists,
 )
-from jobguard_store.machine.auth import Auth, needs_root
-from jobguard_store.machine.auth_types import Role, User
-from jobguard_store.machine.commands import ANONYMOUS, Access, Caller, Command, Range, Txn
-from jobguard_store.machine.permissions import Need, lease_needs, needs
+from jobguard_store.machine.auth import ROOT, Auth, Need, lease_needs, needs, needs_root
+from jobguard_store.machine.commands import (
+    ANONYMOUS,
+    Access,
+    AddRole,
+    AddUser,
+    AuthCommand,
+    Caller,
+    Command,
+    EnableAuth,
+    GrantPermission,
+    GrantRole,
+    Range,
+    Role,
+    Txn,
+    User,
+)
 from jobguard_store.node.answer_types import Answer, LeaseStatus
 from jobguard_store.node.node import Node
 from jobguard_store.serving.history import Interest
 from jobguard_store.serving.watches import Subscription
-from jobguard_store.storage.hashkv import Hash
+from jobguard_store.storage.history import Hash
+
+log = logging.getLogger("jobguard_store")
 
 _TRIES = 5  # of a write, while users or roles keep changing
 _TOKEN_AWAITED_S = 2.0
@@ -241,3 +261,47 @@ class GuardedNode(Node):
     async def move_member(self, member: int, peer_urls: tuple[str, ...]) -> None:
         await self._require_root()
         await super().move_member(member, peer_urls)
+
+
+# --- Initial users ------------------------------------------------------------------------------------------
+# Create a new store's users and turn authentication on, for --initial-users-file.
+# Each node does this with ordinary log commands, before it listens for clients. The nodes need not take
+# turns: a repeated command changes nothing, and once authentication is on, the store rejects the remaining
+# ones. A node that joins later finds the same commands in the log, or their result in a snapshot.
+# Invariant: a node with initial users starts to serve clients only when authentication is on in its own
+# state.
+
+_WAITING = "not serving clients until authentication is on, which needs all nodes of a new cluster to run"
+
+
+async def turn_authentication_on(node: Node, users: Mapping[str, bytes]) -> None:
+    """Return once authentication is on at this node. `users` has the hash of each user's password."""
+    logged = ""
+    while not node.authentication_is_on:
+        try:
+            await _propose(node, users)
+        except (StoreError, OutcomeUnknown) as error:
+            reason = _WAITING if isinstance(error, NoLeader | NotAllKnow) else f"{_WAITING} ({error})"
+            if reason != logged and not node.authentication_is_on:
+                log.warning("%s", reason)
+                logged = reason
+            await asyncio.sleep(node.config.heartbeat_s)
+
+
+async def _propose(node: Node, users: Mapping[str, bytes]) -> None:
+    await node.read_barrier()  # a node that joins has now seen that authentication is on
+    for command in _commands(users):
+        if node.authentication_is_on:
+            return
+        with contextlib.suppress(UserExists, RoleExists):
+            await node.propose(command)
+
+
+def _commands(users: Mapping[str, bytes]) -> Iterator[AuthCommand]:
+    for name, password in users.items():
+        yield AddUser(name, password)
+        if name != ROOT:
+            yield AddRole(name)
+            yield GrantPermission(name, Access.READWRITE, b"/jobguard/", b"/jobguard0")
+        yield GrantRole(name, name)
+    yield EnableAuth()

@@ -21,8 +21,8 @@ from jobguard_store.errors import OutcomeUnknown, StoreError
 from jobguard_store.machine.commands import AlarmKind, Command, LowerAlarm, RaiseAlarm
 from jobguard_store.machine.results import Alarm
 from jobguard_store.node.journal import Journal
+from jobguard_store.node.rounds import Turns
 from jobguard_store.node.startup import Opened
-from jobguard_store.node.turns import Turns
 from jobguard_store.raft.core import Raft
 from jobguard_store.raft.messages import Entry
 

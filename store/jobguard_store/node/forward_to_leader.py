@@ -17,8 +17,7 @@ from jobguard_store.cluster.messages import REFUSED, Ask, Forward, ForwardRefuse
 from jobguard_store.cluster.transport import Transport
 from jobguard_store.config import RequestLimits
 from jobguard_store.raft.core import Raft, Role
-from jobguard_store.serving.lease_questions import LeaseQuestions
-from jobguard_store.serving.lease_timers import Lessor
+from jobguard_store.serving.leases import LeaseQuestions, Lessor
 from jobguard_store.serving.linearizable_reads import Reads
 from jobguard_store.serving.pending_commands import Proposals
 

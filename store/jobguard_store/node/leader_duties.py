@@ -27,7 +27,7 @@ from jobguard_store.node.peer_connections import Neighbours
 from jobguard_store.raft.core import Raft, Role
 from jobguard_store.raft.messages import EntryKind
 from jobguard_store.raft.voters import is_quorum
-from jobguard_store.serving.lease_timers import Lessor
+from jobguard_store.serving.leases import Lessor
 
 log = logging.getLogger("jobguard_store.duties")
 

@@ -10,8 +10,7 @@ import contextlib
 from collections.abc import AsyncGenerator
 from typing import Self
 
-from jobguard_store.backup.schedule import BackupSchedule
-from jobguard_store.backup.sending import BackupPart
+from jobguard_store.backup.schedule import BackupPart, BackupSchedule
 from jobguard_store.cluster.identity import new_id
 from jobguard_store.cluster.members import MemberInfo
 from jobguard_store.cluster.messages import Question, Step
@@ -32,8 +31,17 @@ from jobguard_store.errors import (
     TooManyRequests,
 )
 from jobguard_store.machine.auth import Auth
-from jobguard_store.machine.auth_types import Role, User
-from jobguard_store.machine.commands import ANONYMOUS, AlarmKind, Authenticate, Caller, Command, Range, Txn
+from jobguard_store.machine.commands import (
+    ANONYMOUS,
+    AlarmKind,
+    Authenticate,
+    Caller,
+    Command,
+    Range,
+    Role,
+    Txn,
+    User,
+)
 from jobguard_store.machine.results import Alarm, HistoricRange, TxnResult
 from jobguard_store.machine.txn import check_revision
 from jobguard_store.node.answer_types import Answer, Header, LeaseStatus, Load, NodeStatus
@@ -42,9 +50,9 @@ from jobguard_store.node.replica import Replica
 from jobguard_store.raft import NotLeader, TransferRefused
 from jobguard_store.serving.history import Interest, is_historic
 from jobguard_store.serving.watches import Subscription
-from jobguard_store.snapshots.copy_state import Overtaken
+from jobguard_store.snapshots.to_peers import Overtaken
 from jobguard_store.storage.file_errors import DiskFull
-from jobguard_store.storage.hashkv import Hash
+from jobguard_store.storage.history import Hash
 
 GIVE_WAY_S = 0.002  # about as long as a write takes
 

@@ -15,24 +15,22 @@ from dataclasses import replace
 
 from jobguard_store.addresses import address
 from jobguard_store.cluster.command_levels import CommandLevels
-from jobguard_store.cluster.founding import agree_on_id, has_seen_a_cluster
 from jobguard_store.cluster.hold_back_commits import Outgoing
 from jobguard_store.cluster.identity import NO_CLUSTER, hash_of_founders
-from jobguard_store.cluster.joining import removed
+from jobguard_store.cluster.joining import agree_on_id, has_seen_a_cluster, removed
 from jobguard_store.cluster.member_changes import MemberChanges
 from jobguard_store.cluster.members import Members, about, life_of, was_removed
 from jobguard_store.cluster.messages import Hello, Roster, Unwelcome
 from jobguard_store.cluster.transport import Transport
 from jobguard_store.config import NodeConfig, RequestLimits
 from jobguard_store.errors import Removed, StartupError
-from jobguard_store.node.journal import Journal
+from jobguard_store.node.journal import DISK_FULL_RETRY_S, Journal
+from jobguard_store.node.rounds import Turns
 from jobguard_store.node.startup import Opened
-from jobguard_store.node.turns import Turns
-from jobguard_store.node.writer import DISK_FULL_RETRY_S
 from jobguard_store.raft import NOBODY, Configuration
 from jobguard_store.raft.core import Raft
 from jobguard_store.storage.file_errors import DiskFull
-from jobguard_store.tls.flags import PeerTls
+from jobguard_store.tls import PeerTls
 
 log = logging.getLogger("jobguard_store.replica")
 

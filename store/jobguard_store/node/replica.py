@@ -20,8 +20,7 @@ from functools import partial
 from typing import Self
 
 from jobguard_store.addresses import address
-from jobguard_store.backup.schedule import BackupSchedule
-from jobguard_store.backup.sending import Backups
+from jobguard_store.backup.schedule import Backups, BackupSchedule
 from jobguard_store.cluster.members import data_is_gone, founders, was_removed
 from jobguard_store.cluster.messages import (
     Ask,
@@ -39,26 +38,23 @@ from jobguard_store.errors import StartupError
 from jobguard_store.machine.commands import ANONYMOUS, Caller, Command
 from jobguard_store.machine.results import Applied
 from jobguard_store.node.answer_types import Load
-from jobguard_store.node.applier import AppliedState, Applier
+from jobguard_store.node.applier import Adoption, AppliedState, Applier
 from jobguard_store.node.compaction_and_quota import Space
 from jobguard_store.node.credentials import Passwords
 from jobguard_store.node.forward_to_leader import Requests
-from jobguard_store.node.install_snapshot import Adoption
-from jobguard_store.node.journal import Journal
+from jobguard_store.node.journal import Journal, QueuedBatch, Writer
 from jobguard_store.node.leader_duties import LeaderDuties
 from jobguard_store.node.peer_connections import Neighbours
+from jobguard_store.node.rounds import Turns
 from jobguard_store.node.startup import Opened, open_file
-from jobguard_store.node.turns import Turns
-from jobguard_store.node.writer import QueuedBatch, Writer
 from jobguard_store.raft.core import DataGone, Raft, Role
 from jobguard_store.raft.log import RaftLog
 from jobguard_store.raft.messages import HeartbeatReply, PreVoteRequest, Ready
-from jobguard_store.snapshots.copy_state import interruptible
 from jobguard_store.snapshots.from_peers import SnapshotReceiver
-from jobguard_store.snapshots.to_peers import SnapshotSender
+from jobguard_store.snapshots.to_peers import SnapshotSender, interruptible
 from jobguard_store.storage.database import Identity
 from jobguard_store.storage.file_errors import DiskFull
-from jobguard_store.tls.flags import PeerTls
+from jobguard_store.tls import PeerTls
 
 log = logging.getLogger("jobguard_store.replica")
 

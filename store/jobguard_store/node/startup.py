@@ -9,7 +9,7 @@ from jobguard_store.cluster.identity import NO_CLUSTER, check_same_cluster, foun
 from jobguard_store.cluster.joining import free_place, join
 from jobguard_store.config import NEW, NodeConfig
 from jobguard_store.errors import StartupError
-from jobguard_store.node.writer import Writer
+from jobguard_store.node.journal import Writer
 from jobguard_store.storage import open_sqlite
 from jobguard_store.storage.database import Database, Identity, Loaded
 from jobguard_store.storage.file_errors import DiskFull, explained, network_file_system

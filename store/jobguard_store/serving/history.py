@@ -30,8 +30,7 @@ from jobguard_store.machine.results import (
     TxnResult,
 )
 from jobguard_store.storage.database import Database
-from jobguard_store.storage.hashkv import Hash
-from jobguard_store.storage.history import Changes
+from jobguard_store.storage.history import Changes, Hash
 
 T = TypeVar("T")
 READERS = 2

@@ -25,24 +25,11 @@ from jobguard_store.machine.keyspace import interval
 from jobguard_store.machine.results import ChangeEvent, HistoricRange, RangeResult
 from jobguard_store.raft.configuration import Configuration
 from jobguard_store.raft.messages import Entry, EntryId, EntryKind, HardState, Snapshot
-from jobguard_store.storage import (
-    auth,
-    disk_identity,
-    hashkv,
-    history,
-    index_by_key,
-    machine_state,
-    meta,
-    open_sqlite,
-    raft_log,
-    snapshot,
-)
-from jobguard_store.storage.disk_identity import Life
+from jobguard_store.storage import history, index_by_key, machine_state, meta, open_sqlite, raft_log, snapshot
 from jobguard_store.storage.file_errors import LOCKED, Damage, DiskFull, Locked, Newer, explained, sqlite_code
-from jobguard_store.storage.hashkv import Hash
-from jobguard_store.storage.history import Changes
-from jobguard_store.storage.meta import Meta, from_hex, to_hex
-from jobguard_store.storage.read_wal_file import WalLength
+from jobguard_store.storage.history import Changes, Hash
+from jobguard_store.storage.meta import Life, Meta, from_hex, to_hex
+from jobguard_store.storage.open_sqlite import WalLength
 from jobguard_store.storage.snapshot import Cut, Staged
 from jobguard_store.storage.tables import driver, transaction
 from jobguard_store.storage.write_batch import Batch
@@ -218,7 +205,7 @@ class Database:
         So this node notices if that member later comes back without its data.
         """
         with self._committing():
-            disk_identity.remember(self._writer, member, life)
+            meta.remember_life(self._writer, member, life)
 
     def expel(self, reason: str) -> None:
         """Store why this node was expelled, so that it never starts again. Raises DiskFull."""
@@ -249,7 +236,7 @@ class Database:
             if batch.alarms is not None:
                 machine_state.write_alarms(self._writer, batch.alarms)
             if batch.auth is not None:
-                auth.write(self._writer, batch.auth)
+                machine_state.write_auth(self._writer, batch.auth)
             if indexing.arrived >= index_by_key.ARRIVED_ROWS:
                 indexing = index_by_key.sort_arrived(self._writer, indexing)
             if indexing.due:
@@ -336,7 +323,7 @@ class Database:
         assert row.applied_index >= self._meta.applied_index, "the snapshot is behind our own state"
         assert row.term >= row.base_term, "the snapshot is of a term that we have not entered"
         with self._committing():
-            met = disk_identity.load(self._writer)
+            met = meta.load_lives(self._writer)
         snapshot.add_node_rows(staged, row, met)
         path = open_sqlite.generation(self._base_path, open_sqlite.newest_generation(self._base_path) + 1)
         # If the node crashes before this, it starts with its old file, otherwise with the new one. The start
@@ -434,7 +421,7 @@ class Database:
     def hash_kv(self, revision: int) -> Hash:
         """Return a hash of all keys and their history up to `revision`. Raises Compacted if it is too old."""
         with explained(self._path):
-            return hashkv.hash_kv(self._reading, revision)
+            return history.hash_kv(self._reading, revision)
 
     def cut(self, target: Path) -> Cut:
         """Begin to copy the current state into a snapshot file at `target`. Raises DiskFull."""
@@ -535,7 +522,7 @@ def _load(tx: Connection, row: Meta) -> Loaded:
         disk=row.disk or 0,
         boot=row.boot,
         expelled=row.expelled,
-        lives=disk_identity.load(tx),
+        lives=meta.load_lives(tx),
         hard_state=HardState(term=row.term, voted_for=from_hex(row.voted_for)),
         base=base,
         configuration=_configuration(row),

@@ -4,11 +4,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 from zlib import crc32
 
+import msgspec
 from sqlalchemy import (
     ColumnElement,
     Connection,
     FromClause,
     Select,
+    Table,
     and_,
     func,
     select,
@@ -16,11 +18,22 @@ from sqlalchemy import (
 )
 
 from jobguard_store.machine.apply import Machine
-from jobguard_store.machine.commands import AlarmKind
+from jobguard_store.machine.auth import Auth
+from jobguard_store.machine.commands import AlarmKind, AuthChange, Role, User
 from jobguard_store.machine.results import Alarm, ChangeEvent, Record
-from jobguard_store.storage import auth
 from jobguard_store.storage.file_errors import Damage
-from jobguard_store.storage.tables import alarms, delete_rows, driver, history, insert_rows, leases, live
+from jobguard_store.storage.tables import (
+    alarms,
+    auth,
+    delete_rows,
+    driver,
+    history,
+    insert_rows,
+    leases,
+    live,
+    roles,
+    users,
+)
 
 # --- writing ----------------------------------------------------------------------------------------
 
@@ -142,7 +155,7 @@ def load(tx: Connection, revision: int, compact_revision: int) -> Machine:
             raise Damage(f"lease {lease} has a wrong checksum")
         granted[lease] = ttl
     on = _load_alarms(tx)
-    users_and_roles = auth.load(tx)
+    users_and_roles = load_auth(tx)
     try:
         return Machine.restore(
             revision=revision,
@@ -226,3 +239,56 @@ def sweep(tx: Connection, compact_revision: int, after: Position) -> Position | 
     # The rows of `compact_revision` itself stay until the next compaction, because a watcher may start there.
     tx.execute(_DROP_VERSIONS, part)
     return upto if end else None
+
+
+# --- Auth ---------------------------------------------------------------------------------------------------
+# Write changed users and roles to their tables, and load all of them at a start.
+
+
+def write_auth(tx: Connection, change: AuthChange) -> None:
+    _replace(tx, auth, 1, int(change.enabled), change.revision)
+    # One row at a time, because changes are few and rare.
+    for name, user in change.users.items():
+        if user is None:
+            delete_rows(tx, users.c.name, [name])
+        else:
+            _replace(tx, users, name, user.password, msgspec.json.encode(user.roles).decode())
+    for name, role in change.roles.items():
+        if role is None:
+            delete_rows(tx, roles.c.name, [name])
+        else:
+            _replace(tx, roles, name, msgspec.msgpack.encode(role))
+
+
+def load_auth(tx: Connection) -> Auth:
+    whole = list(_rows(tx, auth))
+    try:
+        named = {name: User(password, _roles.decode(held)) for name, password, held in _rows(tx, users)}
+        given = {name: _role.decode(permissions) for name, permissions in _rows(tx, roles)}
+    except (msgspec.DecodeError, TypeError) as error:
+        raise Damage(f"its users or roles cannot be read ({error})") from None
+    if not whole:
+        if named or given:  # otherwise the store would be open to everyone
+            raise Damage("it has users or roles, but does not say whether authentication is on")
+        return Auth()
+    [(_, enabled, revision)] = whole
+    return Auth(bool(enabled), revision, named, given)
+
+
+_roles = msgspec.json.Decoder(tuple[str, ...])
+_role = msgspec.msgpack.Decoder(Role)
+
+
+def _replace(tx: Connection, table: Table, *row: Any) -> None:
+    insert_rows(tx, table, (*row, _auth_checksum(row)), replace=True)
+
+
+def _rows(tx: Connection, table: Table) -> Iterator[tuple[Any, ...]]:
+    for *row, noted in tx.execute(select(table)):
+        if _auth_checksum(row) != noted:
+            raise Damage(f"a row of {table.name} has a wrong checksum")
+        yield tuple(row)
+
+
+def _auth_checksum(row: Any) -> int:
+    return crc32(msgspec.msgpack.encode(row))

@@ -22,10 +22,9 @@ from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.results import Alarm
 from jobguard_store.raft.configuration import Configuration
 from jobguard_store.raft.messages import EntryId, Snapshot
-from jobguard_store.storage import disk_identity, index_by_key, machine_state, meta, open_sqlite, tables
-from jobguard_store.storage.disk_identity import Life
+from jobguard_store.storage import index_by_key, machine_state, meta, open_sqlite, tables
 from jobguard_store.storage.file_errors import Damage, DiskFull, Newer, sqlite_code
-from jobguard_store.storage.meta import Meta
+from jobguard_store.storage.meta import Life, Meta
 from jobguard_store.storage.tables import driver
 
 _OF_THE_STATE = (
@@ -189,7 +188,7 @@ def add_node_rows(
             if alarms is not None:
                 machine_state.write_alarms(tx, alarms)
             for member, life in met.items():
-                disk_identity.remember(tx, member, life)
+                meta.remember_life(tx, member, life)
     finally:
         engine.dispose()
     open_sqlite.sync(staged.path)

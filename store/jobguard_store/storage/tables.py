@@ -133,7 +133,7 @@ roles = Table(
     Column("permissions", LargeBinary, nullable=False),
     Column("checksum", Integer, nullable=False),
 )
-"""Permissions are a `machine.auth_types.Role` in MessagePack."""
+"""Permissions are a `machine.commands.Role` in MessagePack."""
 
 meta = Table(
     "meta",

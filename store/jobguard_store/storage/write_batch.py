@@ -6,7 +6,7 @@ If a batch still waits when the next one is due, the two are merged, which saves
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from jobguard_store.machine.auth_types import AuthChange
+from jobguard_store.machine.commands import AuthChange
 from jobguard_store.machine.results import Alarm, ChangeEvent, Rows
 from jobguard_store.raft.messages import Entry, HardState
 

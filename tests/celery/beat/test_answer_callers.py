@@ -8,13 +8,13 @@ from celery.exceptions import TaskRevokedError
 from celery.result import AsyncResult
 
 from jobguard import observe
-from jobguard.celery.beat.answer_callers import Callers
-from jobguard.celery.beat.leader import Leader
+from jobguard.celery.beat.planner import Leader
+from jobguard.celery.beat.recovery import Callers
 from jobguard.operate.audited import Actor
 from jobguard.operate.release_holders import release
 from jobguard.runs.keys import Occurrence, task_id
-from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.recovery import Workers
 from tests.celery.stage import START, Stage, job, operators
 
 

@@ -10,8 +10,8 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.observe import NotFound
 from jobguard.operate.audited import Actor
-from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.recovery import Workers
 from tests.celery.stage import START, Stage, finish, job, operators
 
 ANN = Actor(by="ann", via="test", reason="the import was wrong")

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from jobguard.celery.beat.campaign import IDLE_LIMIT_S, Campaign
-from jobguard.celery.beat.leader_transactions import LeadershipEnded
+from jobguard.celery.beat.election import IDLE_LIMIT_S, Campaign
+from jobguard.celery.beat.leader_store import LeadershipEnded
 from jobguard.client import Client
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
@@ -94,8 +94,8 @@ def test_a_beat_that_is_closed_before_its_election_does_not_campaign(bench: Benc
 def test_a_leader_that_is_unsure_of_its_namespace_soon_checks_again(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.celery.beat.campaign._EARLY_OWNER_CHECK_S", 0.0)
-    monkeypatch.setattr("jobguard.celery.beat.campaign._OWNER_CHECK_S", 3600.0)
+    monkeypatch.setattr("jobguard.celery.beat.election._EARLY_OWNER_CHECK_S", 0.0)
+    monkeypatch.setattr("jobguard.celery.beat.election._OWNER_CHECK_S", 3600.0)
     answers = iter([""] * 3)  # before the election, and twice as the leader
     settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=TTL_S)
     campaign = campaigning(settings, lambda _: next(answers, "another store"), lambda: True)
@@ -192,7 +192,7 @@ def test_a_leader_that_finishes_no_turn_resigns_for_the_next_beat(
 ) -> None:
     """Its turns fail, or one of them hangs at the broker, while its lease is still renewed."""
     clock = Standing()
-    monkeypatch.setattr("jobguard.celery.beat.campaign.time", clock)
+    monkeypatch.setattr("jobguard.celery.beat.election.time", clock)
     with candidate(bench) as stuck:
         wait_for_lead(stuck)
         with candidate(bench) as other:
@@ -215,7 +215,7 @@ def test_a_leader_that_finishes_no_turn_resigns_for_the_next_beat(
 
 def test_a_beat_is_no_candidate_while_its_tick_hangs(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """It was listed as the standby, and would have led again without planning anything."""
-    monkeypatch.setattr("jobguard.celery.beat.campaign.time", clock := Standing())
+    monkeypatch.setattr("jobguard.celery.beat.election.time", clock := Standing())
     with candidate(bench) as stuck:
         wait_for_lead(stuck)
         clock.move(1)

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from celery import Celery
 
-from jobguard.celery.beat import check_namespace
-from jobguard.celery.beat.check_namespace import NamespaceOwner, Project
+from jobguard.celery.beat import namespace
 from jobguard.celery.beat.entries import PlainMessage
+from jobguard.celery.beat.namespace import NamespaceOwner, Project
 from jobguard.celery.worker.remote_control import SERVES, Serves, asked_at, read_serves, tell_serves
 from jobguard.client import Client
 from jobguard.operate.audited import Actor
@@ -349,7 +349,7 @@ def test_a_beat_marks_its_new_store_and_waits_for_the_beat_of_another_new_one(
                 since = marks[0].since - timedelta(seconds=theirs_earlier_s)
                 workers.nodes["w1"] = of_another_store(stage, Identity(id="theirs", since=since))
 
-    monkeypatch.setattr(check_namespace, "time", SimpleNamespace(sleep=meanwhile))
+    monkeypatch.setattr(namespace, "time", SimpleNamespace(sleep=meanwhile))
     assert (namespace_owner(stage, "shop", A, workers, "orders").before_leading(stage.client) == "") is may
     assert stage.term().definitions.identity == marks[0].id
 

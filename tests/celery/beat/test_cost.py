@@ -12,10 +12,10 @@ import celery.beat
 import pytest
 from celery import Celery
 
+from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.entries import Job
-from jobguard.celery.beat.install_definitions import Definitions
-from jobguard.celery.beat.leader import Leader, Sent
-from jobguard.celery.beat.recover_runs import OpenRuns
+from jobguard.celery.beat.planner import Leader, Sent
+from jobguard.celery.beat.recovery import OpenRuns
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnResponse
@@ -217,7 +217,7 @@ def test_a_thousand_that_are_due_at_once_are_planned_in_few_requests(
     kind: Kind, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each request waits for the disk. `make bench` measures the time."""
-    monkeypatch.setattr("jobguard.celery.beat.leader._TICK_S", HOUR_S)
+    monkeypatch.setattr("jobguard.celery.beat.planner._TICK_S", HOUR_S)
     jobs = {f"job {number}": Job(f"job {number}", "t", EVERY_MINUTE, Policy(), 0) for number in range(1000)}
     now, sent = START, []
 

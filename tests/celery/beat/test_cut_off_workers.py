@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from jobguard.celery.beat import cut_off_workers
-from jobguard.celery.beat.cut_off_workers import CutOffWorkers
-from jobguard.celery.beat.recover_runs import Upkeep
+from jobguard.celery.beat import without_store
+from jobguard.celery.beat.recovery import Upkeep
+from jobguard.celery.beat.without_store import CutOffWorkers
 from jobguard.etcd import wire
 from jobguard.etcd.txn import delete_op, put_op
-from jobguard.host.background import Work
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.records.run import Attempt, Verdict
+from jobguard.system.threads import Work
 from tests.celery.stage import Stage, job
 
 SPARED_S = 10
@@ -36,8 +36,8 @@ class Lapsed:
         )
         claims.claim(stage.keys, self.run, self.attempt, lease=0).send(stage.client)
         stage.lapse(1)
-        monkeypatch.setattr(cut_off_workers, "time", SimpleNamespace(monotonic=itertools.count().__next__))
-        monkeypatch.setattr(cut_off_workers, "ask", lambda *_, **__: self.answer())
+        monkeypatch.setattr(without_store, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+        monkeypatch.setattr(without_store, "ask", lambda *_, **__: self.answer())
         self.quiet_s = math.inf
         self.asking = CutOffWorkers(None, self.leader, lambda: self.quiet_s, self._at_once)
         self.upkeep = Upkeep(self.leader, stage.fleet, cut_off=self.asking)  # type: ignore[arg-type]

@@ -17,7 +17,7 @@ from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 import jobguard
 from jobguard import observe
 from jobguard.celery.beat.entries import Job, jobs
-from jobguard.celery.beat.leader import Leader
+from jobguard.celery.beat.planner import Leader
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.polled import PollAnswer, Polled
 from jobguard.jobs.times import At, due, next_look, times_of

@@ -8,11 +8,11 @@ import pytest
 
 from jobguard import schedules
 from jobguard.celery.beat.entries import Job, PlainMessage
-from jobguard.celery.beat.leader import Leader
+from jobguard.celery.beat.planner import Leader
 from jobguard.jobs.message_times import timing_of
 from jobguard.runs import claims
-from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.recovery import Workers
 from tests.celery.stage import START, Stage, finish, job, operators
 from tests.harness.beats import beats
 from tests.harness.workers import Bench, until

@@ -13,7 +13,7 @@ from celery import Celery
 from celery.app.defaults import DEFAULTS
 from celery.beat import ScheduleEntry
 
-from jobguard.celery.beat.ignored_settings import (
+from jobguard.celery.beat.entries import (
     ENTRY_HONOURED,
     ENTRY_IGNORED,
     HONOURED,

@@ -11,15 +11,15 @@ from celery.schedules import crontab
 
 from jobguard import schedules
 from jobguard.celery.beat.entries import PlainMessage
-from jobguard.celery.beat.leader_transactions import Stale
+from jobguard.celery.beat.leader_store import Stale
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
-from jobguard.host.boot_clock import boottime
 from jobguard.jobs.times import cron
 from jobguard.observe import NotFound, schedule_changes
 from jobguard.operate.audited import Actor
 from jobguard.schedules import Definition, ScheduleChanged, ScheduleExists
+from jobguard.system.boot_clock import boottime
 from tests.celery.stage import Stage, job, operators
 from tests.harness.workers import until
 

@@ -9,13 +9,12 @@ import msgspec
 import pytest
 
 from jobguard import observe, schedules
-from jobguard.celery.beat import install_definitions
+from jobguard.celery.beat import definitions
 from jobguard.celery.beat.entries import Job, PlainMessage
-from jobguard.celery.beat.leader import Sent
-from jobguard.celery.beat.leader_transactions import LeadershipEnded, Stale
-from jobguard.celery.beat.recover_runs import Upkeep
-from jobguard.celery.beat.summarise_jobs import Summaries
-from jobguard.celery.beat.trim_history import HistoryLimits, HistoryTrimmer
+from jobguard.celery.beat.history import HistoryLimits, HistoryTrimmer, Summaries
+from jobguard.celery.beat.leader_store import LeadershipEnded, Stale
+from jobguard.celery.beat.planner import Sent
+from jobguard.celery.beat.recovery import Upkeep
 from jobguard.celery.worker.reaper import lose_unstarted
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
@@ -25,16 +24,15 @@ from jobguard.operate import release_holders
 from jobguard.operate.audited import Actor
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.call_limits import Completed
+from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.job_summary import JobSummary, Summarised
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.lost_messages import Workers
-from jobguard.runs.once import OnceJob
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import Header
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt, Done, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor, Identity
-from jobguard.runs.recovery import LEASE_EXPIRED
+from jobguard.runs.recovery import LEASE_EXPIRED, Workers
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.transaction_parts import TOGETHER, see
 from tests.celery.stage import START, Stage, finish, job, operators, shared_of
@@ -77,7 +75,7 @@ def test_after_a_downtime_the_last_run_starts_and_the_others_are_missed(stage: S
 
 def test_a_turn_ends_though_due_runs_take_long_to_find(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """After weeks without a beat, a few polled schedules took half a minute, and the leader resigned."""
-    monkeypatch.setattr("jobguard.celery.beat.leader._TICK_S", 0)
+    monkeypatch.setattr("jobguard.celery.beat.planner._TICK_S", 0)
     leader = stage.term(job("a"), job("b"), job("c"))
     stage.at(60)
     for turn in (1, 2, 3):
@@ -241,7 +239,7 @@ def test_nor_does_it_repeat_a_run_of_a_job_that_is_newer_than_the_backup(
 ) -> None:
     stage.term(job("older", every_s=3600))
     monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
-    monkeypatch.setattr(install_definitions, "store_time", lambda _: stage.now + timedelta(seconds=9))
+    monkeypatch.setattr(definitions, "store_time", lambda _: stage.now + timedelta(seconds=9))
     stage.at(55)
     leader = stage.term(job("older", every_s=3600), job("work"), version=2)
     for minute in (1, 2):
@@ -256,7 +254,7 @@ def test_a_wrong_clock_at_a_restore_does_not_silence_a_job_that_is_added_later(
     older = job("older", every_s=86_400)
     stage.term(older)
     monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
-    monkeypatch.setattr(install_definitions, "store_time", lambda _: stage.now + timedelta(hours=2))
+    monkeypatch.setattr(definitions, "store_time", lambda _: stage.now + timedelta(hours=2))
     stage.term(older)
     stage.at(55)
     leader = stage.term(older, job("work"), version=2)
@@ -787,7 +785,7 @@ def test_a_round_that_runs_out_of_time_is_continued_by_the_next_one(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a broker was away, nine thousand messages once took half a minute, and the leader resigned."""
-    monkeypatch.setattr("jobguard.celery.beat.recover_runs._ROUND_S", 0)
+    monkeypatch.setattr("jobguard.celery.beat.recovery._ROUND_S", 0)
     leader = stage.term(job("a"), job("b"), job("c"))
     upkeep = Upkeep(leader, stage.fleet)  # type: ignore[arg-type]
     stage.broker = Sent.NO
@@ -1157,7 +1155,7 @@ def trimmed(stage: Stage, **kept: Any) -> None:
 
 def trim_without_pauses(trimmer: HistoryTrimmer) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("jobguard.celery.beat.trim_history._ROUND_S", 0.0)
+        patch.setattr("jobguard.celery.beat.history._ROUND_S", 0.0)
         for _ in range(8):
             trimmer.round()
 

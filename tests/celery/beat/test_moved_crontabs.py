@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from jobguard.jobs.moved_times import owed_run
-from jobguard.jobs.times import cron, latest
+from jobguard.jobs.times import cron, latest, owed_run
 from jobguard.runs.records.run import Verdict
 from tests.celery.stage import START, Stage, job
 

@@ -13,24 +13,23 @@ from celery import Celery, beat
 from celery.schedules import BaseSchedule, crontab
 
 from jobguard import schedules
+from jobguard.body.checkpoints import StoredProgress
 from jobguard.celery.at import at
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
+from jobguard.celery.beat.definitions import OTHER_CALL, Definitions
 from jobguard.celery.beat.entries import Job, job_of
-from jobguard.celery.beat.install_definitions import Definitions
-from jobguard.celery.beat.leader import Leader, Sent
-from jobguard.celery.beat.original_jobs import OTHER_CALL
+from jobguard.celery.beat.planner import Leader, Sent
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import prefix_end
 from jobguard.jobs.policy import policy_of
 from jobguard.jobs.rows import Row
 from jobguard.observe import run_id
-from jobguard.operate.run_again import CannotResume, run_again
-from jobguard.progress import StoredProgress
+from jobguard.operate.manual_runs import CannotResume, run_again
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.run import Attempt, Open, Verdict
 from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, Unsent
+from jobguard.runs.recovery import Workers
 from jobguard.schedules import Actor, Definition
 from tests.celery.stage import START, Stage, operators
 

@@ -6,14 +6,14 @@ import msgspec
 import pytest
 
 from jobguard import schedules
+from jobguard.body.checkpoints import StoredProgress, last_success
 from jobguard.celery.beat.entries import stored_job
-from jobguard.celery.beat.leader import Leader
-from jobguard.celery.beat.trim_history import HistoryTrimmer
+from jobguard.celery.beat.history import HistoryTrimmer
+from jobguard.celery.beat.planner import Leader
 from jobguard.observe import run_id
 from jobguard.operate.audited import Actor
 from jobguard.operate.definition import Definition
-from jobguard.operate.run_again import run_again
-from jobguard.progress import StoredProgress, last_success
+from jobguard.operate.manual_runs import run_again
 from jobguard.runs import checkpoints, claims, job_summary, recovery
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import Occurrence

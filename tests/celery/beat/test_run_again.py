@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 from jobguard.observe import run_id
 from jobguard.operate.audited import Actor
-from jobguard.operate.run_again import run_again
+from jobguard.operate.manual_runs import run_again
 from tests.celery.stage import START, Stage, finish, operators
 
 ANN = Actor(by="ann", via="test", reason="the database is back")

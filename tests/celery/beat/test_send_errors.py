@@ -5,9 +5,9 @@ from celery import Celery
 from kombu import Queue
 
 from jobguard import observe
-from jobguard.celery.beat.leader import Sent
+from jobguard.celery.beat.planner import Sent
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.runs.lost_messages import Workers
+from jobguard.runs.recovery import Workers
 from tests.celery.stage import Stage, job, operators
 from tests.harness.workers import until
 

@@ -12,10 +12,10 @@ from celery.signals import after_task_publish
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
-from jobguard.celery.beat.broadcast import why_unguarded
-from jobguard.celery.beat.leader import OwnMessage, Sent
+from jobguard.celery.beat.planner import OwnMessage, Sent
+from jobguard.celery.beat.publisher import why_unguarded
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.kept_scheduler.own_messages import send_through
+from jobguard.celery.kept_scheduler.kept_jobs import send_through
 from jobguard.runs.records.header import HEADER
 from tests.celery.beat.test_scheduler import NOWHERE, publish, record
 

@@ -10,11 +10,11 @@ import pytest
 
 from jobguard import observe, schedules
 from jobguard.celery.beat.entries import Job, PlainMessage
-from jobguard.celery.beat.send_without_store import OfflineSender
+from jobguard.celery.beat.without_store import OfflineSender
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import policy_of
-from jobguard.jobs.spread import delay_of
 from jobguard.jobs.times import At, within
+from jobguard.jobs.window import delay_of
 from jobguard.observe.health.overdue import Lateness
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import Control, Cursor, Identity, StoredSchedule

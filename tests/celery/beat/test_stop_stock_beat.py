@@ -11,8 +11,8 @@ import redis
 from celery import Celery, signals
 
 import jobguard
-from jobguard.celery.beat.check_namespace import NamespaceOwner
-from jobguard.celery.beat.stop_stock_beat import (
+from jobguard.celery.beat.namespace import NamespaceOwner
+from jobguard.celery.beat.stock_beat import (
     LOOK_S,
     LeadingSchedule,
     SharedEntries,

@@ -6,9 +6,9 @@ from datetime import timedelta
 import pytest
 
 from jobguard import schedules
-from jobguard.celery.beat import summarise_jobs
-from jobguard.celery.beat.leader_transactions import Stale
-from jobguard.celery.beat.summarise_jobs import Summaries
+from jobguard.celery.beat import history
+from jobguard.celery.beat.history import Summaries
+from jobguard.celery.beat.leader_store import Stale
 from jobguard.errors import ServerError
 from jobguard.etcd.txn import put_op
 from jobguard.etcd.wire import KeyValue
@@ -51,7 +51,7 @@ def round_(summaries: Summaries) -> None:
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch, stage: Stage) -> None:
     monkeypatch.setattr(stage.client, "namespace", stage.keys.namespace)
-    monkeypatch.setattr(summarise_jobs, "_PAGE", 7)
+    monkeypatch.setattr(history, "_PAGE", 7)
     for job in ("a", "b", "c", "digest", "other"):
         schedules.add(stage.client, job, DAILY, actor=Actor(by="ann", via="test", reason="asked for"))
 

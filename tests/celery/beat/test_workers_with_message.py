@@ -18,16 +18,16 @@ from msgspec import structs
 
 from jobguard.celery import ask_workers
 from jobguard.celery.ask_workers import Route, WorkerNode, ask, can_be_asked, queue_lengths, route_of, urgency
-from jobguard.celery.beat import workers_with_message
+from jobguard.celery.beat import lost_messages
 from jobguard.celery.beat.entries import Job
-from jobguard.celery.beat.workers_with_message import Fleet
+from jobguard.celery.beat.lost_messages import Fleet
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.lost_messages import Workers
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.worker import Deliveries
+from jobguard.runs.recovery import Workers
 from jobguard.runs.transaction_parts import Fence
 from tests.celery.stage import job
 from tests.harness.ports import refusing_port
@@ -47,7 +47,7 @@ def app(bench: Bench) -> Celery:
 
 @pytest.fixture(autouse=True)
 def each_question_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(workers_with_message, "_GAP_S", 0.0)
+    monkeypatch.setattr(lost_messages, "_GAP_S", 0.0)
 
 
 def planned(task: str = WORK, **options: Any) -> Job:
@@ -120,7 +120,7 @@ def test_a_guarded_worker_that_dies_without_its_lease_counts_as_guarded(
     def find_workers(app: Celery, listed: Any, routes: Any) -> list[WorkerNode]:
         return [replace(silent, guards=silent.name in listed)]
 
-    monkeypatch.setattr(workers_with_message, "find_workers", find_workers)
+    monkeypatch.setattr(lost_messages, "find_workers", find_workers)
     fleet, listed = Fleet(app, bench.client, bench.keys), bench.keys.key("workers", "w1@test")
     assert answered(fleet) is Workers.UNKNOWN, "one that was never listed may be an old one"
     fleet = Fleet(app, bench.client, bench.keys)
@@ -139,7 +139,7 @@ def test_a_worker_that_has_yet_to_name_its_tasks_is_asked_again(
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     until(lambda: "w1@test" in (app.control.inspect().ping() or {}), "it answers")
     with monkeypatch.context() as patch:
-        patch.setattr(workers_with_message, "find_workers", lambda *_: [WorkerNode("w1@test", TAKEN)])
+        patch.setattr(lost_messages, "find_workers", lambda *_: [WorkerNode("w1@test", TAKEN)])
         assert answered(fleet) is Workers.UNKNOWN
     until(lambda: answered(fleet) is Workers.GUARDED, "it has been up for longer than the question")
     assert "w1@test" not in caplog.text
@@ -152,7 +152,7 @@ def test_a_worker_that_never_names_its_tasks_counts_as_unguarded(
     silent = WorkerNode("w1@test", TAKEN)
     upgraded = replace(silent, tasks=frozenset({WORK}), guards=True)
     nodes = [silent]
-    monkeypatch.setattr(workers_with_message, "find_workers", lambda *_: nodes)
+    monkeypatch.setattr(lost_messages, "find_workers", lambda *_: nodes)
     gone, replaced = (Fleet(app, bench.client, bench.keys) for _ in range(2))
     assert answered(gone) is answered(replaced) is Workers.UNKNOWN
     nodes = []
@@ -165,7 +165,7 @@ def test_a_worker_that_never_names_its_tasks_counts_as_unguarded(
 
     replaced._unclear["w1@test"] = time.monotonic() - 5, silent
     nodes = [upgraded]
-    monkeypatch.setattr(workers_with_message, "ask", ask)
+    monkeypatch.setattr(lost_messages, "ask", ask)
     assert answered(replaced) is Workers.MIXED
     assert replaced.who_may_have_run(run(), planned()) == ("w1@test",)
     assert caplog.text.count("stopped before it said whether it guards its tasks") == 2
@@ -179,7 +179,7 @@ def test_an_unguarded_worker_counts_for_a_while_after_it_has_stopped(
     old.stop()
     assert answered(fleet) is Workers.MIXED
     assert fleet.who_may_have_run(run(), planned()) == ("w1@test",)
-    monkeypatch.setattr(workers_with_message, "_GONE_S", 0.0)
+    monkeypatch.setattr(lost_messages, "_GONE_S", 0.0)
     assert answered(fleet) is Workers.NONE
     assert fleet.who_may_have_run(run(), planned()) == ()
 
@@ -196,7 +196,7 @@ def test_an_unguarded_worker_is_remembered_while_the_broker_is_away(
             raise ConnectionResetError("the broker is away")
         return nodes
 
-    monkeypatch.setattr(workers_with_message, "find_workers", find_workers)
+    monkeypatch.setattr(lost_messages, "find_workers", find_workers)
     fleet = Fleet(app, bench.client, bench.keys)
     assert answered(fleet) is Workers.MIXED
     nodes = None
@@ -211,7 +211,7 @@ def test_the_next_leading_beat_remembers_an_unguarded_worker_that_has_stopped(
 ) -> None:
     """The leader published a run and died. The last old worker ran it and stopped. It must not run again."""
     nodes = [WorkerNode("w1@test", TAKEN, tasks=frozenset({WORK}))]
-    monkeypatch.setattr(workers_with_message, "find_workers", lambda *_: nodes)
+    monkeypatch.setattr(lost_messages, "find_workers", lambda *_: nodes)
     leaders = [Fleet(app, bench.client, bench.keys) for _ in range(3)]
     for number, fleet in enumerate(leaders):
         key = f"leader-{number}".encode()
@@ -221,7 +221,7 @@ def test_the_next_leading_beat_remembers_an_unguarded_worker_that_has_stopped(
     assert answered(leaders[1]) is Workers.MIXED
     assert leaders[1].who_may_have_run(run(), planned()) == ("w1@test",)
     with monkeypatch.context() as patch:
-        patch.setattr(workers_with_message, "_GONE_S", 0.0)
+        patch.setattr(lost_messages, "_GONE_S", 0.0)
         assert answered(leaders[1]) is Workers.NONE
     assert answered(leaders[2]) is Workers.NONE, "it has been gone for half a minute"
 
@@ -232,7 +232,7 @@ def test_a_beat_that_leads_again_remembers_an_unguarded_worker_that_has_stopped(
     """The store was away for 40 seconds. The worker ran what was sent meanwhile, and stopped."""
     old = WorkerNode("w1@test", TAKEN, tasks=frozenset({WORK}))
     nodes = [old]
-    monkeypatch.setattr(workers_with_message, "find_workers", lambda *_: nodes)
+    monkeypatch.setattr(lost_messages, "find_workers", lambda *_: nodes)
     fleet = Fleet(app, bench.client, bench.keys)
     fleet.begin_term(Fence(b"first", bench.client.put(b"first", b"").revision))
     assert answered(fleet) is Workers.MIXED
@@ -471,7 +471,7 @@ def test_without_remote_control_nothing_is_sent_to_the_workers(
         assert not can_be_asked(on_a_database)
     app.conf.worker_enable_remote_control = False
     monkeypatch.setattr(app.control, "broadcast", pytest.fail)
-    monkeypatch.setattr(workers_with_message, "HELD_S", 0.0)
+    monkeypatch.setattr(lost_messages, "HELD_S", 0.0)
     assert ask(app, "ping") == {}
     assert answered(Fleet(app, bench.client, bench.keys)) is Workers.VANISHED
     assert answered(Fleet(app, bench.client, bench.keys, all_guarded=True)) is Workers.GUARDED
@@ -485,8 +485,8 @@ def test_a_lasting_refusal_means_that_there_is_no_remote_control(
     app.conf.broker_url = bench.broker.replace("//", "//no-channels:secret@")
     fleet = Fleet(app, bench.client, bench.keys)
     assert answered(fleet) is answered(fleet) is Workers.UNKNOWN
-    monkeypatch.setattr(workers_with_message, "_LASTING_S", 0.0)
-    monkeypatch.setattr(workers_with_message, "HELD_S", 0.0)
+    monkeypatch.setattr(lost_messages, "_LASTING_S", 0.0)
+    monkeypatch.setattr(lost_messages, "HELD_S", 0.0)
     assert answered(fleet) is Workers.VANISHED
     assert [each.levelname for each in caplog.records if each.name == "jobguard.beat"] == ["WARNING"]
 

@@ -20,17 +20,17 @@ from kombu import Queue
 
 import jobguard
 from jobguard import schedules
-from jobguard.celery.doctor.app import WorkerReports, check_app, turns
-from jobguard.celery.doctor.broker import redelivered_after
+from jobguard.alarms.outbox import JobEvent
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.cli import main
 from jobguard.client import Client
-from jobguard.doctor import Finding, check_store, clock_change, diagnosis
+from jobguard.doctor.broker import redelivered_after
+from jobguard.doctor.celery_app import WorkerReports, check_app, turns
+from jobguard.doctor.store import Finding, check_store, clock_change, diagnosis
 from jobguard.jobs.times import cron
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.worker import Worker, task_digests
-from jobguard.runs.webhook_events import JobEvent
 from tests.harness.beats import beats
 from tests.harness.celery_version import needs_celery
 from tests.harness.ports import refusing_port
@@ -278,7 +278,7 @@ def test_the_shortest_consumer_timeout_of_all_queues_counts(app: Celery) -> None
 
 
 def test_publishing_without_confirmation_is_reported(app: Celery) -> None:
-    from jobguard.celery.doctor.broker import messages
+    from jobguard.doctor.broker import messages
 
     app.conf.broker_url = f"amqp://127.0.0.1:{REFUSES}//"
     found = {each.check: each.status for each in messages(app, {"digest": "digest"}, {})}
@@ -290,7 +290,7 @@ def test_publishing_without_confirmation_is_reported(app: Celery) -> None:
 
 @needs_celery(5, 5, "quorum queues")
 def test_a_quorum_queue_that_keeps_no_retry_until_it_is_due(app: Celery) -> None:
-    from jobguard.celery.doctor.broker import messages
+    from jobguard.doctor.broker import messages
 
     app.conf.update(broker_url=f"amqp://127.0.0.1:{REFUSES}//", task_default_queue_type="quorum")
     found = {each.check: each for each in messages(app, {}, {})}

@@ -14,8 +14,8 @@ from datetime import UTC, datetime, timedelta
 import time_machine
 from celery import Celery
 
-from jobguard.celery.beat.install_definitions import Definitions
-from jobguard.celery.beat.leader import Leader, Sent
+from jobguard.celery.beat.definitions import Definitions
+from jobguard.celery.beat.planner import Leader, Sent
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler
 from jobguard.celery.kept_scheduler.django_rows import DjangoRows, has_django_rows, with_all_rows
 from jobguard.client import Client

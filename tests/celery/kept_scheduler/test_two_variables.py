@@ -14,9 +14,9 @@ from celery import Celery
 from redbeat import RedBeatSchedulerEntry
 
 from jobguard import observe, schedules
-from jobguard.host import beat_pulse
 from jobguard.operate.audited import Actor
 from jobguard.runs.records.run import Verdict
+from jobguard.system import beat_pulse
 from tests.celery.kept_scheduler.conftest import Project
 from tests.harness.celery_version import SPAWNED
 from tests.harness.workers import CeleryProcess, until

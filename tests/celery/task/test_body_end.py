@@ -13,12 +13,12 @@ from celery import Celery
 from celery.exceptions import Ignore, Reject, WorkerShutdown
 from celery.states import RETRY
 
-from jobguard.celery.current import HandedOver
+from jobguard.body.current import HandedOver
 from jobguard.celery.task import body_end, guard
 from jobguard.celery.task.body_end import How
+from jobguard.celery.task.delivery import notes_of
 from jobguard.celery.task.dropped import Revoked
 from jobguard.celery.task.guard import Guard
-from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.stopping import RunAborted
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.errors import LockLost

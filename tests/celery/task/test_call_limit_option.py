@@ -8,7 +8,7 @@ from celery import Celery, Task
 from celery.app.task import Context
 from celery.exceptions import Retry
 
-from jobguard.celery.task import call_limit
+from jobguard.celery.task import call_limits
 from jobguard.celery.task.call_limit_option import TurnOption, read_option
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.errors import ConfigurationError
@@ -27,7 +27,7 @@ class NoGuard:
 
 @pytest.fixture(autouse=True)
 def every_key_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(call_limit, "run", lambda *given: ("turn", given[-2], given[-1]()))
+    monkeypatch.setattr(call_limits, "run", lambda *given: ("turn", given[-2], given[-1]()))
 
 
 @pytest.fixture

@@ -15,18 +15,17 @@ from celery import Celery
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject
 
-from jobguard import lock_queue
-from jobguard.celery import current
-from jobguard.celery.task import call_limit as turn
-from jobguard.celery.task import call_limit_queue
+from jobguard.body import current
+from jobguard.celery.task import call_limits as call_limit_queue
+from jobguard.celery.task import call_limits as turn
 from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.call_limit_queue import Call, HeldKey
+from jobguard.celery.task.call_limits import Call, HeldKey
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
 from jobguard.client import Client
 from jobguard.errors import LockLost, Skipped, Unavailable
 from jobguard.etcd import wire
-from jobguard.host.boot_clock import boottime
+from jobguard.locking import lock_queue
 from jobguard.runs import call_limits
 from jobguard.runs.call_limits import Completed, Turn, TurnQueue
 from jobguard.runs.keys import Occurrence, task_id
@@ -35,6 +34,7 @@ from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.subtasks import SUBTASK, Origin, Subtask
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
+from jobguard.system.boot_clock import boottime
 from jobguard.watch import Watch
 from tests.celery.stage import Stage
 from tests.harness.workers import until

@@ -17,13 +17,12 @@ from sqlalchemy.orm import Session
 
 import jobguard
 from jobguard import observe
-from jobguard.celery.task import call_limit, guard, resend
+from jobguard.celery.task import call_limits, guard, resend
 from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.delivery import Delivery, notes_of
 from jobguard.celery.task.guard import Guard
-from jobguard.celery.task.notes import notes_of
-from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.shared_files import WorkerLease
+from jobguard.celery.task.without_store import UnguardedRun
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, OutcomeUnknown, Unavailable
@@ -146,7 +145,7 @@ def test_a_spared_body_stores_checkpoints_under_the_claim_that_its_worker_wrote_
         assert claim
         bench.client.delete(key)
         monkeypatch.setattr(worker.process, "lease", lambda: WorkerLease(no_rerun_until=math.inf))
-        monkeypatch.setattr("jobguard.progress.sleep", lambda _: bench.client.put(key, claim.value))
+        monkeypatch.setattr("jobguard.body.checkpoints.sleep", lambda _: bench.client.put(key, claim.value))
         run.checkpoint(2)
         assert worker.value(occurrence) == "2"
 
@@ -336,7 +335,7 @@ def test_a_body_that_hands_over_has_not_completed_even_if_it_returns(
             with suppress(BaseException if swallows else Exception):
                 count_to_three(steps, run)
 
-        call_limit.run(worker.process, option, worker.task, worker.task.request, "digest", work)
+        call_limits.run(worker.process, option, worker.task, worker.task.request, "digest", work)
 
     for n in (1, 2):
         with pytest.raises(Ignore, match="shutting down"):

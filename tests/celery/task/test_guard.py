@@ -12,19 +12,18 @@ import pytest
 from celery import Celery
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
-from jobguard.celery.current import current
-from jobguard.celery.task import call_limit, guard, resend
+from jobguard.body.current import current
+from jobguard.celery.task import call_limits, guard, resend
 from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.call_limit_queue import Call, HeldKey
+from jobguard.celery.task.call_limits import Call, HeldKey
+from jobguard.celery.task.delivery import notes_of
 from jobguard.celery.task.guard import Guard
-from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import _running_instead
 from jobguard.celery.task.shared_files import Activity, WorkerLease
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import LockLost, Unavailable
-from jobguard.host.boot_clock import boottime
 from jobguard.runs import claims
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed
 from jobguard.runs.claims import Claimed, Rejected, RejectionReason, overlap_text
@@ -32,6 +31,7 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Active, Attempt, Verdict
+from jobguard.system.boot_clock import boottime
 from tests.harness.workers import Bench, until
 
 
@@ -219,7 +219,7 @@ def run_in_turn(
     option = dataclasses.replace(asked, window=window)
 
     def take_turn() -> Any:
-        return call_limit.run(guard.own_process(), option, locked, request, "locked()", body)
+        return call_limits.run(guard.own_process(), option, locked, request, "locked()", body)
 
     return guard.run(locked, request, header(bench.namespace, occurrence, 1), take_turn)
 

@@ -17,10 +17,10 @@ from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded, Terminated,
 from msgspec.structs import replace
 
 from jobguard.celery.task import body_end, claiming, resend
-from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.delivery import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Death, Event, Message, decide
-from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.shared_files import WorkerLease
+from jobguard.celery.task.without_store import UnguardedRun
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import Unavailable
 from jobguard.jobs.policy import policy_of

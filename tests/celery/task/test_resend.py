@@ -28,13 +28,12 @@ from msgspec.structs import replace
 from jobguard.celery.compat import keep_receivers_in_one_list
 from jobguard.celery.task import body_end, claiming, rejected, resend
 from jobguard.celery.task.claiming import Claim
-from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.delivery import Delivery, notes_of
 from jobguard.celery.task.guard import ClaimedRun, Guard, after_delivery
 from jobguard.celery.task.message_fate import Action, Death, Event
-from jobguard.celery.task.notes import notes_of
-from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
+from jobguard.celery.task.without_store import UnguardedRun
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.wrap_tasks import wrap_tasks

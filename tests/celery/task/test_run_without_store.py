@@ -17,16 +17,15 @@ from celery.exceptions import Ignore, Reject, Retry
 
 from jobguard import schedules
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.beat.send_without_store import OfflineSender
-from jobguard.celery.task import body_end, claiming, notes, resend
+from jobguard.celery.beat.without_store import OfflineSender
+from jobguard.celery.task import body_end, claiming, resend
+from jobguard.celery.task import delivery as notes
 from jobguard.celery.task.claiming import Claim
-from jobguard.celery.task.delivered_message import Delivery
-from jobguard.celery.task.notes import Notes, notes_of
+from jobguard.celery.task.delivery import Delivery, Notes, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
-from jobguard.celery.task.run_without_store import UnguardedRun
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
+from jobguard.celery.task.without_store import UnguardedRun
 from jobguard.errors import Unavailable
-from jobguard.host.boot_clock import boottime
 from jobguard.jobs.policy import policy_of
 from jobguard.jobs.polled import Polled
 from jobguard.runs import claims
@@ -35,6 +34,7 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import header
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.settings import Settings
+from jobguard.system.boot_clock import boottime
 from tests.celery.beat.test_processes import assert_every_second_once, runs_per_occurrence
 from tests.celery.stage import START, Stage, finish, job, operators
 from tests.celery.worker.test_deaths import silent

@@ -19,8 +19,8 @@ from jobguard.celery.task.shared_files import (
     WorkerDirectory,
     WorkerLease,
 )
-from jobguard.host.boot_clock import boottime
-from jobguard.host.mapped_file import MappedRecord
+from jobguard.system.boot_clock import boottime
+from jobguard.system.mapped_file import MappedRecord
 
 
 @pytest.mark.covers("C8")

@@ -2,7 +2,7 @@
 
 from celery import Celery
 
-from jobguard.celery.doctor import app as doctor
+from jobguard.doctor import celery_app as doctor
 from jobguard.runs.records.run import Verdict
 from tests.harness.proxy import proxied
 from tests.harness.workers import WORLDS, Bench, until

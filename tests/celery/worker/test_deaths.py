@@ -16,9 +16,9 @@ from sqlalchemy import create_engine, text
 from jobguard.celery.task.saved_results import kept_result
 from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory, WorkerLease
 from jobguard.fencing.sqlalchemy import advance, create_guards
-from jobguard.host.boot_clock import boottime
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Attempt, Done, Verdict
+from jobguard.system.boot_clock import boottime
 from tests.harness.clocks import HOUR_S
 from tests.harness.redis_broker import is_running
 from tests.harness.stores import Node

@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from jobguard.inputs.masking import MASK
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.masking import MASK
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.transaction_parts import next_attempt

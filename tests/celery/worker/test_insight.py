@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from jobguard import Client, observe
-from jobguard.operate.ask_for_stack import Stack, stack
+from jobguard.inputs.masking import MASK
+from jobguard.operate.stacks import Stack, stack
 from jobguard.runs.keys import Occurrence, task_id
-from jobguard.runs.masking import MASK
 from jobguard.runs.records.run import Verdict
 from tests.harness import releases
 from tests.harness.workers import Bench, WorkerProcess, until

@@ -21,10 +21,9 @@ from celery.states import RETRY
 from kombu.exceptions import EncodeError
 
 from jobguard.celery.task import guard
-from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.delivery import Delivery, notes_of
 from jobguard.celery.task.guard import Guard
 from jobguard.celery.task.message_fate import Death
-from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import (
     Activity,
@@ -33,7 +32,8 @@ from jobguard.celery.task.shared_files import (
     WorkerDirectory,
     WorkerLease,
 )
-from jobguard.celery.worker import claim_audit, reaper, revoked_messages
+from jobguard.celery.worker import reaper
+from jobguard.celery.worker import request as revoked_messages
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
@@ -42,8 +42,6 @@ from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.client import Client
 from jobguard.errors import NotPermitted, ServerError, Unavailable
 from jobguard.etcd.wire import LeaseTimeToLiveResponse, TxnRequest, encode, int64
-from jobguard.host.background import BackgroundWork
-from jobguard.host.boot_clock import boottime
 from jobguard.runs import claim_endings, claims
 from jobguard.runs.claims import Claimed
 from jobguard.runs.keys import Occurrence, task_id
@@ -52,6 +50,8 @@ from jobguard.runs.records.run import Attempt, Done, Outcome, Verdict
 from jobguard.runs.transaction_parts import see
 from jobguard.session import State
 from jobguard.settings import Settings
+from jobguard.system.boot_clock import boottime
+from jobguard.system.threads import BackgroundWork
 from tests.harness.ports import refusing_port
 from tests.harness.workers import Bench, until
 
@@ -168,7 +168,7 @@ def test_a_retry_that_another_worker_has_just_begun_is_not_given_back(
     step = claims.claim(bench.keys, occurrence, attempt, lease=theirs)
     assert isinstance(step.read(bench.client.txn(step.compare, step.success, step.failure)), Claimed)
     active = bench.keys.active(occurrence)
-    monkeypatch.setattr(claim_audit, "keys_on", lambda _, lease: (active,) if lease == ours else ())
+    monkeypatch.setattr(reaper, "keys_on", lambda _, lease: (active,) if lease == ours else ())
     main._audit()
     assert bench.client.get(active)
 
@@ -214,7 +214,7 @@ def test_a_body_that_ended_since_its_report_was_read_has_lost_nothing(
         ActivityReport(incarnation, Activity.UNSTOPPABLE, nonce * 32, lease)
         for incarnation, nonce in (("", "b"), (report.incarnation, "c"))
     ]
-    assert claim_audit._stop_bodies_without_claim(main.shared, reports, set(), lease) == []
+    assert reaper._stop_bodies_without_claim(main.shared, reports, set(), lease) == []
     assert main.shared.directory.asked_to_stop() == []
 
 
@@ -542,7 +542,7 @@ def test_an_unguarded_body_that_reaches_its_time_limit_has_failed_and_is_not_sen
 
 
 def test_a_key_that_was_given_up_meanwhile_is_not_said_to_be_freed(main: MainProcess, caplog: Any) -> None:
-    claim_audit.remove_place(main.shared, main.shared.keys.turn("invoice()", 1, "gone"))
+    reaper.remove_place(main.shared, main.shared.keys.turn("invoice()", 1, "gone"))
     assert "freed" not in caplog.text
 
 
@@ -740,7 +740,7 @@ def test_a_process_that_cannot_be_killed_does_not_hold_up_the_thread_that_gets_l
 
 def test_background_work_with_a_bug_is_not_dropped(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
     """It may be the work that keeps the lease. Without that the worker would never run anything again."""
-    monkeypatch.setattr("jobguard.host.background.AFTER_BUG_S", 0.05)
+    monkeypatch.setattr("jobguard.system.threads.AFTER_BUG_S", 0.05)
     background = BackgroundWork()
     outcomes = iter([ZeroDivisionError("a bug"), None])
     done = threading.Event()

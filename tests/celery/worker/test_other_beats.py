@@ -10,10 +10,10 @@ import pytest
 from celery import Celery
 
 from jobguard import observe
-from jobguard.celery.beat.overdue_log import OverdueLog
-from jobguard.celery.worker.other_beats import OtherBeatMessages
+from jobguard.celery.beat.monitoring import OverdueLog
+from jobguard.celery.worker.unguarded import OtherBeatMessages
 from jobguard.client import Client
-from jobguard.doctor import check_store
+from jobguard.doctor.store import check_store
 from jobguard.observe.facts.beats import still_sending
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import HEADER

@@ -12,7 +12,7 @@ from celery.exceptions import Ignore
 
 from jobguard import Client, observe
 from jobguard.celery.task import rejected, resend
-from jobguard.celery.task.delivered_message import Delivery
+from jobguard.celery.task.delivery import Delivery
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import REJECTED_MAX, WorkerDirectory
 from jobguard.celery.worker.outbox import Outbox

@@ -14,14 +14,14 @@ import pytest
 
 from jobguard import Client, schedules
 from jobguard.celery.task.shared_files import WorkerLease
-from jobguard.celery.worker import spared_bodies
+from jobguard.celery.worker import lease_keeper
 from jobguard.observe import NotFound
 from jobguard.observe.consistent_reads import run_id
 from jobguard.observe.health.job_health import health_of
 from jobguard.observe.problems import Kind
 from jobguard.operate.audited import Actor
-from jobguard.operate.run_again import repeat_of
-from jobguard.operate.stop_run import run_to_stop, stop_run
+from jobguard.operate.manual_runs import repeat_of
+from jobguard.operate.release_holders import run_to_stop, stop_run
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Verdict
 from tests.harness.beats import BeatProcess, beats
@@ -90,11 +90,11 @@ def test_until_when_bodies_with_and_without_a_rerun_may_run(
     remote_control: bool,
     expected: tuple[float, float],
 ) -> None:
-    monkeypatch.setattr(spared_bodies, "boottime", lambda: 100.0)
+    monkeypatch.setattr(lease_keeper, "boottime", lambda: 100.0)
     lease = WorkerLease(7, 100 + left_s, 10)
     shared: Any = SimpleNamespace(lease=lease, session=lease, regained_on=7, reachable_until=0.0)
     shared.promises, shared.has_remote_control = promises, remote_control
-    now = spared_bodies.with_time_for_spared(shared, lease)
+    now = lease_keeper.with_time_for_spared(shared, lease)
     assert (now.no_rerun_until, now.spared_until) == expected
 
 

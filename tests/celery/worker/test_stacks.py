@@ -6,7 +6,7 @@ from pathlib import Path
 
 COLLECTS_GARBAGE_MEANWHILE = """
 import gc, sys, threading, time
-from jobguard.host.stacks import calls_from
+from jobguard.body.stacks import calls_from
 
 def step():
     time.sleep(0.0001)
@@ -31,7 +31,7 @@ assert gc.isenabled()
 OFFERS_ITS_STACK = """
 import sys
 from pathlib import Path
-from jobguard.host.stacks import Call, offer_stack, read_stack
+from jobguard.body.stacks import Call, offer_stack, read_stack
 
 def handled():
     return [line for line in Path("/proc/self/status").read_text().splitlines() if "SigCgt" in line][0][-7:]

@@ -20,8 +20,8 @@ from celery.signals import worker_process_init
 from celery.worker.request import Request
 
 from jobguard.celery.install import install
+from jobguard.celery.task.delivery import notes_of
 from jobguard.celery.task.guard import Guard
-from jobguard.celery.task.notes import notes_of
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.celery.worker.boot import GuardTasks
 from jobguard.celery.worker.request import GuardedRequest
@@ -459,7 +459,7 @@ def test_a_web_process_starts_nothing() -> None:
         app.finalize()
         assert task() == 1
         ours = {each for each in sys.modules if each.startswith("jobguard.")}
-        assert ours == {"jobguard.celery", "jobguard.celery.install", "jobguard.celery.hide_secrets"}, ours
+        assert ours == {"jobguard.celery", "jobguard.celery.install", "jobguard.celery.install"}, ours
         assert threading.enumerate() == [threading.main_thread()]
         links = [os.readlink(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd") if int(fd) > 2
                  and os.path.exists(f"/proc/self/fd/{fd}")]

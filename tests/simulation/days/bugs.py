@@ -19,7 +19,7 @@ _REGRESSIONS = [
             "loses_the_period_of_a_moved_crontab",
             "A deploy moves a nightly job to a time that has just passed. That night has no run.",
             "c3f580b2 Catch up when a moved crontab would lose its period",
-            "jobguard.jobs.moved_times",
+            "jobguard.jobs.times",
             "owed_run",
             r"""
 -    passed = latest(new, now)
@@ -49,7 +49,7 @@ _REGRESSIONS = [
             "stops_a_body_that_no_beat_would_replace",
             "The store restarts. A task with acks_late is stopped, although no beat could start a rerun.",
             "",
-            "jobguard.celery.beat.cut_off_workers",
+            "jobguard.celery.beat.without_store",
             "Promises.renew",
             r"""
 -                self._promise()
@@ -64,7 +64,7 @@ _REGRESSIONS = [
             "sends_prerun_for_what_it_drops",
             "A message that is dropped reaches task_prerun, so the application shows its task as started.",
             "868d62f6 Drop messages cheaply and unseen, and refuse eventlet",
-            "jobguard.celery.task.before_body",
+            "jobguard.celery.worker.wrap_tasks",
             "_held_prerun",
             r"""
 -    if _is_unclaimed(task.request):
@@ -79,7 +79,7 @@ _REGRESSIONS = [
             "resends_what_only_waits",
             "A message waits behind other work, and the beat sends copies of it.",
             "9baaea4c Send a message again only if it is lost, on any broker",
-            "jobguard.runs.lost_messages",
+            "jobguard.runs.recovery",
             "whereabouts",
             r"""
 -        return Workers.QUEUED if look.length or look.sees_all else Workers.NONE

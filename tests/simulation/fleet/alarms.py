@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from jobguard.alarms.outbox import RECOVERED, JobEvent
 from jobguard.alarms.webhook import news
 from jobguard.etcd import wire
 from jobguard.etcd.txn import get_prefix_op
@@ -19,7 +20,6 @@ from jobguard.runs.keys import REPEATS, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.transaction_parts import kvs
-from jobguard.runs.webhook_events import RECOVERED, JobEvent
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS, records
 from tests.simulation.fleet.standard_library import EPOCH

@@ -166,7 +166,7 @@ _BUGS = [
         "never_stops_a_released_body",
         "An operator releases a run, and its body keeps running alongside the body of the next attempt.",
         "865c8be Stop a body whose claim an operator took; clean up after workers that were killed",
-        "jobguard.celery.worker.claim_audit",
+        "jobguard.celery.worker.reaper",
         "compare_claims",
         r"""
 -    stopped = _stop_bodies_without_claim(shared, before, claimed, lease)
@@ -205,7 +205,7 @@ _BUGS = [
         "leaves_an_ignored_retry_open",
         "A retry with other arguments runs without the store, and ends by Ignore. Its job waits for a day.",
         "83c6ccb Leave no retry to a beat that cannot send it",
-        "jobguard.celery.task.run_without_store",
+        "jobguard.celery.task.without_store",
         "UnguardedRun.record",
         r"""
 -            case How.RETURNED | How.IGNORED:
@@ -250,7 +250,7 @@ _BUGS = [
         "forgets_a_pause_that_is_over",
         "No beat led during a pause. The next one starts the runs that were due in it.",
         "9559461 Skip what was due during a pause also if no beat led until it was over",
-        "jobguard.celery.beat.leader",
+        "jobguard.celery.beat.planner",
         "Leader._open_or_end",
         r"""
 -            elif control.skips(nominal + job.delay):
@@ -262,7 +262,7 @@ _BUGS = [
         "lets_a_rerun_wait_for_a_backfill",
         "A run that is to start again waits for an earlier one, which waits for it.",
         "4a756bb Let a run that has begun wait for no earlier one, which waits for it",
-        "jobguard.celery.beat.recover_runs",
+        "jobguard.celery.beat.recovery",
         "OpenRuns.must_wait",
         r"""
 -        return not begun and self._earliest.get(occurrence.job, occurrence) < occurrence
@@ -308,7 +308,7 @@ _BUGS = [
         "With `overlap: queue-one`, a run that is in progress counts as the one that waits, so the next one "
         "is skipped.",
         "",
-        "jobguard.celery.beat.leader",
+        "jobguard.celery.beat.planner",
         "Leader._has_waiting_run",
         r"""
 -        return any(not (each.open and each.open.record.unguarded) for each in unstarted)
@@ -430,7 +430,7 @@ _BUGS = [
         "leaves_callers_waiting",
         "A worker and its host die, or a message is lost, and the run ends. `get()` waits forever.",
         "c9db958 Tell the callers of a run that is late or lost, although its message is gone",
-        "jobguard.celery.beat.answer_callers",
+        "jobguard.celery.beat.recovery",
         "Callers.round",
         r"""
 -        for kv in due:
@@ -466,7 +466,7 @@ _BUGS = [
         "forgets_that_its_host_slept",
         "A host was suspended until its leases expired. `check()` passes, and another worker has the run.",
         "",
-        "jobguard.host.boot_clock",
+        "jobguard.system.boot_clock",
         "boottime",
         r"""
 -    return time.clock_gettime(CLOCK)
@@ -515,7 +515,7 @@ _BUGS = [
         "strands_the_run_of_a_removed_job",
         "A deploy removes an entry while its run is handed over. No beat sends the next attempt.",
         "83ab947d",
-        "jobguard.celery.beat.install_definitions",
+        "jobguard.celery.beat.definitions",
         "Definitions.job_of",
         r"""
 -        return self.originals.job_of(opened, present)
@@ -527,7 +527,7 @@ _BUGS = [
         "resumes_with_new_arguments",
         "A deploy changes an entry's arguments while its run is handed over. The next attempt gets them.",
         "83ab947d",
-        "jobguard.celery.beat.install_definitions",
+        "jobguard.celery.beat.definitions",
         "Definitions.job_of",
         r"""
 -        return self.originals.job_of(opened, present)
@@ -539,7 +539,7 @@ _BUGS = [
         "gives_up_a_cut_off_worker",
         "A beat calls a run lost whose worker has only lost the store. The next run starts alongside it.",
         "",
-        "jobguard.celery.beat.cut_off_workers",
+        "jobguard.celery.beat.without_store",
         "CutOffWorkers.may_still_run",
         r"""
 -        return question.silent_s < claim.spared_s
@@ -587,7 +587,7 @@ _BUGS = [
         "trusts_one_beat",
         "A worker and one beat have lost the store. The other beat starts a rerun alongside the body.",
         "",
-        "jobguard.celery.worker.spared_bodies",
+        "jobguard.celery.worker.lease_keeper",
         "with_time_for_spared",
         r"""
 -        no_rerun_until = max(no_rerun_until, min(shared.promises.values(), default=0.0))

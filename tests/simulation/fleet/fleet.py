@@ -51,9 +51,9 @@ for _name in (
     "celery.worker.pidbox",
     "celery.worker.strategy",
     "cronsim.explain",
-    "jobguard.celery.beat.stop_stock_beat",
+    "jobguard.celery.beat.stock_beat",
     "jobguard.celery.worker.boot",
-    "jobguard.doctor",
+    "jobguard.doctor.store",
 ):
     import_module(_name)
 for _name in ("celery.beat_schedulers", "celery.result_backends"):

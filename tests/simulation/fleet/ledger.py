@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import ClassVar
 
-from jobguard.celery.current import Run
+from jobguard.body.current import Run
 from jobguard.runs.keys import Occurrence
 from tests.simulation.fleet.processes import SimProcess
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from celery.states import SUCCESS
 
-from jobguard.celery.current import Held
+from jobguard.body.current import Held
 from tests.simulation.fleet.broker import Transport
 from tests.simulation.fleet.ledger import Broken, Work
 from tests.simulation.fleet.processes import SimProcess

@@ -9,12 +9,11 @@ from billiard import einfo
 from celery.utils.collections import ConfigurationView
 from kombu.utils.objects import cached_property
 
-from jobguard.celery.task import body_stack, shared_files
+from jobguard.body.stacks import StackRequests
+from jobguard.celery.task import pool_process, shared_files, stacks
 from jobguard.etcd import wire
-from jobguard.host import group_kill
 from jobguard.observe.facts import schedules
 from jobguard.runs.keys import Keys
-from jobguard.stack_requests import StackRequests
 
 
 def install() -> None:
@@ -35,9 +34,9 @@ def install() -> None:
     # Operators list the jobs to choose one, and look neither at its next time nor at its words.
     schedules._due_next, schedules._words = (lambda *_: None), (lambda *_: "")
     # It would act on a real process group, and simulated bodies start no programs.
-    group_kill.arm = lambda: None
+    pool_process.arm = lambda: None
     # No operator asks for a stack here, and a simulated thread cannot sleep on a real pipe.
-    StackRequests.start = body_stack._offer = lambda *_: None
+    StackRequests.start = stacks._offer = lambda *_: None
     # Otherwise, each line looks for its place in the code, its thread and its process. We log none of them.
     logging._srcfile = None  # type: ignore[attr-defined]
     logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False

@@ -18,7 +18,7 @@ from jobguard.etcd import wire
 from jobguard.etcd.http import AnswerLost, Endpoint, HttpAnswer, NotConnected
 from jobguard.etcd.wire import int64
 from jobguard_store.api import health, responses
-from jobguard_store.api.error_codes import error_body, http_status
+from jobguard_store.api.http_exchange import error_body, http_status
 from jobguard_store.api.responses import header
 from jobguard_store.api.routes import UNARY
 from jobguard_store.cluster.members import MemberInfo
@@ -27,7 +27,7 @@ from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import Command, ExpireLease, GrantLease, Range, RevokeLease, Txn
 from jobguard_store.machine.results import ChangeEvent, HistoricRange
 from jobguard_store.node.answer_types import Answer, Header, LeaseStatus, NodeStatus
-from jobguard_store.tls.flags import TlsFiles
+from jobguard_store.tls import TlsFiles
 from tests.simulation.fleet.kernel import Kernel, Strand
 
 URL = "http://store.example:2379"

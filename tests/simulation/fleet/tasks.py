@@ -15,7 +15,7 @@ from celery import Celery, Task, chain
 from celery.exceptions import Ignore, Reject
 
 import jobguard
-from jobguard.celery.current import HandedOver
+from jobguard.body.current import HandedOver
 from jobguard.celery.install import STEPS
 from jobguard.celery.task.stopping import RunAborted
 from jobguard.errors import LockLost, NotGuarded

@@ -18,11 +18,10 @@ from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import Compact, ExpireLease
 from jobguard_store.machine.results import Applied, ChangeEvent
 from jobguard_store.node.applier import Applier
-from jobguard_store.node.journal import Journal
+from jobguard_store.node.journal import Journal, Writer
 from jobguard_store.node.replica import Replica
-from jobguard_store.node.writer import Writer
 from jobguard_store.raft import Message, Ready
-from jobguard_store.serving.lease_timers import Lessor
+from jobguard_store.serving.leases import Lessor
 from jobguard_store.serving.linearizable_reads import Reads
 from jobguard_store.serving.pending_commands import Proposals
 from jobguard_store.serving.watches import Watchers

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from queue import Empty
 from typing import Any
 
-from jobguard_store.node.writer import DISK_FULL_RETRY_S, QueuedBatch, Writer, _Call, _fail, _Stop
+from jobguard_store.node.journal import DISK_FULL_RETRY_S, QueuedBatch, Writer, _Call, _fail, _Stop
 from jobguard_store.storage.file_errors import DiskFull
 from jobguard_store.storage.write_batch import Batch
 from tests.simulation.whole.loop import Loop

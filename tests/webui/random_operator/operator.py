@@ -19,7 +19,7 @@ from jobguard import observe
 from jobguard.cli import main
 from jobguard.observe.health.job_health import job_health
 from jobguard_webui.formats import state_name
-from jobguard_webui.shared_reading import expire_all
+from jobguard_webui.reading import expire_all
 from tests.harness.sample_records import NOW
 from tests.webui.conftest import OURS, TOKEN, Bearer
 from tests.webui.random_operator.forms import Document

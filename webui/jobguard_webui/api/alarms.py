@@ -11,7 +11,7 @@ from jobguard.operate import acknowledge as operations
 from jobguard_webui.api.endpoint import operation
 from jobguard_webui.api.schedules import Reason
 from jobguard_webui.auth import by_api
-from jobguard_webui.freshness import read, store
+from jobguard_webui.reading import read, store
 
 bp = Blueprint("alarms", __name__)
 

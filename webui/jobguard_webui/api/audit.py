@@ -7,7 +7,7 @@ from flask import Blueprint
 
 from jobguard import observe
 from jobguard_webui.api.endpoint import Cursor, Limit, operation
-from jobguard_webui.freshness import read
+from jobguard_webui.reading import read
 
 bp = Blueprint("audit", __name__)
 

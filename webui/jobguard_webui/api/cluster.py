@@ -3,10 +3,9 @@
 from flask import Blueprint
 
 from jobguard import observe
-from jobguard.doctor import Diagnosis, check_store, diagnosis
+from jobguard.doctor.store import Diagnosis, check_store, diagnosis
 from jobguard_webui.api.endpoint import operation
-from jobguard_webui.freshness import read, store
-from jobguard_webui.shared_reading import first_page
+from jobguard_webui.reading import first_page, read, store
 
 bp = Blueprint("cluster", __name__)
 

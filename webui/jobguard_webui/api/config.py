@@ -10,7 +10,7 @@ from jobguard import observe
 from jobguard.operate.config import ValueChanged, put_config
 from jobguard_webui.api.endpoint import IfMatch, operation
 from jobguard_webui.auth import by_api
-from jobguard_webui.freshness import read, store
+from jobguard_webui.reading import read, store
 
 bp = Blueprint("config", __name__, url_prefix="/config")
 

@@ -10,6 +10,7 @@ API has all parameters.
 
 import functools
 import inspect
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -19,12 +20,13 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 import msgspec
 from flask import Response, request
 from werkzeug.exceptions import BadRequest, PreconditionRequired
+from werkzeug.http import generate_etag
 
 from jobguard.errors import JobguardError
-from jobguard.host.struct_types import build_decoders
-from jobguard.nested_json import TOO_DEEP
-from jobguard_webui.api.responses import json_response
-from jobguard_webui.api.wrong_values import explained
+from jobguard.inputs.harmful_text import TOO_DEEP
+from jobguard.observe import Page, to_json
+from jobguard.system.struct_types import build_decoders
+from jobguard_webui.reading import stale_because
 
 OPERATION = "jobguard_operation"
 """The attribute of a view that has its Operation."""
@@ -215,3 +217,65 @@ def _read_body(kind: Any) -> Any:
     except msgspec.DecodeError as error:
         field, why = explained(error)
         raise BadRequest(f"{field or 'the body'} cannot be used: {why}") from None
+
+
+# --- Responses ----------------------------------------------------------------------------------------------
+# Answer with a value as JSON, and say in headers how fresh it is.
+
+
+def json_response(value: Any, *, status: int = 200, revision: str | None = None) -> Response:
+    """Return the value as JSON, with its `revision` as the ETag.
+
+    Without a revision, the ETag is a digest, and a caller that already has this answer gets 304 without a
+    body.
+    """
+    response = Response(to_json(value), status, mimetype="application/json")
+    response.headers["Jobguard-Read"] = "stale" if stale_because() else "linearizable"
+    if revision is not None:
+        response.set_etag(revision)
+        return response
+    response.headers["Cache-Control"] = "no-cache"
+    # A list has the store's revision, which moves with every write. That alone does not make it a new answer.
+    lasting = msgspec.structs.replace(value, revision=0) if isinstance(value, Page) else value
+    response.set_etag(generate_etag(to_json(lasting)), weak=True)
+    response.make_conditional(request.environ)
+    return response
+
+
+# --- Wrong values -------------------------------------------------------------------------------------------
+# Say in words what is wrong with a value that a program has sent. msgspec's texts name Python's types.
+
+_KINDS = {
+    "int": "a whole number",
+    "float": "a number",
+    "str": "a text",
+    "bool": "true or false",
+    "object": "an object",
+    "array": "a list",
+}
+_SENTENCES = {
+    r"Expected `datetime.*|Invalid RFC3339.*": "a time with its offset is needed, as in 2026-12-01T06:00:00Z",
+    r"Expected `int` >= (.*)": "a whole number of at least {} is needed",
+    r"Expected `int` <= (.*)": "a whole number of {} at most is needed",
+    r"Expected `str` of length >= 1": "it is empty",
+    r"Expected `str` of length <= (.*)": "it may have {} characters at most",
+    r"Expected `str` matching regex '\^\((.*)\)\$'": "known are {}",
+    r"Invalid enum value (.*)": "there is no choice {}",
+    r"Object missing required field `(.*)`": "{} is missing",
+    r"Object contains unknown field `(.*)`": "there is no field {}",
+    r"Number out of range": "the number is too large",
+    r"Input data was truncated": "it ends too early to be JSON",
+    r"JSON is malformed: (.*)": "it is not JSON: {}",
+}
+
+
+def explained(error: Exception) -> tuple[str, str]:
+    """Return the field that is wrong, and why. The field is empty if the whole body is meant."""
+    text, _, path = str(error).partition(" - at `$")
+    field = path.rstrip("`").lstrip(".")
+    for pattern, sentence in _SENTENCES.items():
+        if found := re.fullmatch(pattern, text, re.DOTALL):
+            return field, sentence.format(*(each.replace("|", ", ") for each in found.groups()))
+    if found := re.fullmatch(r"Expected `(\w+)( \| null)?`, got `\w+`", text):
+        return field, f"{_KINDS.get(found[1], found[1])} is needed"
+    return field, text[:1].lower() + text[1:]

@@ -10,7 +10,7 @@ from jobguard.operate import release_holders
 from jobguard.runs.records.operator import Audit
 from jobguard_webui.api.endpoint import Cursor, Id, IfMatch, Limit, Why, operation
 from jobguard_webui.auth import by_api
-from jobguard_webui.freshness import read, store
+from jobguard_webui.reading import read, store
 
 bp = Blueprint("locks", __name__, url_prefix="/locks")
 

@@ -11,7 +11,7 @@ from flask import Blueprint, Flask, current_app, request
 from werkzeug.http import HTTP_STATUS_CODES
 from werkzeug.routing import Rule
 
-from jobguard.error_codes import Problem, kind_of_family
+from jobguard.operate.error_codes import Problem, kind_of_family
 from jobguard_webui.api.endpoint import KEY_HEADER, OPERATION, Operation, operation, unless_none
 from jobguard_webui.health import livez, readyz
 

@@ -7,7 +7,7 @@ from flask import Blueprint
 
 from jobguard import observe
 from jobguard_webui.api.endpoint import Cursor, JobName, Limit, operation
-from jobguard_webui.freshness import read
+from jobguard_webui.reading import read
 
 bp = Blueprint("refusals", __name__, url_prefix="/refusals")
 

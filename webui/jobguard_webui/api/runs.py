@@ -7,17 +7,15 @@ import msgspec
 from flask import Blueprint, g, url_for
 
 from jobguard import observe
-from jobguard.operate import ask_for_stack, run_again
-from jobguard.operate.backfill import NotConfirmed
-from jobguard.operate.release_holders import HolderChanged
-from jobguard.operate.requests_once import KeyReused, Once
-from jobguard.operate.stop_run import stop_waiting
+from jobguard.operate import manual_runs, stacks
+from jobguard.operate.audited import KeyReused, Once
+from jobguard.operate.manual_runs import NotConfirmed
+from jobguard.operate.release_holders import HolderChanged, stop_waiting
 from jobguard.runs.keys import Occurrence
 from jobguard_webui.api.endpoint import Cursor, Id, JobName, Limit, RequestKey, Why, operation
 from jobguard_webui.api.schedules import Reason, Started
 from jobguard_webui.auth import by_api, own_key
-from jobguard_webui.freshness import read, store
-from jobguard_webui.shared_reading import jobs_health
+from jobguard_webui.reading import jobs_health, read, store
 
 bp = Blueprint("runs", __name__, url_prefix="/runs")
 
@@ -39,7 +37,7 @@ BadVerdict = Annotated[
 StartOver = Annotated[bool, msgspec.Meta(description="Do not resume at the last checkpoint.")]
 
 
-class AllAgain(run_again.Wanted, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class AllAgain(manual_runs.Wanted, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Which runs to start again, their number in the preview, and the reason."""
 
     count: Annotated[int, msgspec.Meta(ge=1)]
@@ -105,15 +103,15 @@ def preview_again(
     | None = None,
     until: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due before this time.")]
     | None = None,
-) -> run_again.BadRuns:
+) -> manual_runs.BadRuns:
     """List the runs that would start again. This starts nothing.
 
     These are the latest runs of the jobs that are unhealthy because that run went wrong.
     """
-    wanted = run_again.Wanted(
+    wanted = manual_runs.Wanted(
         job=job, containing=containing, verdict=list(verdict or ()), error=error, since=since, until=until
     )
-    return read(run_again.bad_runs, wanted)
+    return read(manual_runs.bad_runs, wanted)
 
 
 @bp.post("/again")
@@ -123,8 +121,10 @@ def start_all_again(asked: AllAgain, key: RequestKey | None = None) -> StartedAg
 
     `count` is the number of runs that `GET` has shown for the same filter.
     """
-    wanted = run_again.Wanted(**{name: getattr(asked, name) for name in run_again.Wanted.__struct_fields__})
-    started = run_again.run_all_again(
+    wanted = manual_runs.Wanted(
+        **{name: getattr(asked, name) for name in manual_runs.Wanted.__struct_fields__}
+    )
+    started = manual_runs.run_all_again(
         store().client,
         wanted,
         count=asked.count,
@@ -146,7 +146,7 @@ def start_again(id: Id, why: Reason, start_over: StartOver = False, key: Request
     """
     asked = f"run again {id} {why.reason}{' from scratch' * start_over}"
     (found,) = Once(store().client, own_key(key), asked).same_runs(lambda: [id])
-    repeat = run_again.repeat_of(store().client, found, actor=by_api(why.reason), start_over=start_over)
+    repeat = manual_runs.repeat_of(store().client, found, actor=by_api(why.reason), start_over=start_over)
     run = observe.run(store().client, observe.run_id(repeat))
     ended = f"The repeat has already ended as {run.verdict}. To run it once more, send its run_id."
     return _started(repeat, warning=ended if run.ended else "")
@@ -176,6 +176,6 @@ def show(id: Id) -> observe.Run:
 
 @bp.get("/<id>/stack")
 @operation()
-def stack(id: Id) -> ask_for_stack.Stack:
+def stack(id: Id) -> stacks.Stack:
     """Get the current Python stack of a running body. This needs the role operator."""
-    return ask_for_stack.stack(store().client, id)
+    return stacks.stack(store().client, id)

@@ -9,7 +9,7 @@ from jobguard import observe
 from jobguard.operate import schedules
 from jobguard_webui.api.endpoint import IfMatch, operation
 from jobguard_webui.auth import by_api
-from jobguard_webui.freshness import read, store
+from jobguard_webui.reading import read, store
 
 bp = Blueprint("deploy", __name__, url_prefix="/deploy")
 

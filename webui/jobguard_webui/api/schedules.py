@@ -10,8 +10,8 @@ from werkzeug.exceptions import BadRequest
 
 from jobguard import observe, schedules
 from jobguard.jobs.preview import Fire
+from jobguard.operate.audited import KeyReused
 from jobguard.operate.definition import Definition
-from jobguard.operate.requests_once import KeyReused
 from jobguard.operate.schedules import sent_back, with_masks
 from jobguard_webui.api.endpoint import (
     Cursor,
@@ -25,7 +25,7 @@ from jobguard_webui.api.endpoint import (
     operation,
 )
 from jobguard_webui.auth import by_api, own_key
-from jobguard_webui.freshness import read, store
+from jobguard_webui.reading import read, store
 
 bp = Blueprint("schedules", __name__)
 

@@ -4,7 +4,7 @@ from flask import Blueprint
 
 from jobguard import observe
 from jobguard_webui.api.endpoint import operation
-from jobguard_webui.freshness import read
+from jobguard_webui.reading import read
 
 bp = Blueprint("workers", __name__)
 

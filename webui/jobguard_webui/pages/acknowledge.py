@@ -6,7 +6,7 @@ from flask.typing import ResponseReturnValue
 from jobguard import observe
 from jobguard.operate.acknowledge import acknowledge, unacknowledge
 from jobguard_webui.auth import actor, by_form
-from jobguard_webui.freshness import read, store
+from jobguard_webui.reading import read, store
 
 bp = Blueprint("acknowledge", __name__, url_prefix="/problems")
 

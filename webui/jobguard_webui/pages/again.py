@@ -5,10 +5,9 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.operate.run_again import AT_ONCE, CannotResume, resumable, run_again
+from jobguard.operate.manual_runs import AT_ONCE, CannotResume, resumable, run_again
 from jobguard_webui.auth import actor, by_form
-from jobguard_webui.freshness import read, store
-from jobguard_webui.shared_reading import first_page
+from jobguard_webui.reading import first_page, read, store
 
 bp = Blueprint("again", __name__, url_prefix="/again")
 

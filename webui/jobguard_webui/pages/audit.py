@@ -6,7 +6,7 @@ from flask import Blueprint, render_template, request
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
-from jobguard_webui.freshness import read
+from jobguard_webui.reading import read
 
 bp = Blueprint("audit", __name__, url_prefix="/audit")
 

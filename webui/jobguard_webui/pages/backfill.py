@@ -10,10 +10,10 @@ from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.time_zones import zone_name
 from jobguard_webui.auth import actor, by_form
-from jobguard_webui.freshness import read, store
+from jobguard_webui.formats import viewer_zone
 from jobguard_webui.hidden_fields import SENT_BEFORE, hidden_number, is_sent_first
+from jobguard_webui.reading import read, store
 from jobguard_webui.schedule_form import WrongField, read_moment, read_zone
-from jobguard_webui.viewer_zone import viewer_zone
 
 bp = Blueprint("backfill", __name__, url_prefix="/schedules")
 

@@ -8,11 +8,11 @@ from werkzeug.exceptions import BadRequest
 
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
-from jobguard.operate.requests_once import KeyReused
+from jobguard.operate.audited import KeyReused
 from jobguard_webui.auth import actor, by_form, own_key
-from jobguard_webui.freshness import read, sentence, store
 from jobguard_webui.hidden_fields import seen_revision
-from jobguard_webui.pause_form import end_of_pause, in_words, pause_ends
+from jobguard_webui.reading import read, sentence, store
+from jobguard_webui.schedule_form import end_of_pause, in_words, pause_ends
 
 bp = Blueprint("maintenance", __name__, url_prefix="/maintenance")
 

@@ -3,8 +3,9 @@
 from flask import Blueprint, render_template
 from flask.typing import ResponseReturnValue
 
-from jobguard import doctor, observe
-from jobguard_webui.freshness import store
+from jobguard import observe
+from jobguard.doctor import store as doctor
+from jobguard_webui.reading import store
 
 bp = Blueprint("cluster", __name__, url_prefix="/cluster")
 

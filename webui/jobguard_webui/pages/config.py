@@ -9,8 +9,8 @@ from jobguard.config import typed_value
 from jobguard.errors import ConfigurationError
 from jobguard.operate.config import ValueChanged, put_config
 from jobguard_webui.auth import actor, by_form
-from jobguard_webui.freshness import read, sentence, store
 from jobguard_webui.hidden_fields import hidden_number
+from jobguard_webui.reading import read, sentence, store
 
 bp = Blueprint("config", __name__, url_prefix="/config")
 

@@ -18,11 +18,10 @@ from jobguard.operate.definition import likely_slips
 from jobguard.operate.schedules import definition_at, preview_add, preview_change, with_masks
 from jobguard.runs.records.schedule import HOSTS, RUN_TIME, StoredSchedule
 from jobguard_webui.auth import actor, by_form
-from jobguard_webui.formats import in_zone, wall
-from jobguard_webui.freshness import read, store
+from jobguard_webui.formats import in_zone, viewer_zone, wall
 from jobguard_webui.hidden_fields import hidden_number, seen_revision
+from jobguard_webui.reading import read, store
 from jobguard_webui.schedule_form import WEEKDAYS, WrongField, empty_fields, fields_of, read_definition
-from jobguard_webui.viewer_zone import viewer_zone
 
 bp = Blueprint("definitions", __name__, url_prefix="/schedules")
 

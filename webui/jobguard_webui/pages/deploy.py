@@ -6,8 +6,8 @@ from flask.typing import ResponseReturnValue
 from jobguard import observe, schedules
 from jobguard.operate.schedules import DeployChanged
 from jobguard_webui.auth import actor, by_form
-from jobguard_webui.freshness import read, store
 from jobguard_webui.hidden_fields import hidden_number, seen_revision
+from jobguard_webui.reading import read, store
 
 bp = Blueprint("deploy", __name__, url_prefix="/deploy")
 

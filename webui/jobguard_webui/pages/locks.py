@@ -11,9 +11,8 @@ from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate import release_holders
 from jobguard.runs.keys import stamp
 from jobguard_webui.auth import actor, by_form
-from jobguard_webui.freshness import read, stale_because, store
 from jobguard_webui.hidden_fields import hidden_number
-from jobguard_webui.shared_reading import first_page
+from jobguard_webui.reading import first_page, read, stale_because, store
 
 bp = Blueprint("locks", __name__, url_prefix="/locks")
 

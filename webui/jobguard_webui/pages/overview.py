@@ -6,9 +6,8 @@ from markupsafe import Markup
 
 from jobguard import observe
 from jobguard.observe.problems import Kind
-from jobguard_webui.freshness import read, stale_because
-from jobguard_webui.shared_reading import first_page
-from jobguard_webui.viewer_zone import viewer_zone
+from jobguard_webui.formats import viewer_zone
+from jobguard_webui.reading import first_page, read, stale_because
 
 bp = Blueprint("overview", __name__)
 

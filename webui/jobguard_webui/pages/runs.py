@@ -3,23 +3,25 @@
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from string import Formatter
+from urllib.parse import quote, urlsplit
 
 from flask import Blueprint, current_app, flash, g, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 from werkzeug.exceptions import BadRequest
 
 from jobguard import observe
+from jobguard.errors import ConfigurationError
+from jobguard.inputs.variables import variable
 from jobguard.jobs.time_zones import zone_called
-from jobguard.observe.views.repeats import successful_repeats
-from jobguard.operate import ask_for_stack
-from jobguard.operate.release_holders import HolderChanged
-from jobguard.operate.stop_run import stop_waiting
+from jobguard.observe import Run, RunAttempt
+from jobguard.observe.views.run_in_full import successful_repeats
+from jobguard.operate import stacks
+from jobguard.operate.release_holders import HolderChanged, stop_waiting
 from jobguard.runs.same_error import essence
 from jobguard_webui.auth import actor, by_form
 from jobguard_webui.charts import steps
-from jobguard_webui.freshness import read, store
-from jobguard_webui.log_links import log_link
-from jobguard_webui.shared_reading import first_page, jobs_health
+from jobguard_webui.reading import first_page, jobs_health, read, store
 
 bp = Blueprint("runs", __name__, url_prefix="/runs")
 
@@ -84,7 +86,7 @@ def show(id: str) -> ResponseReturnValue:
 
 @bp.get("/<id>/stack")
 def stack(id: str) -> ResponseReturnValue:
-    return _page(id, ask_for_stack.stack(store().client, id))
+    return _page(id, stacks.stack(store().client, id))
 
 
 @bp.post("/<id>/stop")
@@ -98,7 +100,7 @@ def stop(id: str) -> ResponseReturnValue:
     return redirect(url_for("runs.show", id=id), code=303)
 
 
-def _page(id: str, stack: ask_for_stack.Stack | None = None) -> ResponseReturnValue:
+def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
     run = read(observe.run_in_full, id, output=g.visitor.may_change, health=jobs_health)
     history = sorted(run.history or [], key=lambda attempt: attempt.fencing_token)
     latest, url = history[-1] if history else None, current_app.extensions["jobguard_log_url"]
@@ -137,3 +139,41 @@ def _moment(text: str, zone: str) -> datetime | None:
         return (found if found.tzinfo else found.replace(tzinfo=by_clock)).astimezone(UTC)
     except (ValueError, OverflowError):
         raise BadRequest(f"{text} is not a time such as 2026-12-01T06:00") from None
+
+
+# --- Log links ----------------------------------------------------------------------------------------------
+# Link an attempt of a run to its lines in the place where the operators keep their logs.
+
+VARIABLE = "JOBGUARD_WEB_LOG_URL"
+_KNOWN = ("job", "task_id", "worker", "host", "started", "ended")
+_ROUND_UP = timedelta(seconds=1)  # so that the link includes the lines of the last second
+
+
+def log_url_from_environment() -> str:
+    """Raises ConfigurationError if the address cannot be filled in."""
+    url = variable(VARIABLE) or ""
+    try:
+        names = {name for _, name, _, _ in Formatter().parse(url) if name is not None}
+    except ValueError as error:
+        raise ConfigurationError(f"{VARIABLE} = {url!r}: {error}") from None
+    if url and urlsplit(url).scheme not in ("http", "https"):
+        raise ConfigurationError(f"{VARIABLE} = {url!r} does not begin with https:// or http://")
+    if unknown := sorted(names - set(_KNOWN)):
+        raise ConfigurationError(
+            f"{VARIABLE}: {{{unknown[0]}}} is not known; {', '.join(f'{{{name}}}' for name in _KNOWN)} are"
+        )
+    return url
+
+
+def log_link(url: str, run: Run, attempt: RunAttempt) -> str:
+    """Fill in the address. While the run is running, `ended` is empty."""
+    ended = attempt.ended_at or run.finished_at
+    facts = {
+        "job": run.job,
+        "task_id": attempt.task_id,
+        "worker": attempt.worker,
+        "host": attempt.host,
+        "started": f"{attempt.started_at:%Y-%m-%dT%H:%M:%SZ}",
+        "ended": f"{ended + _ROUND_UP:%Y-%m-%dT%H:%M:%SZ}" if ended else "",
+    }
+    return url.format_map({name: quote(text, safe="") for name, text in facts.items()})

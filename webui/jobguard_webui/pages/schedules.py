@@ -14,12 +14,11 @@ from jobguard.errors import ConfigurationError
 from jobguard.observe.consistent_reads import cursor_text
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.views.jobs import JOBS_MAX
-from jobguard.observe.views.repeats import successful_repeats
+from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard_webui.auth import actor, by_form
-from jobguard_webui.freshness import read, sentence, store
 from jobguard_webui.hidden_fields import SENT_BEFORE, is_sent_first, seen_revision
-from jobguard_webui.pause_form import end_of_pause, in_words, pause_ends
-from jobguard_webui.shared_reading import first_page
+from jobguard_webui.reading import first_page, read, sentence, store
+from jobguard_webui.schedule_form import end_of_pause, in_words, pause_ends
 
 bp = Blueprint("schedules", __name__, url_prefix="/schedules")
 

@@ -7,9 +7,8 @@ from flask import Blueprint, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
-from jobguard.observe.views.search import jobs_with_task, run_with_task_id
-from jobguard_webui.freshness import read
-from jobguard_webui.shared_reading import first_page
+from jobguard.observe.views.jobs import jobs_with_task, run_with_task_id
+from jobguard_webui.reading import first_page, read
 
 T = TypeVar("T")
 

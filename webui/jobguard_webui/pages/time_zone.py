@@ -7,8 +7,8 @@ from flask.typing import ResponseReturnValue
 
 from jobguard.jobs.time_zones import zone_called
 from jobguard_webui.auth import safe_target
-from jobguard_webui.freshness import sentence
-from jobguard_webui.viewer_zone import remember_zone
+from jobguard_webui.formats import remember_zone
+from jobguard_webui.reading import sentence
 
 bp = Blueprint("time_zone", __name__, url_prefix="/time-zone")
 

@@ -4,8 +4,7 @@ from flask import Blueprint, render_template
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
-from jobguard_webui.freshness import read
-from jobguard_webui.shared_reading import first_page, late_runs
+from jobguard_webui.reading import first_page, late_runs, read
 
 bp = Blueprint("workers", __name__, url_prefix="/workers")
 

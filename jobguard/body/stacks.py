@@ -1,0 +1,206 @@
+"""Answer operators who ask for the stack of a running body. They have the store, but perhaps no broker."""
+
+import gc
+import json
+import linecache
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import dropwhile
+from pathlib import Path
+from types import FrameType
+from typing import NamedTuple
+
+from jobguard.errors import JobguardError, LeaseNotFound
+from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.wire import KeyValue
+from jobguard.inputs.masking import kept_text
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode, first_readable
+from jobguard.runs.records.operator import StackAnswer, StackFrame, StackRequest
+from jobguard.system.threads import native_thread, write_log
+from jobguard.watch import Watch
+
+log = logging.getLogger("jobguard.stacks")
+
+
+# --- Stacks -------------------------------------------------------------------------------------------------
+# Read the Python stack of another thread or process, without disturbing it.
+# A process offers a stack by a thread that sleeps on a named pipe. Woken, that thread writes the stack to a
+# file. It cannot while C code holds the GIL. `faulthandler` could, but it reads frames without a lock, and
+# may crash the process if they change.
+# Invariant: no local variable is read, and no signal is sent.
+
+_PATIENCE_S = 2.0  # for the thread to get the GIL
+_PAUSE_S = 0.02
+_TRIES = 5  # a greenlet may be suspended between the look at it and the look at the threads
+_ASK, _QUIT = b"?", b"q"
+
+
+class Call(NamedTuple):
+    file: str
+    line: int
+    function: str
+
+
+def current_greenlet() -> object:
+    module = sys.modules.get("greenlet")
+    return module and module.getcurrent()
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Python 3.11 may collect garbage inside `sys._current_frames`, and then deadlocks on its own lock."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+@_without_garbage_collection()
+def calls_from(first: FrameType | None, greenlet: object) -> list[Call]:
+    """Return the calls from the frame `first` on, the most recent last. Empty if that call has returned.
+
+    It runs in another thread of this process, where `current_greenlet` has returned `greenlet`.
+    """
+    for _ in range(_TRIES):
+        # A greenlet has a frame only while it is suspended. Otherwise its thread has it.
+        for frame in (getattr(greenlet, "gr_frame", None), *sys._current_frames().values()):
+            calls = []
+            while frame is not None:
+                calls.append(Call(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
+                if frame is first:
+                    return calls[::-1]
+                frame = frame.f_back
+    return []
+
+
+def offer_stack(pipe: Path, answer: Path, stack: Callable[[], list[Call]]) -> None:
+    """Let `read_stack` get the result of `stack` for as long as this process lives. Raises OSError."""
+    pipe.unlink(missing_ok=True)  # of an earlier process with the same id
+    os.mkfifo(pipe, 0o600)
+    requests = os.open(pipe, os.O_RDWR)  # as a writer, too, so that a read never finds the pipe's end
+
+    def serve() -> None:
+        with suppress(OSError):  # a task has closed the pipe
+            while os.read(requests, 1) == _ASK:
+                with suppress(OSError):  # the disk is full, so this reader gets no stack
+                    answer.write_text(json.dumps(stack()))
+
+    def stop() -> None:
+        os.write(requests, _QUIT)
+
+    native_thread(serve, "jobguard-stacks", stop).start()
+
+
+def read_stack(pipe: Path, answer: Path) -> list[Call]:
+    """Return the stack that a process offers. Empty if it does not answer. Raises OSError if it is gone."""
+    answer.unlink(missing_ok=True)
+    requests = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK)
+    try:
+        os.write(requests, _ASK)
+    finally:
+        os.close(requests)
+    until = time.monotonic() + _PATIENCE_S
+    while time.monotonic() < until:
+        with suppress(FileNotFoundError, ValueError):  # it is not written yet, or only in part
+            return [Call(*each) for each in json.loads(answer.read_text())]
+        time.sleep(_PAUSE_S)
+    return []
+
+
+# --- Stack requests -----------------------------------------------------------------------------------------
+
+_AGAIN_S = 2.0
+_SHORT_S = 2.0
+_FRAMES_MAX = 100
+_TEXT_MAX = 300
+
+StackOf = Callable[[str], list[Call] | None]
+"""Returns the stack of the body whose claim has this nonce. None if another process has the claim."""
+
+
+class StackRequests:
+    """A thread that watches the store for requests, and answers those for the bodies that `stack_of` knows.
+
+    It is a thread of the operating system, so it also answers while a body blocks all of gevent's greenlets.
+    """
+
+    def __init__(self, client: EtcdClient, stack_of: StackOf) -> None:
+        self._client, self._stack_of = client, stack_of
+        self._keys = Keys(client.namespace)
+        self._stopped = threading.Event()
+        self._watch: Watch | None = None
+
+    def start(self, after_s: float = 0.0) -> None:
+        native_thread(lambda: self._run(after_s), "jobguard-stack-requests", self.stop).start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        if self._watch:
+            self._watch.close()
+
+    def _run(self, pause_s: float) -> None:
+        while not self._stopped.wait(pause_s):
+            pause_s = _AGAIN_S
+            # Connections of its own, because a native thread cannot share them with greenlets. If the store
+            # is unreachable, the owner of the lease logs that.
+            with suppress(JobguardError), self._client.at(self._client.urls) as client:
+                self._serve(client)
+
+    def _serve(self, client: EtcdClient) -> None:
+        prefix = self._keys.prefix("stack-requests")
+        waiting = client.prefix(prefix)
+        with Watch(client, prefix, start_revision=waiting.revision + 1) as self._watch:
+            if self._stopped.is_set():  # before `stop` could see the watch
+                return
+            for kv in waiting.kvs:
+                self._answer(client, kv)
+            for event in self._watch:
+                if event.kv and event.kv.value:
+                    self._answer(client, event.kv)
+
+    def _answer(self, client: EtcdClient, request: KeyValue) -> None:
+        asked = first_readable([request], StackRequest)
+        try:
+            calls = self._stack_of(asked.nonce) if asked else None
+        except OSError as error:
+            write_log(log.warning, "jobguard: the stack of a body could not be read: %s", error)
+            calls = []
+        if calls is not None:
+            own = list(dropwhile(lambda call: call.file.startswith(_around_bodies()), calls)) or calls
+            answer = StackAnswer(frames=tuple(map(_with_code, own[-_FRAMES_MAX:])))
+            key = self._keys.stack_answer(self._keys.parts(request.key)[-1])
+            with suppress(LeaseNotFound):  # the operator has stopped waiting
+                client.put(key, encode(answer), request.lease)
+
+
+@contextmanager
+def stack_on_request(client: EtcdClient, nonce: str, first: FrameType) -> Iterator[None]:
+    """Answer requests for the calls from `first` on, during a `with` block. A short one costs no request."""
+    greenlet = current_greenlet()
+    requests = StackRequests(client, lambda asked: calls_from(first, greenlet) if asked == nonce else None)
+    requests.start(after_s=_SHORT_S)
+    try:
+        yield
+    finally:
+        requests.stop()
+
+
+def _with_code(call: Call) -> StackFrame:
+    code = linecache.getline(call.file, call.line).strip()
+    file, function, code = (kept_text(each, _TEXT_MAX) for each in (call.file, call.function, code))
+    return StackFrame(file, call.line, function, code)
+
+
+def _around_bodies() -> tuple[str, ...]:
+    """Return the folders of the libraries that call a body. Their first calls say nothing about it."""
+    files = (getattr(sys.modules.get(name), "__file__", None) for name in ("jobguard", "celery"))
+    return tuple(os.path.dirname(file) + os.sep for file in files if file)

@@ -1,0 +1,125 @@
+"""The store as a leader uses it: transactions that may end its term, and a watch for changes."""
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from threading import Event, Thread
+from typing import TypeVar
+
+from celery.utils.log import get_logger
+
+from jobguard.client import Client
+from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
+from jobguard.etcd.wire import KeyValue
+from jobguard.runs.transaction_parts import Deposed, Transaction, together
+from jobguard.watch import Watch
+
+logger = get_logger("jobguard.beat")
+T = TypeVar("T")
+
+AFTER_FAILURE = timedelta(seconds=30)
+LONG_AGO = datetime.min.replace(tzinfo=UTC)
+
+
+class LeadershipEnded(Exception):
+    """This beat does not lead any more, so it stops planning and publishing runs."""
+
+
+class NamespaceTaken(Exception):
+    """The namespace belongs to another project, so this beat stops leading. The text names that project."""
+
+
+class Stale(Exception):
+    """The store has changed since this beat read it, so the beat reads it again before the next step."""
+
+
+@contextmanager
+def isolated(what: str) -> Iterator[None]:
+    """If the `with` block raises an error that concerns only `what`, such as one job, log it and continue.
+
+    Errors that concern all jobs, such as a silent store, are raised.
+    """
+    try:
+        yield
+    except (LeadershipEnded, Stale, Unavailable, OutcomeUnknown):
+        raise
+    except Exception:
+        logger.exception("jobguard: %s is postponed for %d s", what, AFTER_FAILURE.total_seconds())
+
+
+def send(client: Client, step: Transaction[T]) -> T:
+    """Carry out a transaction and return its outcome. Raises LeadershipEnded, Unavailable, OutcomeUnknown."""
+    outcome = step.send(client)
+    if isinstance(outcome, Deposed):
+        raise LeadershipEnded
+    return outcome
+
+
+def send_all(client: Client, steps: Sequence[Transaction[T]]) -> list[T]:
+    """Carry out independent transactions as one. Raises LeadershipEnded, Unavailable, OutcomeUnknown."""
+    if len(steps) == 1:
+        return [send(client, steps[0])]
+    outcomes = together(steps).send(client)
+    if any(isinstance(outcome, Deposed) for outcome in outcomes):
+        raise LeadershipEnded
+    return outcomes
+
+
+# --- Changes ------------------------------------------------------------------------------------------------
+# Watch the stored schedule and the verdicts while this beat leads.
+# Invariant: the watching threads only collect changes. The scheduler's own thread takes them and acts on
+# them.
+
+_POLL_S = 30.0
+_AGAIN_S = 1.0
+
+
+class Changes:
+    """Collects changes in the store, with a thread for each watched key or prefix."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._changes: deque[KeyValue] = deque()
+        self._gap = Event()
+        self._closed = Event()
+        self._watches: dict[bytes, Watch] = {}
+
+    def start(self, keys: dict[bytes, bool], revision: int) -> None:
+        """Watch `keys` for changes made after `revision`. A key maps to True if it is a prefix."""
+        for key, prefix in keys.items():
+            self._watches[key] = Watch(self._client, key, prefix=prefix, start_revision=revision + 1)
+            Thread(target=self._follow, args=(key,), name="jobguard-changes", daemon=True).start()
+
+    def take(self) -> Iterator[KeyValue]:
+        """Yield the records changed since the last call, oldest first. A deleted record has no value.
+
+        All changes of one revision come together.
+        """
+        while self._changes:
+            yield self._changes.popleft()
+
+    def missed_some(self) -> bool:
+        """Return whether a watch has ended. If so, the caller must read all watched keys again."""
+        return self._gap.is_set()
+
+    def close(self) -> None:
+        self._closed.set()
+        for watch in self._watches.values():
+            watch.close()
+
+    def _follow(self, key: bytes) -> None:
+        try:
+            with self._watches[key] as watch:
+                while not self._closed.is_set():
+                    batch = watch.poll(_POLL_S)
+                    events = batch.events if batch else ()
+                    # A whole tuple at once, so that the other thread never takes a part of a revision.
+                    self._changes.extend(tuple(event.kv for event in events if event.kv))
+        except JobguardError as error:
+            if not self._closed.wait(_AGAIN_S):
+                logger.info(
+                    "jobguard: %s has to be read again, because a watch ended: %s", key.decode(), error
+                )
+        finally:
+            self._gap.set()

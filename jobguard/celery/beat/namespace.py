@@ -1,0 +1,295 @@
+"""Find out whether the namespace belongs to this beat's project, or to another project or store.
+
+Two projects in one namespace would remove each other's schedules. One project with two stores, or with two
+namespaces, would start every run twice. A beat that finds this out does not lead, and says what to change.
+
+Hosts may know one broker by different addresses, and a broker may move. So another address does not prove
+that it is another broker, and the beat asks the workers instead.
+
+Of two stores or namespaces, the one with the older `Identity` stays in use. If both are new and have none,
+each beat first writes its own, and then looks at the other. So at least one of them sees the other.
+"""
+
+import secrets
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass
+from datetime import timedelta
+from threading import Thread
+from typing import Any
+
+from celery import Celery
+from celery.utils.log import get_logger
+
+from jobguard.celery.ask_workers import ask, can_be_asked, route_of
+from jobguard.celery.beat.entries import Job
+from jobguard.celery.worker.remote_control import SERVES, Serves, broker_address, read_serves
+from jobguard.client import Client
+from jobguard.etcd.txn import compare_absent, get_op, put_op
+from jobguard.etcd.wire import KeyValue
+from jobguard.inputs.urls import without_login
+from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.records.encoding import encode, readable
+from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
+from jobguard.runs.restore import is_from_backup
+from jobguard.runs.transaction_parts import first, see
+from jobguard.settings import Settings, quoted_namespace
+
+logger = get_logger("jobguard.beat")
+
+_WORKER_LOOKS_S = 0.5
+"""A worker that was asked has read its store again after this time."""
+_PATIENCE_S = 3.0
+"""How long to wait for a silent broker. A beat may lead without one, too."""
+_HEAD_START = timedelta(seconds=3)
+"""How old a store's identity must be before its beat ignores another store that has none. An identity that is
+written there afterwards is then the younger one, even if the clocks of the two stores differ a little."""
+_NEW_STORE = timedelta(minutes=1)
+"""For so long after a first start, the workers of another store may be starting too."""
+
+
+@dataclass(frozen=True, slots=True)
+class Project:
+    """A Celery app, identified by its name, which may be empty, and the address of its broker."""
+
+    app: str = ""
+    broker: str = ""
+
+    @classmethod
+    def of(cls, app: Celery) -> "Project":
+        return cls("" if app.main in (None, "__main__") else app.main, broker_address(app))
+
+    def would_replace(
+        self, owner: Identity, job_names: Collection[str], in_force: Iterable[KeyValue]
+    ) -> bool:
+        """Return whether jobs with these names would replace the schedule of another project, the `owner`."""
+        if "" in (self.app, owner.app) or self.app == owner.app:
+            return False
+        # An app that was only renamed still has a job in common with the active schedule.
+        return replaces_all(job_names, in_force)
+
+
+NAMELESS = Project()
+
+
+def replaces_all(job_names: Collection[str], in_force: Iterable[KeyValue]) -> bool:
+    """Return whether the stored schedule has none of these jobs, so it is probably another project's.
+
+    Jobs that operators made at run time do not count.
+    """
+    theirs = {each.job for each in readable(in_force, StoredSchedule) if not each.made_at_run_time} - {
+        CLEAN_UP
+    }
+    return bool(theirs) and theirs.isdisjoint(job_names)
+
+
+def _is_older(theirs: Identity, ours: Identity | None) -> bool:
+    return ours is None or (theirs.since, theirs.id) < (ours.since, ours.id)
+
+
+class NamespaceOwner:
+    """Finds out whether this beat may lead in its namespace, before an election and during leadership."""
+
+    def __init__(self, app: Celery, settings: Settings, jobs: Callable[[], Mapping[str, Job]]) -> None:
+        self.project = Project.of(app)
+        self._app, self._settings, self._jobs = app, settings, jobs
+        self._keys = Keys(settings.namespace)
+        self._asking: Thread | None = None
+        self._broker_names = {"", self.project.broker}  # of our broker; an empty name means nothing
+        self._warned: set[str] = set()
+        self._met_new_store = False  # at the last question, a worker used another store without an identity
+        self._unsure = True
+
+    def before_leading(self, client: Client) -> str:
+        """Return the `objection` to this beat's leadership. If two new stores compete, settle that first."""
+        asked_at = client.store_time()
+        objection = self.objection(client)
+        if objection or not self._met_new_store:
+            return objection
+        if asked_at - self._ensure_identity(client).since >= _HEAD_START:
+            return ""
+        time.sleep(_HEAD_START.total_seconds())
+        return self.objection(client)
+
+    def is_unsure(self) -> bool:
+        """Return whether workers of another store may still show up, so the beat should ask again soon."""
+        return self._unsure and self._app.conf.worker_enable_remote_control
+
+    def _ensure_identity(self, client: Client) -> Identity:
+        # It names no app and no broker, because this beat may never lead. The first leader adds them.
+        key, cluster = self._keys.identity(), cluster_name(client.cluster_id())
+        new = Identity(id=secrets.token_hex(8), since=client.store_time(), cluster=cluster)
+        answer = client.txn([compare_absent(key)], [put_op(key, encode(new))], [get_op(key)])
+        there = None if answer.succeeded else see(first(answer, 0), Identity)
+        return there.record if there else new
+
+    def objection(self, client: Client, *, ask_workers: bool = True) -> str:
+        """Return why this beat must not lead, in a sentence that says what to do; empty if it may.
+
+        `ask_workers` also asks workers whether they use another broker or store, which takes a second.
+        """
+        identity = see(client.get(self._keys.identity()), Identity)
+        owner = identity.record if identity else None
+        if owner and (objection := self._of_another_project(client, owner)):
+            return objection
+        if not ask_workers:
+            return ""
+        if quoted := quoted_namespace(client, self._settings.namespace):
+            return (
+                f"the project's data is in the namespace {quoted!r}, with the quotes or spaces of "
+                "JOBGUARD_NAMESPACE: restart the beats and workers that started while the store was down"
+            )
+        answering = self._ask("ping")
+        self._met_new_store = False
+        self._unsure = not answering or owner is None or client.store_time() - owner.since < _NEW_STORE
+        if answering is None:
+            return ""
+        listed = {parts[1] for parts in self._keys_under(client, "workers")}
+        if objection := self._of_another_broker(client, owner, answering.keys()):
+            return objection
+        others = self._other_guarded_workers(sorted(answering.keys() - listed))
+        here = {node: each for node, each in others.items() if each.namespace == self._settings.namespace}
+        elsewhere = {node: each for node, each in others.items() if node not in here}
+        objection = self._of_another_store(owner, here, cluster_name(client.known_cluster_id))
+        return objection or self._of_another_namespace(owner, elsewhere, has_workers=bool(listed or here))
+
+    def _keys_under(self, client: Client, part: str) -> list[tuple[str, ...]]:
+        found = client.prefix(self._keys.prefix(part), keys_only=True).kvs
+        return [self._keys.parts(kv.key) for kv in found]
+
+    # --- another project ---
+
+    def _of_another_project(self, client: Client, owner: Identity) -> str:
+        ours = self.project
+        if ours.app == owner.app:
+            return ""
+        in_force = client.prefix(self._keys.prefix("schedules")).kvs
+        if not ours.would_replace(owner, self._jobs(), in_force):
+            return ""
+        return (
+            f"namespace {self._settings.namespace!r} belongs to the app {owner.app!r}, whose jobs this beat "
+            f"would remove: set jobguard_namespace = {ours.app!r} in this project's beats and workers, "
+            f"or hand it over: jobguard schedules take-over {ours.app}"
+        )
+
+    # --- another broker ---
+
+    def _of_another_broker(self, client: Client, owner: Identity | None, answering: Set[str]) -> str:
+        if owner is None or owner.broker in self._broker_names:
+            return ""
+        consumers = self._keys_under(client, "consumers")
+        there = {node for _, broker, node, _ in consumers if broker == owner.broker}
+        # Staging and production on one host may give their workers the same name. Then ours is the one that
+        # answers here, and proves nothing about theirs.
+        here = {node for _, broker, node, _ in consumers if broker == self.project.broker}
+        if not there:
+            return ""
+        if there & (answering - here):
+            self._broker_names.add(owner.broker)  # kept, because a busy worker may not answer the next time
+            return ""
+        return (
+            f"namespace {self._settings.namespace!r} has workers on the broker {owner.broker}, and none of "
+            f"them answers on this beat's, {self.project.broker}: set another jobguard_namespace for this "
+            "project, or stop those workers if the broker has moved"
+        )
+
+    # --- another namespace or store ---
+
+    def _of_another_namespace(
+        self, owner: Identity | None, others: Mapping[str, Serves], has_workers: bool
+    ) -> str:
+        """Return why this beat must not lead, if all its app's workers use another namespace.
+
+        If only some do, the older namespace stays in use.
+        """
+        for node, serves in others.items():
+            theirs = serves.identity
+            if theirs and "" not in (theirs.app, self.project.app) and theirs.app != self.project.app:
+                continue
+            self._met_new_store |= theirs is None
+            text = (
+                f"worker {node} takes messages from the same queue, and uses the namespace "
+                f"{serves.namespace!r} instead of {self._settings.namespace!r}: "
+                "set jobguard_namespace to the same for all beats and workers"
+            )
+            if not has_workers or (theirs and _is_older(theirs, owner)):
+                return text
+            self._warn_once(text)
+        return ""
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            logger.warning("jobguard: %s", text)
+
+    def _of_another_store(
+        self, owner: Identity | None, others: Mapping[str, Serves], our_cluster: str
+    ) -> str:
+        """Return why this beat must not lead, if one of the workers `others` uses an older store."""
+        for node, serves in others.items():
+            theirs = serves.identity
+            if theirs is None:
+                self._met_new_store = True
+                continue
+            same = owner is not None and theirs.id == owner.id
+            if same and serves.cluster in ("", our_cluster):
+                continue  # it uses our store, and its lease has just expired
+            text = (
+                f"worker {node} takes messages from the same queue, and uses another store "
+                f"({', '.join(map(without_login, serves.endpoints))}; "
+                f"here {', '.join(self._settings.endpoints)})"
+            )
+            # Of two stores, the older one stays in use. A store restored from a backup counts as newer.
+            restored = same and owner is not None and is_from_backup(owner, our_cluster)
+            if restored or _is_older(theirs, owner):
+                return f"{text}: set jobguard_endpoints to one store for all beats and workers"
+            self._warn_once(f"{text}: set jobguard_endpoints there to this store")
+        return ""
+
+    def _other_guarded_workers(self, strangers: Sequence[str]) -> dict[str, Serves]:
+        """Return the workers in `strangers` that guard tasks from our jobs' queues, each with its store."""
+        if not strangers:
+            return {}
+        serving = self._ask_for_stores(strangers)
+        if not serving:
+            return {}
+        # A worker answers from memory, and its store may have been replaced since. The question makes it read
+        # the store again, so the second answer is true.
+        time.sleep(_WORKER_LOOKS_S)
+        serving |= self._ask_for_stores(sorted(serving))
+        queues = self._queues_of_jobs()
+        consumed = self._ask("active_queues", sorted(serving)) or {}
+        return {
+            node: serves
+            for node, serves in serving.items()
+            if queues & {queue["name"] for queue in consumed.get(node) or ()}
+        }
+
+    def _ask_for_stores(self, nodes: Sequence[str]) -> dict[str, Serves]:
+        told = self._ask("registered", nodes, taskinfoitems=[SERVES], builtins=True) or {}
+        return {node: serves for node, tasks in told.items() if (serves := read_serves(tasks))}
+
+    def _queues_of_jobs(self) -> set[str | None]:
+        # Projects often share a queue for Celery's own entry.
+        jobs = [job for name, job in self._jobs().items() if name != CLEAN_UP]
+        return {route_of(self._app, job.task, job.options).queue for job in jobs}
+
+    def _ask(
+        self, command: str, nodes: Sequence[str] | None = None, **arguments: Any
+    ) -> dict[str, Any] | None:
+        """Return workers' answers to a remote control command, by node name; None if the broker is silent."""
+        if self._asking is not None and self._asking.is_alive():
+            return None
+        answers: list[dict[str, Any]] = []
+
+        def asking() -> None:
+            try:
+                if can_be_asked(self._app):
+                    answers.append(ask(self._app, command, nodes, **arguments))
+            except Exception as error:  # noqa: BLE001 - each transport has errors of its own
+                logger.debug("jobguard: the workers could not be asked which store they use: %s", error)
+
+        self._asking = Thread(target=asking, name="jobguard-namespace-owner", daemon=True)
+        self._asking.start()
+        self._asking.join(_PATIENCE_S)
+        return answers[0] if answers else None

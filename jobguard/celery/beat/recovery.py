@@ -1,0 +1,349 @@
+"""Look after the open runs while this beat leads: rerun lost ones, resend messages, end those that are late.
+
+Each round reads all open runs at one revision, and `runs.recovery` decides what each of them needs.
+
+Invariant: a step is written only if the records on which it was decided are unchanged, because workers may
+have changed them meanwhile.
+"""
+
+import secrets
+import time
+from bisect import bisect_left
+from collections import ChainMap, Counter
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cached_property
+
+import msgspec
+from celery import Celery
+from celery.app.task import Context
+from celery.utils.log import get_logger
+
+from jobguard.celery.beat.entries import Job, occurrence_text
+from jobguard.celery.beat.leader_store import AFTER_FAILURE, isolated
+from jobguard.celery.beat.lost_messages import Fleet
+from jobguard.celery.beat.planner import Leader, starving
+from jobguard.celery.beat.without_store import CutOffWorkers
+from jobguard.celery.task.saved_results import store_revoked
+from jobguard.etcd.txn import get_op, get_prefix_op
+from jobguard.etcd.wire import KeyValue
+from jobguard.jobs.times import DAY
+from jobguard.runs import beat_transactions, checkpoints
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Attempt, Open, Outcome, Unanswered, Verdict
+from jobguard.runs.recovery import (
+    LEASE_EXPIRED,
+    PACE,
+    AskWorkers,
+    End,
+    GiveWay,
+    NoteUnguarded,
+    Pace,
+    Publish,
+    Rerun,
+    Step,
+    Wait,
+    Workers,
+    attempt_text,
+    decide,
+    is_last,
+)
+from jobguard.runs.restore import is_from_backup
+from jobguard.runs.state import RunState, states_of
+from jobguard.runs.subtasks import Tally
+from jobguard.runs.transaction_parts import Seen, Written, first, kvs, see
+
+logger = get_logger("jobguard.beat")
+
+_ROUND_S = 5.0
+"""After so long, a round takes up no further run, because nothing is planned meanwhile. Thousands of runs may
+have waited for the broker."""
+
+
+@dataclass(frozen=True)
+class OpenRuns:
+    """The open runs and their claims, as read from the store at one revision."""
+
+    states: dict[Occurrence, RunState]
+    stops: Collection[KeyValue] = ()  # of attempts that operators have released
+
+    @cached_property
+    def opened(self) -> dict[Occurrence, Seen[Open]]:
+        return {each: state.open for each, state in self.states.items() if state.open}
+
+    @cached_property
+    def _earliest(self) -> dict[str, Occurrence]:
+        return {
+            each.job: each for each in sorted(self.opened, reverse=True) if not self.states[each].gave_way
+        }
+
+    @cached_property
+    def _running_count(self) -> Counter[str]:
+        return Counter(each.job for each, state in self.states.items() if state.begun)
+
+    @cached_property
+    def _lapsed(self) -> set[str]:
+        return {each.job for each, state in self.states.items() if state.was_claimed and not state.active}
+
+    def is_behind_lapsed(self, record: Open) -> bool:
+        """Return whether the run would be skipped for another one that may be dead."""
+        return record.overlap == "skip" and record.job in self._lapsed and not record.claimed
+
+    def must_wait(self, occurrence: Occurrence) -> bool:
+        """Return whether another run of the same job is running, or an earlier one has yet to start."""
+        begun = self.states[occurrence].begun
+        if self._running_count[occurrence.job] > begun:
+            return True
+        # A run that is to be rerun does not wait for an earlier one that has yet to start. That one waits for
+        # the rerun. If both waited, neither would start.
+        return not begun and self._earliest.get(occurrence.job, occurrence) < occurrence
+
+
+@dataclass
+class Upkeep:
+    """Looks after the open runs during one term of leadership. The scheduler often calls `round`."""
+
+    leader: Leader
+    fleet: Fleet
+    pace: Pace = PACE
+    cut_off: CutOffWorkers | None = None
+    open_runs: Collection[Occurrence] = ()  # in the last round
+    _resume_from: Occurrence | None = None
+    _warned: set[str] = field(default_factory=set)
+    _set_aside: dict[Occurrence, datetime] = field(default_factory=dict)
+    _received_at: dict[Occurrence, datetime] = field(default_factory=dict)  # a worker had the message then
+    _unclear: list[Seen[Open]] = field(default_factory=list)  # to ask the workers whether they have these
+    _reran: bool = False
+    _after_outage: bool = False
+
+    def round(self, *, after_outage: bool = False) -> None:
+        """Do what each open run needs, such as a rerun. If time runs out, the next round continues.
+
+        `after_outage` says that the store was unreachable until a moment ago. Then leases have expired even
+        though their workers are alive and about to report how their runs ended. So no run counts as lost yet.
+        """
+        self._reran, self._after_outage, self._unclear = False, after_outage, []
+        until = time.monotonic() + _ROUND_S
+        self._advance_all(runs := self._read(), until)
+        if self._reran:  # publish the reruns that need not wait
+            self._advance_all(self._read(), until)
+        # The job says in which queue to look for a message, and may be gone from the schedule.
+        theirs = {job.name: job for job in map(self._job, self._unclear) if job}
+        self.fleet.ask_about(ChainMap(theirs, self.leader.jobs), [each.record for each in self._unclear])
+        if self.cut_off:
+            self.cut_off.ask(runs.stops)
+
+    def _advance_all(self, runs: OpenRuns, until: float) -> None:
+        now = self.leader.clock()
+        self.open_runs = runs.opened.keys()
+        self.leader.forget_closed(runs.opened.values())
+        self.leader.starving = starving(runs.states.values(), self.fleet.is_held_up, now)
+        self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
+        self._received_at = {each: at for each, at in self._received_at.items() if each in runs.opened}
+        for position, occurrence in enumerate(self._in_turn(runs)):
+            if position and time.monotonic() > until:
+                self._resume_from = occurrence
+                return
+            if occurrence not in self._set_aside:
+                with isolated(occurrence_text(occurrence)):
+                    self._advance(occurrence, runs)
+                    continue
+                self._set_aside[occurrence] = now + AFTER_FAILURE
+
+    def _in_turn(self, runs: OpenRuns) -> list[Occurrence]:
+        """Return all open runs, beginning with the one at which the last round ran out of time."""
+        known = sorted(runs.opened)
+        start = bisect_left(known, self._resume_from) if self._resume_from else 0
+        return known[start:] + known[:start]
+
+    def _advance(self, occurrence: Occurrence, runs: OpenRuns) -> None:
+        opened, state = runs.opened[occurrence], runs.states[occurrence]
+        keys, job, checkpoint, tally = self.leader.keys, self._job(opened), None, None
+        if key := state.missing_attempt(keys):
+            answer = self.leader.client.txn(success=(get_op(key), get_op(keys.checkpoint(occurrence))))
+            state = state.with_attempt(first(answer, 0))
+            checkpoint = checkpoints.of_run(first(answer, 1), opened.create_revision)
+        attempt = state.attempt.record if state.attempt else None
+        if attempt is not None and not attempt.outcome:
+            cut_off = self.cut_off if attempt.spared_s else None
+            has_rerun = not is_last(opened.record, checkpoint)
+            is_asked = cut_off and cut_off.may_still_run(occurrence, attempt.as_active(), has_rerun=has_rerun)
+            if is_asked or self._after_outage:
+                return
+        if opened.record.waiting:
+            if self._after_outage:  # workers are about to report its subtasks
+                return
+            tally = see(self.leader.client.get(keys.subtasks(occurrence)), Tally)
+        workers = self.fleet.state_for(opened.record, job)
+        if workers is Workers.RECEIVED:
+            self._received_at[occurrence] = self.leader.clock()
+        step = decide(
+            state,
+            from_backup=is_from_backup(opened.record, self.leader.definitions.cluster),
+            busy=opened.record.overlap == "wait" and runs.must_wait(occurrence),
+            maybe_sent=self.leader.maybe_sent(opened.record),
+            workers=workers,
+            now=self.leader.clock(),
+            received_at=self._received_at.get(occurrence),
+            pace=self.pace,
+            checkpoint=checkpoint,
+            a_worker_stops=self.fleet.a_worker_stops,
+            fail_chosen=job is not None and job.policy.on_lost == 0,
+            tally=tally.record if tally else None,
+        )
+        if step == Publish(first=True) and runs.is_behind_lapsed(opened.record):
+            return
+        if attempt is not None:
+            ended, error = attempt.ended or self.leader.clock(), attempt.error or LEASE_EXPIRED
+            attempt = msgspec.structs.replace(attempt, outcome=Outcome.LOST, ended=ended, error=error)
+        self._carry_out(step, opened, attempt)
+
+    def _read(self) -> OpenRuns:
+        keys = self.leader.keys
+        prefixes = [keys.prefix(part) for part in ("open", "running", "active", "stops")]
+        answer = self.leader.client.txn(success=[get_prefix_op(prefix) for prefix in prefixes])
+        *found, stops = (kvs(answer, position) for position in range(len(prefixes)))
+        return OpenRuns(states_of(keys, *found, unreadable=self._leave_alone), stops)
+
+    def _leave_alone(self, kv: KeyValue, error: Exception) -> None:
+        key = kv.key.decode(errors="replace")
+        if isinstance(error, msgspec.DecodeError):
+            self._warn_once(key, f"jobguard: {key} is left alone; has newer code written it? {error}")
+        else:
+            self._warn_once(key, f"jobguard: {key} is not a jobguard key, and is ignored")
+
+    def _warn_once(self, about: str, text: str) -> None:
+        if about not in self._warned:
+            self._warned.add(about)
+            logger.warning("%s", text)
+
+    def _carry_out(self, step: Step, opened: Seen[Open], attempt: Attempt | None) -> None:
+        match step:
+            case Wait():
+                return
+            case AskWorkers():
+                self._unclear.append(opened)
+            case NoteUnguarded():
+                self._note_unguarded(opened)
+            case GiveWay():
+                self._give_way(opened)
+            case Publish(first=True):
+                self._publish_first(opened)
+            case Publish():
+                self._resend(opened)
+            case Rerun(not_before, reason):
+                self._rerun(opened, attempt, not_before, reason)
+            case End():
+                self._end(opened, attempt, step)
+
+    def _job(self, opened: Seen[Open]) -> Job | None:
+        return self.leader.definitions.job_of(opened)
+
+    def _unguarded_workers(self, opened: Seen[Open]) -> str:
+        names = ", ".join(self.fleet.who_may_have_run(opened.record, self._job(opened)))
+        return opened.record.unguarded or names or "a worker that the beat cannot see"
+
+    def _note_unguarded(self, opened: Seen[Open]) -> None:
+        record, job = opened.record, self._job(opened)
+        noted = msgspec.structs.replace(record, unguarded=self._unguarded_workers(opened))
+        extended = job and record.trigger != "manual" and job.outwaits_period(record.nominal)
+        if record.deadline and job and (record.overlap == "wait" or extended or record.trigger == "schedule"):
+            # Later runs of the job may wait until this one ends, and an unguarded worker never reports that.
+            start = max(self.leader.clock(), record.eta or record.nominal)
+            deadline = min(record.deadline, job.latest_start(record.nominal, start))
+            noted = msgspec.structs.replace(noted, deadline=deadline)
+        self.leader.send(beat_transactions.note(self.leader.keys, self.leader.fence, opened, noted))
+
+    def _give_way(self, opened: Seen[Open]) -> None:
+        step = beat_transactions.give_way(self.leader.keys, self.leader.fence, opened)
+        if isinstance(self.leader.send(step), Written):
+            logger.warning(
+                "jobguard: %s, %s: its message is gone, and cannot be sent again. Later runs of the job "
+                "start without waiting for it",
+                *(occurrence_text(opened.record.occurrence), attempt_text(opened.record)),
+            )
+
+    def _publish_first(self, opened: Seen[Open]) -> None:
+        if self._knows_job(opened):
+            for signed in self.leader.declare_intent([opened]):
+                self.leader.publish_planned(signed)
+
+    def _resend(self, opened: Seen[Open]) -> None:
+        if self._knows_job(opened) and self.leader.publish_planned(opened):
+            name, attempt = occurrence_text(opened.record.occurrence), attempt_text(opened.record)
+            logger.warning("jobguard: %s, %s: not claimed yet; sent again", name, attempt)
+
+    def _knows_job(self, opened: Seen[Open]) -> bool:
+        job = opened.record.job
+        if self._job(opened) is None:
+            self._warn_once(job, f"jobguard: {job} is open, but this beat has no such entry")
+            return False  # if no beat knows the job, the run ends as late
+        return True
+
+    def _rerun(self, opened: Seen[Open], lost: Attempt | None, not_before: datetime, reason: str) -> None:
+        leader, keys, fence = self.leader, self.leader.keys, self.leader.fence
+        step = beat_transactions.reopen(keys, fence, opened, attempt=lost, not_before=not_before)
+        if isinstance(leader.send(step), Written):
+            name = occurrence_text(opened.record.occurrence)
+            logger.warning("jobguard: %s: %s; attempt %d follows", name, reason, opened.record.n + 1)
+            self._reran = self._reran or not_before <= leader.clock()
+
+    def _end(self, opened: Seen[Open], lost: Attempt | None, end: End) -> None:
+        leader, verdict, reason = self.leader, end.verdict, end.reason
+        if verdict is Verdict.UNCLAIMED:
+            reason += f" ({self._unguarded_workers(opened)})"
+        at, nonce = end.at or leader.clock(), secrets.token_hex(8)
+        done = opened.record.ended(verdict, reason=reason, error=end.error, finished=at, nonce=nonce)
+        step = beat_transactions.close(leader.keys, leader.fence, opened, done, lost)
+        if isinstance(leader.send(step), Written):
+            log = logger.info if verdict is Verdict.RAN else logger.warning
+            why = reason or end.error or "its subtasks have ended"
+            log("jobguard: %s: %s, %s", occurrence_text(opened.record.occurrence), verdict, why)
+
+
+# --- Answer callers -----------------------------------------------------------------------------------------
+# Tell the callers of a task that it gives no result, because a beat has given up its attempt of a run.
+# A worker notifies them, too, if it gets the message after the run has ended. But the message may be gone,
+# for example with its worker. So the transaction that gives up an attempt also writes a key for its callers.
+# The key stays until a leading beat has notified them, even if that is another beat.
+# Invariant: the scheduler never waits for the result backend. A thread does.
+
+ROUND_S = 4.0
+_AFTER_FAILURE_S = 30.0
+
+
+class Callers:
+    """Notifies callers while this beat leads."""
+
+    def __init__(self, app: Celery, leader: Callable[[], Leader | None]) -> None:
+        self._app, self._leader = app, leader
+        self._seen: set[bytes] = set()
+        self._error = ""
+
+    def round(self) -> float:
+        """Notify the waiting callers, and return the seconds until the next round."""
+        if (leader := self._leader()) is None:
+            return ROUND_S
+        found = leader.client.prefix(leader.keys.prefix("unanswered")).kvs
+        # The worker may be about to store an error that says more. So each key waits for one more round.
+        due = [kv for kv in found if kv.key in self._seen]
+        self._seen, error = {kv.key for kv in found}, ""
+        for kv in due:
+            try:
+                given_up = decode(kv.value, Unanswered)
+                if leader.clock() - given_up.at <= DAY:  # after that, no caller waits any more
+                    self._notify(leader.keys.parts(kv.key)[1], given_up)
+                leader.client.delete(kv.key)
+            except Exception as failure:  # noqa: BLE001 - each result backend has errors of its own
+                error = str(failure)
+        if error and not self._error:
+            logger.warning("jobguard: callers of runs without a result cannot be notified yet: %s", error)
+        self._error = error
+        return _AFTER_FAILURE_S if error else ROUND_S
+
+    def _notify(self, task_id: str, given_up: Unanswered) -> None:
+        # A beat can also send tasks that only the workers know.
+        task = self._app.tasks.get(given_up.task) or self._app.Task()
+        store_revoked(task, Context(id=task_id, task=given_up.task), given_up.reason)

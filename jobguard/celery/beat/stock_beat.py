@@ -1,0 +1,224 @@
+"""Stop a beat that uses another scheduler than jobguard's, once a jobguard beat sends the same jobs.
+
+A unit file may still say `celery beat -S django`, which overrides `beat_scheduler`. Such a beat sends every
+job a second time, unguarded. Its app has called `jobguard.install`, so this code runs in it.
+
+The beat runs on while no jobguard beat leads, or while it alone sends some entry. Otherwise a job would stop
+without notice.
+
+Invariant: a thread asks the store, so a store that is down never delays this beat's messages.
+"""
+
+import threading
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any
+
+import celery.beat
+from celery.signals import before_task_publish
+from celery.utils.log import get_logger
+
+from jobguard.celery.beat.entries import configured_jobs
+from jobguard.celery.beat.namespace import NamespaceOwner
+from jobguard.celery.beat.scheduler import Scheduler
+from jobguard.celery.scheduler_tables import enabled_django_rows
+from jobguard.celery.worker.unguarded import BEAT_HEADER
+from jobguard.client import Client
+from jobguard.doctor.store import named
+from jobguard.errors import ConfigurationError
+from jobguard.etcd.wire import RangeRequest
+from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.facts.locks import election_leaders
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode, readable
+from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
+from jobguard.settings import Settings
+from jobguard.system.threads import BackgroundWork
+
+logger = get_logger("jobguard.beat")
+
+LOOK_S = 5.0
+_FIRST_LOOK_S = 2.0
+"""The first message waits so long for the first look. Otherwise a beat that its supervisor starts again and
+again would send one each time."""
+
+_ASK_AGAIN_S = 60.0  # each question goes to all workers
+
+
+@dataclass(frozen=True, slots=True)
+class LeadingSchedule:
+    """The jobs that the leading jobguard beat sends, each with its task."""
+
+    leader: str
+    tasks: Mapping[str, str]
+    broker: str = ""  # the address that its app has for the broker
+
+
+@dataclass(frozen=True, slots=True)
+class SharedEntries:
+    """The entries of a beat without jobguard. The leading jobguard beat sends those in `twice`, too."""
+
+    twice: tuple[str, ...]
+    alone: tuple[str, ...]
+
+    @property
+    def is_complete(self) -> bool:
+        return bool(self.twice) and not self.alone
+
+
+def shared_entries(entries: Mapping[str, str], leading: LeadingSchedule) -> SharedEntries:
+    """Find out which `entries` (task by name) the leading beat sends under the same name and task."""
+    own = {name: task for name, task in entries.items() if name != CLEAN_UP}
+    twice = {name for name, task in own.items() if leading.tasks.get(name) == task}
+    return SharedEntries(tuple(sorted(twice)), tuple(sorted(own.keys() - twice)))
+
+
+def end_when_replaced(service: Any) -> None:
+    """Make a beat without jobguard's scheduler end once a jobguard beat sends the same jobs."""
+    if isinstance(service.scheduler, Scheduler):
+        return
+    try:
+        settings = Settings.from_app(service.app)
+    except ConfigurationError as error:
+        logger.error("jobguard: cannot find out whether another beat sends the same jobs: %s", error)
+        return
+    StockBeat(service.scheduler, settings).start()
+
+
+def _mark(headers: dict[str, Any], **_: object) -> None:
+    headers.setdefault(BEAT_HEADER, True)  # Celery sends it itself only from 5.7 on
+
+
+class StockBeat:
+    """Wraps the `tick` of another scheduler than jobguard's, so its beat can end before it sends more."""
+
+    def __init__(self, scheduler: Any, settings: Settings) -> None:
+        self._scheduler, self._settings = scheduler, settings
+        self._tick = scheduler.tick
+        self._leading: LeadingSchedule | None = None
+        self._compared: LeadingSchedule | None = None
+        self._reported: SharedEntries | None = None
+        self._looked = threading.Event()
+        self._namespace_owner = NamespaceOwner(
+            scheduler.app, settings, partial(configured_jobs, scheduler.app)
+        )
+        self._replaced_by = ""  # the leader whose messages reach our workers
+        self._ask_again_at = 0.0
+
+    def start(self) -> None:
+        self._scheduler.tick = self.tick
+        BackgroundWork("stock-beat").every(LOOK_S, self._look, first_s=0.0).start()
+        self._looked.wait(_FIRST_LOOK_S)
+
+    def tick(self, *args: Any, **kwargs: Any) -> Any:
+        """Do the scheduler's own tick. Raises SystemExit if a jobguard beat sends all the same jobs."""
+        leading = self._leading
+        if leading is not None and leading is not self._compared:
+            self._compared = leading
+            self._end_if_replaced(leading)
+        before_task_publish.connect(_mark, weak=False)
+        try:
+            pause = self._tick(*args, **kwargs)
+        finally:
+            before_task_publish.disconnect(_mark)
+        return min(pause, LOOK_S) if pause else pause
+
+    def _end_if_replaced(self, leading: LeadingSchedule) -> None:
+        try:
+            entries = entries_of(self._scheduler)
+        except Exception:
+            # The scheduler's database may be down. This beat must continue as if jobguard were not installed.
+            logger.exception("jobguard: the entries of this beat cannot be read")
+            return
+        known = entries is not None
+        shared = shared_entries(entries if entries is not None else _configured(self._scheduler), leading)
+        kind = f"{type(self._scheduler).__module__}.{type(self._scheduler).__qualname__}"
+        if known and shared.is_complete:
+            logger.warning(
+                "jobguard: this beat exits, because %s leads and sends the same jobs, so each was sent "
+                'twice. Its scheduler is %s: start it without -S, and with beat_scheduler = "jobguard"',
+                *(leading.leader, kind),
+            )
+            raise SystemExit
+        if shared.twice and shared != self._reported:
+            logger.warning(
+                "jobguard: this beat and %s both send %s. This one keeps running, because %s: "
+                "move its entries to beat_schedule, and stop it",
+                *(leading.leader, named(shared.twice)),
+                f"it alone sends {named(shared.alone)}"
+                if known
+                else f"its scheduler, {kind}, may have others",
+            )
+        self._reported = shared
+
+    # --- the thread ---
+
+    @cached_property
+    def _client(self) -> Client:
+        return Client.from_settings(self._settings, timeout=_FIRST_LOOK_S)
+
+    def _look(self) -> None:
+        found = None
+        try:
+            leading = leading_schedule(self._client)
+            if leading is not None and self._reaches_our_workers(self._client, leading):
+                found = leading
+        finally:
+            self._leading = found
+            self._looked.set()
+
+    def _reaches_our_workers(self, client: Client, leading: LeadingSchedule) -> bool:
+        """Return whether the messages of the leading jobguard beat reach the workers of this beat.
+
+        They do not if staging and production share a namespace by mistake, but no broker. Then staging's beat
+        must not end because of production's, or staging's jobs would stop.
+        """
+        if leading.leader != self._replaced_by:
+            if time.monotonic() < self._ask_again_at:
+                return False
+            elsewhere = leading.broker not in ("", self._namespace_owner.project.broker)
+            objection = self._namespace_owner.objection(client, ask_workers=elsewhere)
+            if objection:
+                logger.debug("jobguard: the leading beat belongs to another project: %s", objection)
+                self._ask_again_at = time.monotonic() + _ASK_AGAIN_S
+                return False
+            self._replaced_by = leading.leader
+        return True
+
+
+def leading_schedule(client: Client) -> LeadingSchedule | None:
+    """Read from the store which jobs the leading jobguard beat sends; None while no beat leads."""
+    keys = Keys(client.namespace)
+    asked = [
+        under(keys.prefix("elections")),
+        under(keys.prefix("schedules")),
+        RangeRequest(key=keys.identity()),
+    ]
+    elections, schedules, identity = read(client, asked).ranges
+    leader = next((each for each in election_leaders(keys, elections) if each.election == "beat"), None)
+    if leader is None:
+        return None
+    tasks = {each.job: each.task for each in readable(schedules, StoredSchedule)}
+    return LeadingSchedule(
+        leader.where, tasks, decode(identity[0].value, Identity).broker if identity else ""
+    )
+
+
+def entries_of(scheduler: Any) -> dict[str, str] | None:
+    """Return the task of each entry, by name; None if this kind of scheduler may hide some of its entries."""
+    kind = type(scheduler)
+    if any(base.__module__.startswith("django_celery_beat.") for base in kind.__mro__):
+        # The `schedule` of django-celery-beat leaves out entries that are not due within hours.
+        return {row.name: row.task for row in enabled_django_rows(scheduler.Model)}
+    if getattr(kind, "schedule", None) in (
+        celery.beat.Scheduler.schedule,
+        celery.beat.PersistentScheduler.schedule,
+    ):
+        return {name: entry.task for name, entry in scheduler.schedule.items()}
+    return None
+
+
+def _configured(scheduler: Any) -> dict[str, str]:
+    return {name: entry["task"] for name, entry in scheduler.app.conf.beat_schedule.items()}

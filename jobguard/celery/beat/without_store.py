@@ -1,0 +1,226 @@
+"""What a beat does without the store: talk to workers that are cut off, and send jobs that may run unguarded.
+
+While this beat has no store either, it promises them to start no rerun. While it has the store and leads, it
+asks a worker whose lease has expired whether it is dead. If the worker answers, this beat does in the store
+what the worker cannot. It holds the claim for another TTL, so the job's `overlap` policy still applies, or it
+records how the body has ended.
+
+Invariant: an attempt is given up only after its body must have stopped. Either its worker has been asked in
+vain for `Active.spared_s`, or the body needed this beat's promise, and has not had it for so long.
+"""
+
+import math
+import os
+import socket
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+
+from celery import Celery
+from celery.utils.log import get_logger
+
+from jobguard.celery.ask_workers import PATIENCE_S, ask, can_be_asked
+from jobguard.celery.beat.entries import Job, occurrence_text
+from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeadershipEnded
+from jobguard.celery.beat.planner import Leader, OwnMessage, Sent
+from jobguard.celery.worker.lease_keeper import CLOCK, PROMISE, SPARED
+from jobguard.errors import JobguardError, ServerError
+from jobguard.etcd import wire
+from jobguard.etcd.txn import compare_absent, delete_op
+from jobguard.runs import claim_endings
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import readable
+from jobguard.runs.records.run import Active, Open
+from jobguard.system.threads import Work
+
+logger = get_logger("jobguard.beat")
+
+_SILENCE_MAX_S = 2 * PATIENCE_S  # for one question, because this beat itself may have been frozen
+_IF_UNASKED = 0.1  # how much the time counts in which the broker took no question; every run needs a verdict
+
+
+class Promises:
+    """Tells workers that this beat has no store either, so it starts no rerun for a TTL."""
+
+    def __init__(
+        self, app: Celery, ttl: float, store_answers: Callable[[float], bool], joined_at: Callable[[], float]
+    ) -> None:
+        """`joined_at` returns when this beat last entered the election, by which workers know it."""
+        self._app, self._ttl, self._store_answers, self._joined_at = app, ttl, store_answers, joined_at
+        self._unanswered_at = self._promised_at = -math.inf
+        self._are_possible = can_be_asked(app)
+
+    def quiet_s(self) -> float:
+        """Return for how long this beat has been in the election without making a promise."""
+        since = max(self._joined_at(), self._promised_at) if self._are_possible else -math.inf
+        return time.monotonic() - since
+
+    def renew(self) -> float | None:
+        if not self._are_possible:
+            return None
+        with suppress(ServerError):  # such as a refused login, which the tick reports
+            if not self._store_answers(self._ttl / 15):
+                self._unanswered_at = time.monotonic()
+        if time.monotonic() < self._unanswered_at + self._ttl / 3:  # workers need time to get new leases
+            try:
+                self._promise()
+            except Exception as error:  # noqa: BLE001 - each transport has errors of its own
+                logger.info("jobguard: cannot tell the workers that this beat has no store: %s", error)
+        return self._ttl / 10
+
+    def _promise(self) -> None:
+        answers = ask(self._app, "ping", None, **{CLOCK: True})
+        if clocks := {worker: told[CLOCK] for worker, told in answers.items() if CLOCK in told}:
+            self._promised_at = time.monotonic()
+            arguments = {"beat": f"{socket.gethostname()} pid {os.getpid()}", "clocks": clocks}
+            self._app.control.broadcast(PROMISE, arguments=arguments, destination=sorted(clocks))
+
+
+@dataclass(slots=True)
+class _Question:
+    claim: Active
+    run: Occurrence | None  # None if an operator has released it, so its body is to stop
+    since: float  # when the silence was last counted
+    silent_s: float = 0.0
+
+
+class CutOffWorkers:
+    """Hands its questions to `in_background`, so that planning never waits for the broker."""
+
+    def __init__(
+        self, app: Celery, leader: Leader, quiet_s: Callable[[], float], in_background: Callable[[Work], None]
+    ) -> None:
+        self._app, self._client, self._keys, self._fence = app, leader.client, leader.keys, leader.fence
+        self._quiet_s, self._in_background = quiet_s, in_background
+        self._asked: dict[str, _Question] = {}  # by nonce, in the last round
+        self._wanted: dict[str, _Question] = {}  # in this round
+        self._is_asking = False
+
+    def may_still_run(self, run: Occurrence | None, claim: Active, *, has_rerun: bool = False) -> bool:
+        """Return whether the body of a lapsed attempt may be running. If so, `ask` asks its worker."""
+        # The worker knew of this beat when it lost the store, so a body with a rerun has stopped in time.
+        if has_rerun and self._quiet_s() > 2 * claim.spared_s and claim.nonce not in self._asked:
+            return False
+        question = self._asked.get(claim.nonce) or _Question(claim, run, time.monotonic())
+        question.run, self._wanted[claim.nonce] = run, question
+        if has_rerun:  # a worker that lives on the promises of other beats answers at once
+            return self._quiet_s() < claim.spared_s or question.silent_s < claim.spared_s / 5
+        return question.silent_s < claim.spared_s
+
+    def ask(self, stops: Iterable[wire.KeyValue]) -> None:
+        """End a round. `stops` are the keys of released attempts."""
+        for claim in readable(stops, Active):
+            if not self.may_still_run(None, claim):
+                self._client.txn(success=(delete_op(self._keys.stop(claim.nonce)),))
+        self._asked, self._wanted = self._wanted, {}
+        if self._asked and not self._is_asking:
+            self._is_asking = True
+            self._in_background(self._ask)
+
+    def _ask(self) -> None:
+        self._is_asking, questions = False, list(self._asked.values())
+        workers, weight = sorted({each.claim.worker for each in questions}), 1.0
+        nonces = [each.claim.nonce for each in questions]
+        stop = [each.claim.nonce for each in questions if each.run is None]
+        try:
+            answers = ask(self._app, SPARED, workers, nonces=nonces, stop=stop)
+        except Exception as error:  # noqa: BLE001 - each transport has errors of its own
+            logger.info("jobguard: cannot ask %s whether its tasks still run: %s", ", ".join(workers), error)
+            answers, weight = {}, _IF_UNASKED
+        now = time.monotonic()
+        for each in questions:
+            told = answers.get(each.claim.worker, {}).get(each.claim.nonce)
+            silent_s = each.silent_s + weight * min(now - each.since, _SILENCE_MAX_S)
+            each.since, each.silent_s = now, 0.0 if told == "" and each.run else silent_s
+            if told is not None and each.run:
+                try:
+                    self._stand_in(each.run, each.claim, told)
+                except (JobguardError, ValueError) as error:
+                    logger.warning("jobguard: cannot record the answer of %s: %s", each.claim.worker, error)
+
+    def _stand_in(self, run: Occurrence, claim: Active, ending: str) -> None:
+        client, keys = self._client, self._keys
+        if ending:
+            step = wire.decode(ending.encode(), wire.TxnRequest)
+            # A claim that is given back also gives up the key of its pool process.
+            of_runs = (key for key in _keys_written(step) if not key.startswith(keys.prefix("children")))
+            if any(keys.occurrence(key) != run for key in of_runs):
+                raise ValueError("it concerns another run")  # the broker must not be a way into the store
+            client.txn_until_known(step.compare, step.success, step.failure)
+            return
+        unclaimed, lease = compare_absent(keys.active(run)), client.grant(claim.spared_s).id
+        if claim_endings.regain(keys, run, claim, lease, self._fence.holds(), unclaimed).send(client):
+            text = "jobguard: %s cannot reach the store, but is still running %s of %s"
+            logger.warning(text, claim.worker, run.job, run.stamp)
+
+
+def _keys_written(step: wire.TxnRequest) -> Iterator[bytes]:
+    for op in (*step.success, *step.failure):
+        if op.request_put:
+            yield op.request_put.key
+        if op.request_delete_range:
+            yield b"" if op.request_delete_range.range_end else op.request_delete_range.key
+        if op.request_txn:
+            yield from _keys_written(op.request_txn)
+
+
+# --- Send without store -------------------------------------------------------------------------------------
+# Send the jobs with `no_quorum: run-unguarded` while the store has no quorum.
+# Only the beat that led last does this. It continues after the last run that it planned, and does not send
+# the jobs that were paused then.
+# If only this beat is cut off, another one leads and sends the same runs under the same task ids. A worker
+# that reaches the store starts each run once. A worker that does not reach it runs every message it gets.
+
+
+class OfflineSender:
+    """Sends the runs that fall due during one outage of the store.
+
+    It adds their planned times to `sent`, by job, so that this beat does not send them again after the
+    outage.
+    """
+
+    def __init__(self, leader: Leader, sent: dict[str, set[datetime]]) -> None:
+        self._publish: Callable[[Open, Job], Sent | OwnMessage] = leader.publish
+        self._clock, self._nonce, self._sent = leader.clock, leader.nonce, sent
+        cursors, controls = leader.definitions.cursors, leader.definitions.controls
+        self._jobs = {
+            name: job
+            for name, job in leader.jobs.items()
+            if job.policy.no_quorum == "run-unguarded" and name in cursors
+        }
+        self._after = {name: cursors[name].record.nominal for name in self._jobs}
+        self._controls = {name: control.record for name in self._jobs if (control := controls.get(name))}
+        self._set_aside_until: dict[str, datetime] = {}
+
+    def send_due(self) -> None:
+        """Send the message of each run that is due by now, once. Never raises."""
+        try:
+            now = self._clock()
+        except LeadershipEnded:  # this host's clock is wrong, so it cannot tell which runs are due
+            return
+        for name, job in self._jobs.items():
+            if self._set_aside_until.get(name, now) > now:
+                continue
+            try:
+                self._send_due_of(name, job, now)
+            except Exception:  # a user's own schedule may need what is down, such as our store
+                logger.exception("jobguard: %s is postponed for %d s", name, AFTER_FAILURE.total_seconds())
+                self._set_aside_until[name] = now + AFTER_FAILURE
+
+    def _send_due_of(self, name: str, job: Job, now: datetime) -> None:
+        found = job.due(self._after[name], now)
+        for nominal in found.starts:
+            control = self._controls.get(name)
+            if control is None or not control.skips(nominal + job.delay):
+                self._send(job, job.opened(nominal, now, several=False, planner=self._nonce))
+        if found.upto is not None:
+            self._after[name] = found.upto
+
+    def _send(self, job: Job, record: Open) -> None:
+        logger.warning(
+            "jobguard: %s is sent without the store, unguarded", occurrence_text(record.occurrence)
+        )
+        if self._publish(record, job) not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED):
+            self._sent.setdefault(job.name, set()).add(record.nominal)

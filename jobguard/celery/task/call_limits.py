@@ -1,0 +1,513 @@
+"""Run the body of a task with a `jobguard` option, such as `lock`, while the call holds the task's key.
+
+The key is an entry in the store on the worker's lease. The worker's main process renews the lease, stops a
+body whose key is gone from the store, and frees the key of a pool process that died.
+
+If a call cannot have the key, one of these follows:
+
+    another delivery of this call has the key, or waits for it     Ignore: the result belongs to that delivery
+    an earlier retry of this call still has the key                wait until it has given the key up
+    this call has completed, and its result is not stored          return the result that was kept
+    another call has the key, or completed in the `once` window    skip this call
+
+A skipped call returns None, because `Ignore` would leave chords and callers waiting. If the store does not
+answer, a call fails, but a scheduled run is given back, and starts later.
+
+Invariant: a body that lost its key never counts as completed, except as `_counts_late` says.
+"""
+
+import math
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any
+
+from celery.exceptions import Ignore, Reject
+from celery.utils.log import get_logger
+
+from jobguard.body import current
+from jobguard.celery.compat import Context, Task
+from jobguard.celery.task import body_end, saved_results
+from jobguard.celery.task.body_end import BodyEnd, How
+from jobguard.celery.task.call_limit_option import TurnOption
+from jobguard.celery.task.delivery import notes_of
+from jobguard.celery.task.dropped import Dropped
+from jobguard.celery.task.pool_process import HOST, PoolProcess
+from jobguard.celery.task.shared_files import Activity, WorkerLease
+from jobguard.celery.task.stopping import StoppableBody
+from jobguard.errors import LeaseNotFound, LockLost, OutcomeUnknown, ServerError, Skipped, Unavailable
+from jobguard.locking.lock_queue import RECORD_TURN_S, SHORT_WAIT_S, wait_in_queue
+from jobguard.runs import call_limits
+from jobguard.runs.call_limits import KEY_OF_RUN, Completed, QueuedTurn, Turn, TurnQueue
+from jobguard.runs.keys import Occurrence, stamp, task_id
+from jobguard.runs.records.header import HEADER, read_header
+from jobguard.runs.subtasks import SUBTASK, read_subtask
+from jobguard.runs.transaction_parts import Seen
+from jobguard.watch import Watch
+
+logger = get_logger(__name__)
+
+
+# --- Call limit queue ---------------------------------------------------------------------------------------
+# Take the key of a task with a `jobguard` option, such as `lock`: enter its queue, wait, and give it up.
+# Each call has an entry in the queue. The call whose entry is first holds the key. With the option `limit`,
+# the first `at_most` calls hold it together.
+# Invariant: no entry stays in the queue after its call. If this process cannot delete it, because the store
+# does not answer or a signal interrupted the call, the worker's main process does. The main process also
+# deletes the entries of calls that no process of its worker runs any more.
+
+_PAUSE_FIRST_S = 0.005
+_PAUSE_MAX_S = 0.25
+_LOOK_S = 1.0
+_LEAVE_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class HeldKey:
+    key: bytes
+    token: int
+    lease: WorkerLease
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One delivery of a task with a `jobguard` option, such as `lock`."""
+
+    process: PoolProcess
+    option: TurnOption
+    task: Task
+    request: Context
+    name: str  # of its key
+    nonce: str
+    unscheduled: bool  # it belongs to no scheduled run, whose guard would report to the main process
+    within: Occurrence | None = None  # the run that has sent it, if that is the window of its option `once`
+
+    def __str__(self) -> str:
+        return f"{self.task.name}[{self.request.id}]"
+
+    @property
+    def r(self) -> int:
+        return int(self.request.retries or 0)
+
+    @property
+    def is_once(self) -> bool:
+        """Whether its completion keeps later calls from running."""
+        return bool(self.option.window or self.within)
+
+    def take(self) -> HeldKey | Completed:
+        """Wait for the key and return it. Returns a record instead if this very call has completed already.
+
+        Raises Skipped if the key does not become free in time, and Ignore for a second delivery.
+        """
+        settings = self.process.settings
+        began, pause, old_completion = time.monotonic(), _PAUSE_FIRST_S, 0
+        patience = settings.claim_timeout + settings.session_ttl  # a call before us may go with its lease
+        while True:
+            lease = self.process.lease_to_claim_on(time.monotonic() + settings.claim_timeout)
+            line = self._enter(lease, old_completion)
+            if line is not None and line.ours is not None:
+                line = self._wait(line, line.ours, lease, began + self.option.wait)
+            if line is not None and line.ours is not None:
+                return HeldKey(line.ours.key, line.ours.token, lease)
+            if line is not None:
+                if done := self._completed_already(line.completed):
+                    return done
+                over = line.completed.mod_revision if line.completed else 0
+                if over != old_completion:
+                    # Only a completion whose window is over kept us out. Enter again, knowing it.
+                    old_completion = over
+                    continue
+                full = len(line.turns) >= self.option.at_most
+                if (full and not self._follows_itself(line, lease)) or time.monotonic() >= began + patience:
+                    raise Skipped(self._taken_by(line.turns))
+            time.sleep(pause)
+            pause = min(2 * pause, _PAUSE_MAX_S)
+
+    def _enter(self, lease: WorkerLease, old_completion: int) -> TurnQueue | None:
+        """Enter the queue for the key. Returns the queue, or None if the worker's lease has expired.
+
+        With the option `once`, the record of the last completed call keeps others out for some time. When
+        that time is over, pass the record's revision as `old_completion`, so that the store ignores the
+        record.
+        """
+        option, process = self.option, self.process
+        if self.unscheduled:  # before the place is written, because one that no process reports is removed
+            process.report(Activity.NOTHING, self.nonce, lease.id)
+        if option.at_most > 1 and not option.wait:  # a place we do not wait in would be in the way of others
+            line = self._look(lease)
+            if len(line.turns) >= option.at_most:
+                return line
+        step = call_limits.enter(
+            process.keys,
+            self._turn(),
+            lease=lease.id,
+            only_if_free=option.at_most == 1 and not option.wait,
+            old_completion=old_completion if self.is_once else None,
+            within=self.within,
+        )
+        try:
+            return process.send(step, time.monotonic() + process.settings.claim_timeout)
+        except LeaseNotFound:
+            return None
+        except (Unavailable, ServerError):
+            raise
+        except BaseException:  # it was sent, and its outcome is unknown
+            self.leave_to_main(process.keys.turn(self.name, lease.id, self.nonce))
+            raise
+
+    def _turn(self) -> Turn:
+        return Turn(
+            name=self.name,
+            host=HOST,
+            pid=self.process.pid,
+            nonce=self.nonce,
+            since=datetime.now(UTC),
+            worker=self.request.hostname or "",
+            task_id=self.request.id,
+            r=self.r,
+            most=self.option.at_most,
+        )
+
+    def _look(self, lease: WorkerLease) -> TurnQueue:
+        own = self.process.keys.turn(self.name, lease.id, self.nonce)
+        step = call_limits.look(self.process.keys, self.name, own, self.within)
+        return self.process.send(step, time.monotonic() + self.process.settings.claim_timeout)
+
+    # --- in line ---
+
+    def _wait(
+        self, line: TurnQueue, ours: QueuedTurn, lease: WorkerLease, give_up_at: float
+    ) -> TurnQueue | None:
+        """Wait until this call holds the key. Returns the queue, without this call if it gave up.
+
+        Returns None if the call must enter again, because its entry is gone or the worker has another lease.
+        """
+        in_time, began = True, time.monotonic()
+        try:
+            self._follows_itself(line, lease)  # which may take until the lease of a dead worker expires
+            while len(line.before) >= self.option.at_most or self._is_valid(line.completed):
+                if self._is_valid(line.completed) or not in_time:
+                    self._step_aside(ours)
+                    return line.without_us()
+                # Look once more when the time is over. Our turn may have come while this process was
+                # suspended.
+                in_time = self._wait_for_change(line, ours, lease, give_up_at)
+                try:
+                    line = self._look(lease)
+                except (Unavailable, OutcomeUnknown):
+                    if in_time and self.process.holds(lease):
+                        continue  # the entry stays in the queue for as long as its lease lives
+                    raise
+                if line.ours is None or line.ours.token != ours.token:
+                    return None
+                if self.process.lease().id != lease.id:  # a body would be stopped at once
+                    self._step_aside(ours)
+                    return None
+            if time.monotonic() - began > SHORT_WAIT_S and not self._record_turn(ours, lease):
+                return None
+        except BaseException as error:
+            if isinstance(error, Ignore):
+                self.leave(ours.key, ours.token, lease)
+            else:
+                self.leave_to_main(ours.key)
+            raise
+        return line
+
+    def _record_turn(self, ours: QueuedTurn, lease: WorkerLease) -> bool:
+        """Record when this call got the key. Until now, its entry has the time when its wait began.
+
+        Returns False if the entry is gone.
+        """
+        step = call_limits.begin(ours.key, ours.token, self._turn(), lease=lease.id)
+        try:
+            return self.process.client.txn(step.compare, step.success, timeout=RECORD_TURN_S).succeeded
+        except (Unavailable, OutcomeUnknown, ServerError) as error:  # only people read it
+            logger.info("%s: its entry says when its wait began, not since when it runs: %s", self, error)
+            return True
+
+    def _step_aside(self, ours: QueuedTurn) -> None:
+        until = time.monotonic() + self.process.settings.claim_timeout
+        # Wait for the store's answer. This call may enter the queue again, and must not find its old entry
+        # there.
+        self.process.send(call_limits.leave(ours.key, ours.token), until)
+
+    def _wait_for_change(
+        self, line: TurnQueue, ours: QueuedTurn, lease: WorkerLease, give_up_at: float
+    ) -> bool:
+        """Wait until the key may be free for this call. Returns False if `give_up_at` comes first."""
+        process, before = self.process, (each.key for each in line.before)
+
+        def has_new_lease() -> bool:
+            return process.lease().id != lease.id
+
+        with Watch(process.client, process.keys.turns(self.name), start_revision=line.revision + 1) as watch:
+            return wait_in_queue(
+                watch, before, self.option.at_most, give_up_at, has_new_lease, _LOOK_S, own=ours.key
+            )
+
+    def _follows_itself(self, line: TurnQueue, lease: WorkerLease) -> bool:
+        """Whether an earlier delivery of this call is still in the queue, ahead of this one.
+
+        Raises Ignore if that delivery is for the same retry and its worker lives, because it will give the
+        result. In a scheduled run, that delivery or attempt has lost its claim or given it back, and is about
+        to leave the queue.
+        """
+        own = self._own_ids() if line.before else set()
+        same = [each for each in line.before if each.turn and each.turn.task_id in own]
+        for each in same:
+            assert each.turn is not None
+            theirs = int(self.process.keys.parts(each.key)[2], 16)
+            if each.turn.nonce == self.nonce:  # a restored store has it, on the worker's former lease
+                self._step_aside(each)
+            elif (
+                self.unscheduled
+                and each.turn.r >= self.r
+                and (theirs == lease.id or self._is_renewed(theirs))
+            ):
+                text = f"second delivery, already running or in line on {each.holder}"
+                logger.info("%s not run: %s", self, text)
+                raise Dropped(text)
+        return bool(same)
+
+    def _own_ids(self) -> set[str]:
+        """Return the task id of this call and, in a scheduled run, those of the earlier attempts."""
+        header = read_header(getattr(self.request, HEADER, None))
+        if self.unscheduled or header is None:
+            return {self.request.id}
+        namespace, run = self.process.keys.namespace, header.occurrence
+        return {self.request.id, *(task_id(namespace, run, n) for n in range(1, header.n))}
+
+    def _is_renewed(self, lease: int) -> bool:
+        """Wait until another worker's lease is renewed or expires. Returns True if it was renewed."""
+        expires, term = math.inf, (0, 0)  # it expires within a second after this, as TTLs are whole seconds
+        while True:
+            asked = time.monotonic()
+            answer = self.process.client.time_to_live(lease)
+            left = int(answer.TTL)
+            if left < 0:
+                return False
+            if (answer.cluster_id, answer.term) != term:  # a new leader of the store restarts every TTL
+                expires, term = math.inf, (answer.cluster_id, answer.term)
+            # The TTL was read at some moment between `asked` and now. The lease was renewed if the earliest
+            # expiry that this allows is later than the latest one that was told before. Any less, and a pause
+            # of ours would pass for a renewal.
+            if left and asked + left > expires + 1:
+                return True
+            expires = min(expires, time.monotonic() + left)
+            time.sleep(_PAUSE_MAX_S)
+
+    # --- skipped ---
+
+    def _is_valid(self, completed: Seen[Completed] | None) -> bool:
+        """Whether a call has completed so recently that the option `once` forbids another one now."""
+        return bool(self.is_once and completed and completed.record.until > self.process.client.store_time())
+
+    def _completed_already(self, completed: Seen[Completed] | None) -> Completed | None:
+        """Return the record of this very call if it has completed and Celery has not stored its result.
+
+        Returns None if this call may run. Raises Ignore if Celery has stored the result. Raises Skipped if
+        another call has completed, and the option `once` forbids this one for now.
+        """
+        if completed is None or not self._is_valid(completed):
+            return None
+        done = completed.record
+        if done.task_id == self.request.id:
+            if saved_results.is_settled(self.task, self.request):
+                logger.info("%s not run: it completed already", self)
+                raise Dropped("it completed already")
+            if done.result is not None:
+                logger.info("%s not run: it completed already; returning the recorded result", self)
+                return done
+        when, until = done.finished.replace(microsecond=0), done.until.replace(microsecond=0)
+        by = f"{done.host} pid {done.pid}"
+        window = "" if self.within else f", once until {stamp(until)}"
+        raise Skipped(f"{self.name} was completed by {by} at {stamp(when)}{window}")
+
+    def _taken_by(self, stood: tuple[QueuedTurn, ...]) -> str:
+        waited = f", after {self.option.wait:g} s" if self.option.wait else ""
+        if not stood:
+            return f"{self.name} was never free for long enough{waited}"
+        first = stood[0]
+        since = f" since {stamp(first.turn.since.replace(microsecond=0))}" if first.turn else ""
+        others = f" and {len(stood) - 1} more" if len(stood) > 1 else ""
+        return f"{self.name} is held by {first.holder}{since}{others}{waited}"
+
+    # --- leaving ---
+
+    def leave(self, key: bytes, token: int, lease: WorkerLease) -> bool:
+        """Delete this call's entry in the queue, to free the task's key. Returns whether it was still ours.
+
+        If the store does not answer, the worker's main process deletes the entry later.
+        """
+        # The claim of a scheduled run depends on the same lease. The run's outcome is recorded next, and says
+        # whether that lease has lived.
+        step, lived = call_limits.leave(key, token), not self.unscheduled or self.process.holds(lease)
+        try:
+            known = self.process.client.txn_known(step.compare, step.success, timeout=_LEAVE_S)
+        except (Unavailable, OutcomeUnknown, ServerError):
+            self.process.leave_unsent(self.nonce, step)
+            return lived
+        # Sent twice, and gone: the first sending removed it, if it was ours when we began.
+        return known.response.succeeded or (known.repeated and lived)
+
+    def leave_for_next_delivery(self, held: HeldKey) -> None:
+        """Free the task's key, and wait until that is certain, because the same message comes again.
+
+        If the entry were still in the queue then, the next delivery would be dropped as a second one.
+        """
+        self.process.send_or_leave(self.nonce, call_limits.leave(held.key, held.token), held.lease)
+
+    def leave_to_main(self, key: bytes) -> None:
+        """Have the worker's main process delete this call's entry in the queue. `key` is its name there."""
+        self.process.leave_unsent(self.nonce, call_limits.withdraw(key))
+
+
+# --- Call limit ---------------------------------------------------------------------------------------------
+
+_FOREVER = datetime.max.replace(tzinfo=UTC)
+
+
+def run(
+    process: PoolProcess, option: TurnOption, task: Task, request: Context, key: str, body: Callable[[], Any]
+) -> Any:
+    """Run a task's body while this call holds `key` in the store, or skip the body if other calls hold it."""
+    notes = notes_of(request)
+    stoppable = notes.claimed[0] if notes.claimed else StoppableBody(secrets.token_hex(16))
+    nonce = stoppable.nonce + KEY_OF_RUN if notes.claimed else stoppable.nonce
+    within = _sending_run(process, request) if option.per_run else None
+    name = f"{key} in {within.job} {within.stamp}" if within else key
+    call = Call(process, option, task, request, name, nonce, unscheduled=notes.claimed is None, within=within)
+    try:
+        return _run(call, stoppable, body)
+    finally:
+        if call.unscheduled:
+            process.report_end(nonce)
+
+
+def _sending_run(process: PoolProcess, request: Context) -> Occurrence | None:
+    subtask = read_subtask(getattr(request, SUBTASK, None), request.id)
+    is_ours = subtask and subtask.origin.ns == process.keys.namespace
+    return subtask.origin.occurrence.original if subtask and is_ours else None
+
+
+def _run(call: Call, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
+    try:
+        held = call.take()
+    except Skipped as skipped:
+        logger.info("%s skipped: %s", call, skipped)
+        notes_of(call.request).skipped = str(skipped)
+        if call.option.raises:
+            raise
+        return None
+    except (Unavailable, OutcomeUnknown) as error:
+        if call.unscheduled:
+            raise
+        raise Reject(f"it could not ask for {call.name}: {error}", requeue=True) from error
+    if isinstance(held, Completed):
+        return saved_results.decode_result(held.result)
+    run = _HeldRun(call, held, stoppable)
+    return body_end.run(call.process, partial(run.call_body, body), run.record)
+
+
+@dataclass(frozen=True, slots=True)
+class _HeldRun:
+    call: Call
+    held: HeldKey
+    stoppable: StoppableBody
+
+    def record(self, end: BodyEnd) -> None:
+        """Give the key up. Raises LockLost if the body was stopped, unless its run's guard does that."""
+        call, held = self.call, self.held
+        match end.how:
+            case How.RETURNED if not self.stoppable.flagged:
+                self._end(end.value)
+            case How.IGNORED | How.RAISED | How.REJECTED:  # it did not complete, so the next call may run
+                call.leave(held.key, held.token, held.lease)
+            case How.HANDED_BACK | How.HANDED_OVER:
+                call.leave_for_next_delivery(held)
+            case how:
+                call.leave_to_main(held.key)
+                if how is How.RETURNED:
+                    raise LockLost(f"{call} was stopped: {self.stoppable.flagged}")
+                if how is How.STOPPED and call.unscheduled:
+                    raise LockLost(f"{call} was stopped: {end.value}") from None
+                if how is How.EXITED and call.unscheduled and call.process.report_file is None:
+                    raise LockLost(f"{call} was stopped: the body raised {end.error}") from end.value
+
+    def call_body(self, body: Callable[[], Any]) -> Any:
+        process = self.call.process
+        held = current.Held(
+            name=self.call.name,
+            fencing_token=self.held.token,
+            cluster_id=process.client.cluster_id(),
+            check_held=partial(process.check, self.call, self.stoppable, self.held.lease),
+        )
+        with current.within(current.HELD, held):
+            if claimed := notes_of(self.call.request).claimed:  # a scheduled run is watched already
+                _, lease = claimed
+                # The key may depend on a newer lease, if the worker has lost this one while the call waited.
+                process.ensure_lease(lease)
+                try:
+                    return body()
+                finally:
+                    # To give the key up may take until the lease ends. The run is not lost then.
+                    process.body_ended(self.stoppable.nonce, lease)
+            with process.watched(self.stoppable, self.held.lease):
+                process.ensure_lease(self.held.lease)
+                return self.stoppable.call(body)
+
+    # --- it returned ---
+
+    def _end(self, result: Any) -> None:
+        """Give the key up after the body has returned. Raises LockLost if the key was lost before that."""
+        call, held = self.call, self.held
+        notes = notes_of(call.request)
+        has_failed = call.within and notes.failure  # by the state that it has stored, as its run counts it
+        if call.is_once and not (notes.retry_at or notes.told_to_leave or has_failed):
+            kept = self._complete(result)
+        else:
+            kept = call.leave(held.key, held.token, held.lease)
+        if not kept:
+            raise LockLost(f"{call} finished, but {call.name} (token {held.token}) was no longer held")
+
+    def _complete(self, result: Any) -> bool:
+        call, now = self.call, self.call.process.client.store_time()
+        completed = Completed(
+            name="" if call.within else call.name,
+            host=HOST,
+            pid=call.process.pid,
+            nonce=call.nonce,
+            finished=now,
+            until=_FOREVER if call.within else now + timedelta(seconds=call.option.window),
+            task_id=call.request.id,
+            result=None if call.within else saved_results.encode_result(call.task, call.request, result),
+        )
+        try:
+            lease = 0 if call.within else call.process.completion_leases.lease(call.option.window)
+            known = self._record(completed, lease)
+        except LeaseNotFound:  # it was revoked, or the store was unreachable until it expired
+            call.process.completion_leases.forget(call.option.window)
+            known = self._record(completed, 0)
+        if known is None and call.unscheduled and not self._counts_late:
+            raise LockLost(
+                f"{call} finished, but that could not be recorded in time; the worker keeps trying"
+            )
+        return known is not False  # a scheduled run has returned, and its own outcome is recorded next
+
+    def _record(self, completed: Completed, lease: int) -> bool | None:
+        call, held = self.call, self.held
+        key = call.process.keys.completed(call.name, call.within)
+        late = self._counts_late
+        step = call_limits.complete(key, held.key, held.token, completed, lease=lease, counts_late=late)
+        return call.process.send_or_leave(call.nonce, step, held.lease)
+
+    @property
+    def _counts_late(self) -> bool:
+        """Whether the call counts as completed even if its key is gone before the store hears of it.
+
+        A subtask does if its body has noticed nothing. Its work is done, and a repeat must not do it again.
+        """
+        return self.call.within is not None and not self.stoppable.warned

@@ -1,0 +1,162 @@
+"""A delivery: one arrival of a message that asks a worker to run an attempt of a scheduled run."""
+
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+from celery.app.task import Context as CeleryContext
+from celery.utils.log import get_logger
+
+from jobguard.body import current
+from jobguard.celery.compat import Context, Task
+from jobguard.celery.task.dropped import Dropped
+from jobguard.celery.task.message_fate import Death, Event, Fate, Message, Spread, decide
+from jobguard.celery.task.pool_process import HOST
+from jobguard.celery.task.shared_files import WorkerLease
+from jobguard.celery.task.stopping import StoppableBody
+from jobguard.inputs.masking import arguments_text
+from jobguard.runs import claims
+from jobguard.runs.keys import Keys, Occurrence, run_key
+from jobguard.runs.records.header import HEADER, Header, read_header
+from jobguard.runs.records.run import Attempt, Done, Verdict
+from jobguard.runs.subtasks import Subtask
+from jobguard.runs.transaction_parts import Transaction
+
+logger = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    task: Task
+    request: Context
+    header: Header
+    occurrence: Occurrence
+    nonce: str = field(default_factory=lambda: secrets.token_hex(16))
+
+    @classmethod
+    def read(cls, task: Task, request: Context, value: object) -> "Delivery":
+        """Read a message's `jobguard` header. Raises Ignore if it is unreadable, as from a newer version."""
+        header = read_header(value)
+        if header is None:
+            logger.error("%s[%s] not run: unreadable jobguard header %r", task.name, request.id, value)
+            raise Dropped("its jobguard header cannot be read: is a newer version publishing?")
+        return cls(task, request, header, header.occurrence)
+
+    @classmethod
+    def of(cls, task: Task, request: Context) -> "Delivery | None":
+        """Read a request in the main process. Returns None if it has no readable `jobguard` header."""
+        header = read_header(getattr(request, HEADER, None))
+        return cls(task, request, header, header.occurrence) if header else None
+
+    @property
+    def r(self) -> int:
+        return int(self.request.retries or 0)
+
+    @property
+    def message(self) -> Message:
+        redelivered = bool((self.request.delivery_info or {}).get("redelivered"))
+        return Message(self.header, self.r, bool(self.task.acks_late), redelivered, spread=self._spread())
+
+    def _spread(self) -> Spread:
+        if not (name := (self.request.delivery_info or {}).get("exchange")):
+            return Spread.ONE
+        exchanges = (queue.exchange for queue in self.task.app.amqp.queues.values())
+        to_all = any(each and each.name == name and each.type == "fanout" for each in exchanges)
+        return Spread.ALL if to_all else Spread.UNKNOWN
+
+    def fate(self, event: Event | Death, **facts: Any) -> Fate:
+        """Look up what happens to this message. `facts` are those of a Message that only the caller knows."""
+        return decide(event, replace(self.message, **facts))
+
+    def with_header(self, **changes: Any) -> "Delivery":
+        return replace(self, header=msgspec.structs.replace(self.header, **changes))
+
+    def as_own_call(self) -> "Delivery":
+        """Set `own_call` in a copy of this delivery, and in the request's header, which retries copy."""
+        ours = self.with_header(own_call=True)
+        setattr(self.request, HEADER, msgspec.to_builtins(ours.header))
+        return ours
+
+    def as_run(
+        self, token: int, cluster_id: int, check: Callable[[], None], progress: current.Progress
+    ) -> current.Run:
+        return current.Run(
+            job=self.header.job,
+            nominal_time=self.occurrence.nominal,
+            key=run_key(self.header.ns, self.occurrence),
+            attempt=self.header.n,
+            fencing_token=token,
+            cluster_id=cluster_id,
+            check_held=check,
+            progress=progress,
+        )
+
+    def attempt(self, pid: int, child: str, spared_s: float = 0.0) -> Attempt:
+        """Return the record by which a process claims this delivery's attempt."""
+        # A retry's arguments are not stored, because the task may have put any of its data there.
+        arguments = None if self.r else arguments_text(self.request.args, self.request.kwargs)
+        call: dict[str, Any] = {"task_id": self.request.id, "arguments": arguments, "spared_s": spared_s}
+        return Attempt(**self._fields(), **call, pid=pid, child=child, since=datetime.now(UTC))
+
+    def done_without_claim(self, verdict: Verdict, reason: str, **more: Any) -> Done:
+        run = {"job": self.header.job, "nominal": self.occurrence.nominal, "task": self.task.name}
+        return Done(**self._fields() | run | more, verdict=verdict, reason=reason, finished=datetime.now(UTC))
+
+    def ending_unguarded(self, keys: Keys, verdict: Verdict, reason: str, **more: Any) -> Transaction[bool]:
+        """Return the step that records the verdict of a body that ran without the store."""
+        done, identity = self.done_without_claim(verdict, reason, **more), self.header.identity
+        return claims.record_unguarded(keys, self.occurrence, done.n, done.r, done, identity=identity)
+
+    def _fields(self) -> dict[str, Any]:
+        worker = self.request.hostname or ""
+        return {"n": self.header.n, "r": self.r, "host": HOST, "worker": worker, "nonce": self.nonce}
+
+    def __str__(self) -> str:
+        return self.header.text(self.r, self.request.id)
+
+
+# --- Notes --------------------------------------------------------------------------------------------------
+# What jobguard notes on Celery's request while a delivery runs, for the layers around the body to share.
+
+
+@dataclass(slots=True)
+class Notes:
+    passed: bool = False  # the guard has seen this delivery of a scheduled run
+    held_back: tuple[Callable[[], object], ...] = ()  # see worker/wrap_tasks.py
+    prerun: Callable[[], object] | None = None  # sends the signal that was held back
+    began: bool = False  # the application has seen this delivery begin
+    claimed: tuple[StoppableBody, WorkerLease] | None = None  # the run's body, and the lease of its claim
+    in_turn: bool = False  # it has asked for the key of the task's `jobguard` option
+    skipped: str = ""  # why it did not get that key
+    retry_at: datetime | None = None  # Celery has published a retry, so the run does not end with this body
+    retry_header: object = None  # our header for that retry
+    told_to_leave: bool = False  # `checkpoint` has raised HandedOver, so the body's work is not done
+    failure: str = ""  # the error, if FAILURE is the last state that the body stored with `update_state`
+    replaced: bool = False  # another task continues the run
+    parent: Subtask | None = None  # what the subtasks of this run inherit, unless they are ignored
+    sent: dict[str, int] = field(default_factory=dict)  # by sender: its count after the body's last subtask
+    replacing: bool = False  # the body has called `replace`
+    workflow: bool = False  # with a workflow, for which the run waits
+    own_call: bool = False  # the retry or replacement is another call than the schedule has
+    queue: str = ""  # to which the retry or replacement went, if that is known
+    hand_over: Callable[[str], None] | None = None  # to call when Celery has stored the task's state
+    aio_delivery: object = None  # in celery-aio-pool, its `delivery_info`, which is new for each delivery
+
+
+NAME = "_jobguard_notes"
+# When Celery copies a request, it takes each attribute that the class lacks for a header of the next retry.
+setattr(CeleryContext, NAME, None)
+
+
+def noted(request: object) -> Notes | None:
+    """Return a request's notes, or None if jobguard has had nothing to do with it."""
+    return getattr(request, NAME, None)
+
+
+def notes_of(request: object) -> Notes:
+    if (notes := noted(request)) is None:
+        setattr(request, NAME, notes := Notes())
+    return notes

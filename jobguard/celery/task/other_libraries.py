@@ -1,0 +1,158 @@
+"""Guard the tasks of libraries that call a body in their own way: celery-batches and celery-aio-pool.
+
+The body gets a list of requests, so several scheduled runs may share one call. Each run is claimed before the
+call, and its outcome is recorded after it. A request whose run cannot be claimed is taken out of the list.
+"""
+
+import dataclasses
+import inspect
+import secrets
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from celery.app.task import Context as CeleryContext
+from celery.exceptions import Ignore, Reject
+from celery.utils.log import get_logger
+
+from jobguard.celery import compat
+from jobguard.celery.compat import Context, Task
+from jobguard.celery.task import body_end, delivery
+from jobguard.celery.task.body_end import BodyEnd
+from jobguard.celery.task.claiming import Claim, claim
+from jobguard.celery.task.delivery import Delivery, noted, notes_of
+from jobguard.celery.task.guard import ClaimedRun, Guard, held_tokens
+from jobguard.celery.task.pool_process import PoolProcess
+from jobguard.celery.task.stopping import StoppableBody
+from jobguard.celery.task.without_store import UnguardedRun
+from jobguard.errors import LockLost
+from jobguard.runs.records.header import HEADER
+
+logger = get_logger(__name__)
+
+Run = ClaimedRun | UnguardedRun
+
+
+def takes_batches(cls: type) -> bool:
+    return any(base.__module__ == "celery_batches" for base in cls.__mro__)
+
+
+def run_batch(guard: Guard, task: Task, requests: Any, body: Callable[[Any], Any]) -> Any:
+    # In a plain call `requests` may be anything.
+    if not isinstance(requests, list) or not any(map(_is_ours, requests)):
+        return body(requests)
+    # All claims of a batch have the same nonce, because a process can report only one nonce at a time to the
+    # worker's main process.
+    process, nonce = guard.own_process(), secrets.token_hex(16)
+    process.mark_guarded(task.name)
+    stoppable = StoppableBody(nonce)  # one for all, because they have one body
+    runs: dict[int, Run | None] = {}  # by the position of their requests
+    gone: dict[int, tuple[ClaimedRun, str]] = {}  # with the reason why the claim is gone
+    seen = set()
+    try:
+        for at, request in enumerate(requests):
+            if _is_ours(request):
+                notes_of(request).passed = True
+                # A copy in the same batch has the same nonce, so its claim would pass for a repeated one.
+                name = request.id, request.request_dict.get("retries")
+                runs[at] = None if name in seen else _claim_run(process, task, request, stoppable, at)
+                seen.add(name)
+        claimed = {at: run for at, run in runs.items() if isinstance(run, ClaimedRun)}
+        # This process may have been frozen since its claims.
+        held = held_tokens(process, [run.claim for run in claimed.values()], process.keys.prefix("active"))
+        gone = {at: (run, why) for at, run in claimed.items() if (why := run.why_gone(held))}
+        runs |= dict.fromkeys(gone)
+        accepted = [each for position, each in enumerate(requests) if runs.get(position, True)]
+        started = [run for run in runs.values() if run]
+        call = partial(_call_batch, body, accepted)
+        if started:  # the body is called under the first run's claim
+            return body_end.run(process, partial(started[0].call, call), partial(_record_all, started))
+        return call() if accepted else None
+    finally:
+        for run, reason in gone.values():  # only now, because each may wait for the store
+            run.abandon(reason)
+        process.report_end(nonce)
+
+
+def _is_ours(request: Any) -> bool:
+    return (getattr(request, "request_dict", None) or {}).get(HEADER) is not None and not noted(request)
+
+
+def _claim_run(
+    process: PoolProcess, task: Task, request: Any, stoppable: StoppableBody, at: int
+) -> Run | None:
+    context = CeleryContext(request.request_dict, args=request.args, kwargs=request.kwargs)
+    try:
+        delivery = Delivery.read(task, context, getattr(context, HEADER))
+        # Runs of one job in one batch do not overlap, because one body takes them all.
+        delivery = dataclasses.replace(delivery.with_header(overlap="allow"), nonce=stoppable.nonce)
+        claimed = claim(process, delivery)
+        if isinstance(claimed, Claim):
+            claimed = dataclasses.replace(claimed, stoppable=stoppable)
+            run = ClaimedRun.start(process, claimed, delivery, f"{stoppable.nonce}-{at}")
+            return dataclasses.replace(run, in_batch=True)
+    except (Ignore, Reject):
+        return None
+    return claimed if isinstance(claimed, UnguardedRun) else None  # a batch has no result for one message
+
+
+def _call_batch(body: Callable[[Any], Any], requests: list[Any]) -> Any:
+    try:
+        return body(requests)
+    except Reject as reject:
+        # The library takes it for an error, and acknowledges all messages. So none comes again.
+        raise RuntimeError(f"a batch cannot be rejected: {reject.reason}") from reject
+
+
+def _record_all(runs: Sequence[Run], end: BodyEnd) -> None:
+    for run in runs:
+        try:
+            run.record(end)
+        except LockLost as lost:
+            logger.warning("a run of a batch does not count: %s", lost)
+
+
+# --- Celery aio pool ----------------------------------------------------------------------------------------
+# Find the Celery request of a task that the library celery-aio-pool runs.
+# That pool traces a task in one thread and calls its body in another, where the task's stack of requests is
+# empty. So we take the request from the task object, where the pool leaves it. That is safe, because the pool
+# runs one delivery at a time.
+
+LIBRARY = "celery_aio_pool"
+
+
+def request_left_by_pool(task: Task) -> Context | None:
+    """Return the request of the message that celery-aio-pool is about to run, or None for a direct call."""
+    left = compat.default_request(task)
+    if left is None or left.called_directly or _delivery_noted(left) is left.delivery_info:
+        return None
+    return left
+
+
+def _delivery_noted(request: Context) -> object:
+    found = delivery.noted(request)
+    return found and found.aio_delivery
+
+
+def call_with_request(task: Task, request: Context, call: Callable[[], Any]) -> Any:
+    # One object serves all deliveries of a task, so it still has our notes on the last one.
+    setattr(request, delivery.NAME, delivery.Notes(aio_delivery=request.delivery_info))
+    task.request_stack.push(request)
+    try:
+        return call()
+    finally:
+        task.request_stack.pop()
+
+
+def awaiting_coroutines(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a task's `__call__` so that it returns the result of a coroutine, not the coroutine."""
+
+    def wait(self: Task, *args: Any, **kwargs: Any) -> Any:
+        result = call(self, *args, **kwargs)
+        if not inspect.isawaitable(result) or _delivery_noted(self.request_stack.top) is None:
+            return result
+        # Wait here for the coroutine, because jobguard's claim on the run must last until it has ended.
+        return sys.modules[LIBRARY].AsyncIOPool.run_in_pool(result)
+
+    return wait

@@ -1,0 +1,84 @@
+"""Run a body without a claim, if the store is unreachable and the job's `no_quorum` policy allows that.
+
+Such a run has no fencing token, so a system that checks tokens rejects its writes. If the message is
+delivered twice, the body may run twice. Once the store answers again, the main process records the outcome.
+"""
+
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+from celery.utils.log import get_logger
+
+from jobguard.body import current
+from jobguard.body.checkpoints import last_success
+from jobguard.celery.task import resend
+from jobguard.celery.task.body_end import BodyEnd, How
+from jobguard.celery.task.delivery import Delivery, notes_of
+from jobguard.celery.task.message_fate import Event
+from jobguard.celery.task.pool_process import PoolProcess
+from jobguard.celery.task.shared_files import Activity
+from jobguard.errors import Unavailable
+from jobguard.runs.checkpoints import Position
+from jobguard.runs.records.run import Verdict
+
+logger = get_logger(__name__)
+
+UNGUARDED = "unguarded, because the store was unreachable"
+
+
+@dataclass(frozen=True, slots=True)
+class _UnstoredProgress:
+    """Lets a body that stores checkpoints do its work without them."""
+
+    process: PoolProcess
+    delivery: Delivery
+
+    def checkpoint(self, value: object, done: int | None, total: int | None, session: object = None) -> None:
+        Position.of(value, done, total)
+
+    def last_checkpoint(self) -> None:
+        if (self.delivery.header.n, self.delivery.r) != (1, 0):  # with None, it would repeat all its work
+            raise Unavailable(f"{self.delivery} runs without the store, which has its last checkpoint")
+
+    def last_success(self) -> datetime | None:
+        return last_success(self.process.client, self.process.keys, self.delivery.occurrence)
+
+
+class UnguardedRun:
+    """An attempt that has no claim. It calls the body, and leaves the verdict to the main process."""
+
+    def __init__(self, process: PoolProcess, delivery: Delivery, store_error: str) -> None:
+        logger.warning("%s runs unguarded: %s", delivery, store_error)
+        self._process, self._delivery = process, delivery
+        self._reason, self._started = f"{UNGUARDED}: {store_error}", datetime.now(UTC)
+
+    def call(self, body: Callable[[], Any]) -> Any:
+        # If the process dies now, the main process knows that the body had begun.
+        self._process.report(Activity.UNSTOPPABLE, self._delivery.nonce, 0)
+        run = self._delivery.as_run(0, 0, lambda: None, _UnstoredProgress(self._process, self._delivery))
+        with current.within(current.RUN, run):
+            return body()
+
+    def record(self, end: BodyEnd) -> None:
+        notes = notes_of(self._delivery.request)
+        match end.how:
+            case How.HANDED_BACK:
+                resend.carry_out(self._delivery, self._delivery.fate(Event.HANDED_BACK))
+            case how if notes.retry_at or (how is How.IGNORED and notes.replaced):
+                pass  # the run continues in the next message
+            case How.IGNORED if notes.failure:
+                self._leave(Verdict.FAILED, notes.failure)
+            case How.RETURNED | How.IGNORED:
+                self._leave(Verdict.RAN, "")
+            case How.RAISED | How.REJECTED | How.TIMED_OUT:
+                self._leave(Verdict.FAILED, end.error)
+
+    def _leave(self, verdict: Verdict, error: str) -> None:
+        process, delivery = self._process, self._delivery
+        fields = {"pid": process.pid, "started": self._started, "error": error}
+        step = delivery.ending_unguarded(process.keys, verdict, self._reason, **fields)
+        # All runs of a batch have the same nonce.
+        process.leave_unsent(f"{delivery.nonce}-unguarded-{secrets.token_hex(4)}", step)

@@ -1,0 +1,456 @@
+"""Check the store, and the beats and schedules in it, and say what to do about each problem.
+
+`jobguard doctor` and the web UI show these findings. The other modules here check Celery apps.
+No check changes anything, and a failed check does not stop the others.
+"""
+
+import math
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from importlib.metadata import version
+from typing import Literal
+
+import msgspec
+
+from jobguard import observe
+from jobguard.alarms.outbox import JobEvent
+from jobguard.client import Client
+from jobguard.errors import Compacted, JobguardError, ServerError, Unavailable
+from jobguard.etcd.endpoints import AGREE_S, offset_text
+from jobguard.etcd.http import NotConnected
+from jobguard.etcd.space import read_space
+from jobguard.etcd.wire import Member
+from jobguard.inputs.urls import is_loopback
+from jobguard.jobs.preview import at_clock_changes
+from jobguard.jobs.times import CLOCK_LIMIT_S, Times
+from jobguard.observe.consistent_reads import last_written, read, read_records
+from jobguard.observe.duration_text import duration
+from jobguard.observe.duration_text import named as named
+from jobguard.observe.facts.alarms import alarms
+from jobguard.observe.facts.cluster import PATIENCE_S, make_room
+from jobguard.observe.health.attention import store_concerns
+from jobguard.observe.problems import RENEW, STORE, STORE_FIRST, Kind
+from jobguard.operate.error_codes import kind_of
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import Delivery
+from jobguard.runs.records.encoding import first_readable, readable
+from jobguard.runs.records.run import Active, Done
+from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.records.worker import Worker
+
+CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is meant"
+
+_PATIENCE_S = 2.0
+_RUNS_MAX = 2000
+_PROBLEMS_MAX = 20  # of jobs
+_BALANCED_ASKS = 6
+_FULL = 0.8
+_TAKEN_WITHIN_S = 60.0
+_HEARTBEAT_KEPT_S = 300.0
+_EVENT_KEPT_S = 86400.0
+_CHANGES_MAX = 10_000  # about 2,000 runs
+
+_FIXED = {(3, 4): 42, (3, 5): 32, (3, 6): 12}
+"""The first patch of each series without known faults in leases and revisions, by etcd's changelog."""
+
+Status = Literal["pass", "warn", "fail"]
+
+
+class Finding(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of one check. `check` is its stable name. `fix` says what to do, if anything."""
+
+    check: str
+    status: Status
+    text: str
+    fix: str = ""
+
+
+class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
+    """All findings, and the status of the worst."""
+
+    worst: Status
+    findings: list[Finding]
+
+
+Check = Callable[[], Iterable[Finding]]
+
+
+def diagnosis(findings: Iterable[Finding]) -> Diagnosis:
+    found = list(findings)
+    seen = {each.status for each in found}
+    worst: Status = "fail" if "fail" in seen else "warn" if "warn" in seen else "pass"
+    return Diagnosis(worst=worst, findings=found)
+
+
+def passed(check: str, text: str) -> Finding:
+    return Finding(check=check, status="pass", text=text)
+
+
+def warned(check: str, text: str, fix: str) -> Finding:
+    return Finding(check=check, status="warn", text=text, fix=fix)
+
+
+def failed(check: str, text: str, fix: str) -> Finding:
+    return Finding(check=check, status="fail", text=text, fix=fix)
+
+
+NO_BEAT_NEEDED = passed("beats", "no beat leads, and none is needed: hosts start all jobs themselves")
+
+
+def run_check(check: str, look: Check) -> Iterator[Finding]:
+    """Run the check `look`. If it raises a JobguardError, yield a failed finding with the name `check`."""
+    try:
+        yield from look()
+    except JobguardError as error:
+        fix = kind_of(error).next_step or "see the other findings"
+        yield failed(check, f"cannot be checked: {error}", fix)
+
+
+def _finding(concern: observe.Concern) -> Finding:
+    names = f" ({named(concern.jobs)})" if len(concern.jobs) > 1 else ""
+    text = f"{concern.headline}{names}. {' '.join(concern.text.split())}"
+    return (failed if concern.is_trouble else warned)(concern.kind.row.check, text, concern.fix)
+
+
+# --- the store ----------------------------------------------------------------------------------
+
+
+def check_store(client: Client) -> Iterator[Finding]:
+    """Check the store from this host. If no endpoint answers, that is the only finding."""
+    nodes = [client.at([url], timeout=_PATIENCE_S) for url in client.urls]
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        errors = dict(zip(client.urls, pool.map(_connection_error, nodes), strict=True))
+    silent = {url: error for url, error in errors.items() if error}
+    expired = any("certificate" in error and "expired" in error for error in silent.values())
+    if len(silent) == len(nodes):
+        fix = RENEW if expired else "start the store (jobguard store), or correct jobguard_endpoints"
+        yield failed("endpoints", f"no endpoint answers: {'; '.join(silent.values())}", fix)
+        return
+    if silent:
+        yield warned(
+            "endpoints",
+            f"{len(nodes) - len(silent)} of {len(nodes)} endpoints answer; not {named(silent)}",
+            RENEW if expired else "start that node again, or remove its address from jobguard_endpoints",
+        )
+    else:
+        yield passed("endpoints", f"{len(nodes)} of {len(nodes)} endpoints answer")
+    yield from run_check("endpoints", lambda: _check_urls(client))
+    about_cluster = list(run_check("quorum", lambda: _check_quorum(client)))
+    yield from about_cluster
+    yield from _check_clock(client)
+    is_down = any(each.status == "fail" for each in about_cluster)
+    if is_down and (unreadable := list(run_check("jobs", lambda: _try_to_read(client)))):
+        yield from unreadable  # each further check would wait for the same timeout
+        return
+    yield from run_check("jobs", lambda: _check_problems(client))
+    yield from run_check("webhook", lambda: _check_webhook(client))
+    yield from run_check("notify", lambda: _check_notify(client))
+    yield from run_check("dst", lambda: _check_clock_changes(client))
+
+
+def _try_to_read(client: Client) -> Iterator[Finding]:
+    observe.confirm(client)
+    return iter(())
+
+
+def _connection_error(node: Client) -> str:
+    """Return why a node does not answer; empty if it does."""
+    try:
+        # If a node refuses connections, this fails at once. `ping` would keep trying until its timeout.
+        node.endpoints.nodes[0].dial(time.monotonic() + _PATIENCE_S).close()
+    except NotConnected as error:
+        return str(error)
+    try:
+        node.ping()
+    except JobguardError as error:
+        return str(error)
+    return ""
+
+
+def _check_urls(client: Client) -> Iterator[Finding]:
+    """Warn if `jobguard_endpoints` lists too few nodes, as after a store has grown from one node to three."""
+    voters = [each for each in client.members(linearizable=False) if not each.isLearner and each.clientURLs]
+    missing = missing_urls(client.urls, voters)
+    if missing and not _is_balanced(client):
+        yield warned(
+            "endpoints",
+            f"this program knows only {len(client.urls)} of the store's {len(voters)} nodes: if "
+            f"{named(client.urls)} fails, it has no store, although the others may serve",
+            f"add to jobguard_endpoints: {', '.join(missing)}",
+        )
+
+
+def missing_urls(urls: Sequence[str], voters: Sequence[Member]) -> list[str]:
+    """Return one address of each voter missing from `urls`; none if there are as many URLs as voters."""
+    if len(urls) >= len(voters):
+        # The addresses may still differ, because a node may announce another one than this host uses.
+        return []
+    known = {url.rstrip("/") for url in urls}
+    return [each.clientURLs[0] for each in voters if not known & {url.rstrip("/") for url in each.clientURLs}]
+
+
+def _is_balanced(client: Client) -> bool:
+    """Whether one of the client's URLs leads to several nodes, as the URL of a Kubernetes service does."""
+    asked = (client.at([url], timeout=_PATIENCE_S) for url in client.urls for _ in range(_BALANCED_ASKS))
+    look = client.key("")
+    return len({each.range(look, serializable=True).member_id for each in asked}) > len(client.urls)
+
+
+def _check_quorum(client: Client) -> Iterator[Finding]:
+    cluster = observe.cluster(client)
+    found = [_finding(each) for each in store_concerns(cluster)]
+    if not any(each.check == "quorum" for each in found):
+        fix = "; ".join(cluster.advice)
+        yield warned("quorum", cluster.summary, fix) if fix else passed("quorum", cluster.summary)
+    yield from found
+    yield from _check_access(client, cluster)
+    yield _check_versions(cluster)
+    yield from _check_space(client, cluster)
+    if cluster.etcd:
+        yield from _check_compaction(client)
+
+
+def _check_access(client: Client, cluster: observe.Cluster) -> Iterator[Finding]:
+    clients, peers = _open_ports(client, cluster.members)
+    if clients:
+        yield warned(
+            "access",
+            f"the store needs no password and no certificate at {named(clients)}: anyone who reaches "
+            "it can read all data, and run any task on the workers",
+            "turn on users and TLS (docs/security.md), or set up a secure cluster: jobguard cluster init",
+        )
+    if peers:
+        yield warned(
+            "access",
+            f"users need passwords, but peers need no certificate at {named(peers)}: anyone who "
+            "reaches that port can act as a member",
+            "use https peer URLs, with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
+        )
+
+
+def _open_ports(client: Client, members: Sequence[observe.Member]) -> tuple[set[str], set[str]]:
+    """Return the URLs that let strangers in as clients, and those that let them in as peers.
+
+    An etcd or an older build reports neither, so it is judged by the URLs that it announces.
+    """
+    clients = {url for each in members for url in each.open_urls or ()}
+    peers = {url for each in members for url in each.open_peer_urls or ()}
+    others = [each for each in members if each.open_urls is None and each.state != "unreachable"]
+    if others and _needs_a_user(client):
+        peers.update(url for each in others for url in each.peer_urls if url.startswith("http:"))
+    else:
+        ours = client.endpoints.certificates
+        may_need_certificate = ours is not None and ours.cert is not None
+        announced = (url for each in others for url in each.client_urls if not is_loopback(url))
+        clients.update(url for url in announced if url.startswith("http:") or not may_need_certificate)
+    return clients, peers
+
+
+def _needs_a_user(client: Client) -> bool:
+    with client.at(client.urls, timeout=PATIENCE_S) as stranger:
+        for node in stranger.endpoints.nodes:
+            node.login = None
+        try:
+            stranger.range(client.key(""), serializable=True, count_only=True)
+        except ServerError:
+            return True
+    return False
+
+
+def _check_versions(cluster: observe.Cluster) -> Finding:
+    builds = {member.build for member in cluster.members if member.build} or {f"etcd {cluster.etcd}"}
+    if len(builds) > 1:
+        return warned("versions", f"the store's nodes run {named(builds)}", "finish the upgrade")
+    if cluster.etcd and (better := fixed_in(cluster.etcd)):
+        return warned(
+            "versions",
+            f"etcd {cluster.etcd} has known bugs that may let two clients hold the same lock",
+            f"upgrade etcd to {better} or later",
+        )
+    return passed("versions", f"jobguard {version('jobguard')} here, {named(builds)} on the store's nodes")
+
+
+def fixed_in(version: str) -> str:
+    """Return the release to upgrade an etcd to, or "" if its `version` has no known faults."""
+    numbers = re.match(r"(\d+)\.(\d+)\.(\d+)", version)
+    if numbers is None:
+        return ""
+    major, minor, patch = map(int, numbers.groups())
+    series, newest = (major, minor), max(_FIXED)
+    if series > newest or patch >= _FIXED.get(series, math.inf):
+        return ""
+    major, minor = series if series in _FIXED else newest
+    return f"{major}.{minor}.{_FIXED[major, minor]}"
+
+
+def _check_space(client: Client, cluster: observe.Cluster) -> Iterator[Finding]:
+    try:
+        space = read_space(client)
+    except Unavailable:
+        return
+    if space is None or not space.quota:
+        return
+    text = f"{100 * space.counted // space.quota} % of the {space.quota / (1 << 30):.1f} GiB are used"
+    if space.counted < _FULL * space.quota:
+        yield passed("space", text)
+    elif cluster.etcd:
+        yield warned("space", f"{text}: when it is full, no job runs", make_room(cluster.revision))
+    else:
+        yield warned(
+            "space", f"{text}: when it is full, no job runs", "delete keys, or raise --quota-backend-bytes"
+        )
+
+
+def _check_compaction(client: Client) -> Iterator[Finding]:
+    try:
+        changes = client.range(client.key(""), revision=1, count_only=True).revision
+    except Compacted:
+        yield passed("compaction", "etcd compacts its history")
+        return
+    if changes > _CHANGES_MAX:
+        yield warned(
+            "compaction",
+            f"etcd has compacted none of its {changes} changes: with the default quota of 2 GiB it is full "
+            "after some 850,000 runs",
+            "start each of its members with --auto-compaction-retention=1h",
+        )
+
+
+def _check_clock(client: Client) -> Iterator[Finding]:
+    """Compare this host's clock with that of most nodes. The check `quorum` names a node that differs."""
+    if (offset := client.clock_offset()) is None:
+        return
+    text = f"this host's clock is {offset_text(-offset)} the store's"
+    fix = f"synchronise the clocks (NTP); a beat that is {CLOCK_LIMIT_S:.0f} s off does not lead"
+    if abs(offset) > CLOCK_LIMIT_S:
+        yield failed("clock", text, fix)
+    elif abs(offset) > AGREE_S:
+        yield warned("clock", text, fix)
+    else:
+        yield passed("clock", "this host's clock agrees with the store's")
+
+
+def _check_problems(client: Client) -> Iterator[Finding]:
+    """Report what `jobguard status` does. The check `quorum` has reported what the nodes themselves say."""
+    view = observe.overview(client)
+    beat = next((each for each in view.leaders if each.election == "beat"), None)
+    if beat is None and not view.needs_beat:
+        yield NO_BEAT_NEEDED
+    elif beat and view.cluster.health == "down":
+        yield failed("beats", "no beat can plan a run", STORE_FIRST)
+    elif beat and (count := len(beat.standing_by)):
+        yield passed("beats", f"{beat.where} leads, {count} stand{'s' * (count == 1)} by")
+    if beat:
+        yield _check_heartbeat(client)
+    found = [each for each in view.attention if each.kind.row.part is not STORE or each.kind is Kind.EMPTIED]
+    of_jobs = [each for each in found if each.is_about_jobs]
+    yield from map(_finding, [each for each in found if not each.is_about_jobs] + of_jobs[:_PROBLEMS_MAX])
+    if more := of_jobs[_PROBLEMS_MAX:]:
+        report = failed if any(each.is_trouble for each in more) else warned
+        yield report("jobs", f"{len(more)} more problems", "jobguard status lists them all")
+
+
+def _check_heartbeat(client: Client) -> Finding:
+    last = first_readable([client.get(Keys(client.namespace).heartbeat())], Delivery)
+    if last is None or (client.store_time() - last.at).total_seconds() > _HEARTBEAT_KEPT_S:
+        text = "the leading beat reports no heartbeat, so nobody is alerted if all beats and web UIs stop"
+        return warned("heartbeat", text, "set JOBGUARD_HEARTBEAT for all beats (docs/alarms.md)")
+    if last.error:
+        return warned("heartbeat", f"the heartbeat's last call failed: {last.error}", "check its URL")
+    return passed("heartbeat", "the leading beat calls its heartbeat")
+
+
+def _check_webhook(client: Client) -> Iterator[Finding]:
+    """Warn if events about jobs wait for the webhook's receiver."""
+    now = datetime.now(UTC)
+    ages = [(now - each.at).total_seconds() for each in read_records(client, "events", JobEvent)]
+    # Older ones are left from a webhook that was turned off.
+    waiting = [age for age in ages if _TAKEN_WITHIN_S < age < _EVENT_KEPT_S]
+    if waiting:
+        yield warned(
+            "webhook",
+            f"the receiver at jobguard_webhook has not taken {len(waiting)} events about jobs, the oldest "
+            f"for {duration(max(waiting))}",
+            "check that it is running and responds with 2xx; jobguard notify status has its last answer",
+        )
+
+
+def _check_notify(client: Client) -> Iterator[Finding]:
+    found = alarms(client)
+    if not found.receivers and not found.older_beat:
+        fix = "set JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK for the beats and the web UI (docs/alarms.md)"
+        yield warned("notify", "no running process sends alarms, so a failed job alerts nobody", fix)
+    elif found.receivers and not any(each.error for each in found.receivers):
+        yield passed("notify", f"alarms go to {named(each.name for each in found.receivers)}")
+    for each in found.receivers:
+        if each.error and each.name != "webhook":
+            yield warned(
+                "notify",
+                f"{each.name} in jobguard_notify is not accepting alarms from {each.sender}: {each.error}",
+                "correct its URL, and try it on that host with jobguard notify test",
+            )
+
+
+def _check_clock_changes(client: Client) -> Iterator[Finding]:
+    """Warn of jobs made at run time that a change of the clocks would skip or repeat."""
+    made = list(_made_at_run_time(client))
+    ambiguous = {
+        each.job: f"{each.job} ({each.text}): {note}"
+        for each in made
+        if "dst" not in each.policy and each.times and (note := clock_change(each.times))
+    }
+    for job, text in ambiguous.items():
+        fix = f"{CONFIRM_DST}: jobguard schedules change {job} --dst once"
+        yield warned("dst", text, fix)
+    if made and not ambiguous:
+        yield passed("dst", "no schedule created at run time is ambiguous when the clocks change")
+
+
+def clock_change(times: Times) -> str:
+    """Describe the job's next run in an hour that the clocks skip or repeat; empty if none comes soon.
+
+    The text says what the default policy, `dst="once"`, does with this run.
+    """
+    return next(at_clock_changes(times, datetime.now(UTC)), "")
+
+
+# --- what is kept in it -------------------------------------------------------------------------
+
+
+def longest_runs(client: Client) -> dict[str, float]:
+    """Return each job's longest run in seconds, among the latest runs and those still active."""
+    keys = Keys(client.namespace)
+    longest: dict[str, float] = {}
+
+    def count(job: str, seconds: float) -> None:
+        longest[job] = max(longest.get(job, 0.0), seconds)
+
+    for done in latest_verdicts(client):
+        if done.started is not None:
+            count(done.job, (done.finished - done.started).total_seconds())
+    for kv in client.prefix(keys.prefix("active")).kvs:
+        for claim in readable([kv], Active):
+            count(keys.occurrence(kv.key).job, (datetime.now(UTC) - claim.since).total_seconds())
+    return longest
+
+
+def latest_verdicts(client: Client) -> Iterator[Done]:
+    (found,) = read(client, [last_written(Keys(client.namespace).prefix("done"), _RUNS_MAX)]).ranges
+    return readable(found, Done)
+
+
+def tasks_of_made(client: Client) -> dict[str, str]:
+    """Map each job that was made at run time, and not in the app's code, to its task."""
+    return {each.job: each.task for each in _made_at_run_time(client)}
+
+
+def _made_at_run_time(client: Client) -> Iterator[StoredSchedule]:
+    return (each for each in read_records(client, "schedules", StoredSchedule) if each.made_at_run_time)
+
+
+def guarding_workers(client: Client) -> dict[str, Worker]:
+    """Return the records of the workers that run jobguard, by Celery's node name."""
+    return {worker.worker: worker for worker in read_records(client, "workers", Worker)}

@@ -1,0 +1,431 @@
+"""Take, run and finish one planned run of a job that hosts start themselves.
+
+    Start.take() ──▶ Ended: there is nothing to do here
+         ▲       └─▶ Turn ──▶ Body, or a command ──▶ Turn.finish()
+         └────────────── if the run is left to another try ──┘
+
+`client.once`, `jobguard run --once` and the executor for APScheduler all work this way. `runs/host_runs.py`
+decides each step.
+
+Invariant: a `Start` serves one planned time. Nothing that it has learnt is carried over to the next one.
+"""
+
+import hashlib
+import logging
+import os
+import secrets
+import socket
+import sys
+import time
+import traceback
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import partial
+from itertools import pairwise
+from types import FrameType
+
+import msgspec
+
+from jobguard.body.checkpoints import StoredProgress
+from jobguard.body.current import RUN, HandedOver, Run, within
+from jobguard.body.stacks import stack_on_request
+from jobguard.errors import (
+    Compacted,
+    ConfigurationError,
+    JobguardError,
+    LeaseExpired,
+    LeaseNotFound,
+    LockLost,
+    OutcomeUnknown,
+    Unavailable,
+)
+from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.txn import compare_created
+from jobguard.etcd.wire import Compare
+from jobguard.history.budget import trim_after_run
+from jobguard.inputs.masking import error_text, kept_text, masked, masked_command
+from jobguard.jobs.host_times import CLOCK_OFF_MAX
+from jobguard.jobs.policy import NOTHING, About
+from jobguard.locking.blocks import Wait, in_own_thread
+from jobguard.runs import host_runs
+from jobguard.runs.keys import Keys, Occurrence, run_key
+from jobguard.runs.records.run import Done
+from jobguard.runs.records.schedule import HOSTS
+from jobguard.session import Session, State, borrow, give_back
+from jobguard.watch import Watch
+
+log = logging.getLogger("jobguard.once")
+
+_WATCH_MAX_S = 30.0  # then the store is read again, as in lock_queue
+_PAUSE_S = 0.5  # after the store has not answered
+_PATIENCE_S = 300.0  # with the store, once a try has begun. No other host can take over without it, either
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """There is nothing to do: the run has ended, or another process has it. `why` says it in a sentence.
+
+    `warning` is set if no other process is known to do the work. `undone` means that this call must not be
+    reported as a success.
+    """
+
+    why: str
+    done: Done | None = None
+    warning: str = ""
+    undone: bool = False
+
+
+@dataclass(kw_only=True, eq=False)
+class Start(ABC):
+    """One start of a job in this process, over all its tries. Subclasses say how it fits the job's times."""
+
+    client: EtcdClient
+    name: str
+    planned: datetime
+    times: str  # as people read them
+    fingerprint: str
+    zone: str
+    ttl: float
+    started_by: host_runs.StartedBy
+    task: str  # the command or function
+    work: str  # as in OnceRun
+    queues: bool  # this and the next four as in Candidate
+    stands_by: bool = True
+    tries: int = 1
+    again: bool = False
+    start_over: bool = False
+    about: About = NOTHING
+
+    def __post_init__(self) -> None:
+        self.keys = Keys(self.client.namespace)
+        self.wait = Wait()
+        self.joined: datetime | None = None  # the run that another host has made of this start
+        self.stood_by = False  # while another process had the run
+        self.began: datetime | None = None  # the first try that it has seen
+        self.other_work = ""  # what another process runs under this name
+        self.former = ""  # the nonce of its try before
+        self.survived = False  # the loss of its try before, and the store does not know it yet
+
+    @abstractmethod
+    def _run_to_join(self, now: host_runs.Situation, me: host_runs.Candidate) -> datetime | None:
+        """Compare the stored times with ours. Returns this start's run, if it has another planned time."""
+
+    @abstractmethod
+    def _ended(self, left: host_runs.Leave) -> Ended:
+        """Judge a start that runs nothing: has another start done its work, or is it doing that?"""
+
+    def _asks_again(self, waited_s: float) -> bool:
+        """Whether to keep asking a store that does not answer."""
+        return self.former != "" and waited_s < _PATIENCE_S and not self.wait.cancelled
+
+    def read(self, planned: datetime) -> host_runs.Situation:
+        return host_runs.read(self.keys, self.name, planned).send(self.client)
+
+    def take(self) -> "Turn | Ended":
+        """Wait until this process has the run, or has nothing to do. After a failed try, call it again."""
+        began = time.monotonic()
+        while True:
+            try:
+                self._check_clock()
+                return self._take_on_a_lease()
+            except (Unavailable, OutcomeUnknown):
+                if not self._asks_again(time.monotonic() - began):
+                    raise
+                time.sleep(_PAUSE_S)
+
+    def _check_clock(self) -> None:
+        self.client.ping()
+        offset = self.client.clock_offset() or 0.0
+        if abs(offset) > CLOCK_OFF_MAX.total_seconds():
+            way = "behind" if offset > 0 else "ahead of"
+            raise ConfigurationError(
+                f"this host's clock is {abs(offset):.0f} s {way} the store's, so it cannot say which run is "
+                "due: synchronise it (NTP)"
+            )
+
+    def _take_on_a_lease(self) -> "Turn | Ended":
+        seen, found = False, None
+        while found is None:
+            session = borrow(self.client, self.ttl)
+            try:
+                found = self._wait_for_turn(self._candidate(session.lease_id, seen), session)
+            except (LeaseExpired, LeaseNotFound) as error:  # this host was asleep, or cut off from the store
+                log.warning("%s: %s; waiting again", self.name, error)
+                seen, self.survived = True, False
+            finally:
+                if not isinstance(found, Turn):
+                    session.discard()
+        self.survived = False
+        return found
+
+    def _candidate(self, lease: int, seen: bool) -> host_runs.Candidate:
+        host, nonce, now = socket.gethostname(), secrets.token_hex(8), self.client.store_time()
+        planned = self.joined or self.planned
+        return host_runs.Candidate(
+            host_runs.OnceJob(
+                job=self.name,
+                text=self.times,
+                fingerprint=self.fingerprint,
+                zone=self.zone,
+                latest=planned,
+                by=host,
+                task=masked_command(self.task),
+                source=HOSTS,
+                about=self.about,
+                started_by=self.started_by,
+                since=planned,
+                policy={"overlap": "queue-one" if self.queues else "skip"},
+            ),
+            host_runs.OnceHolder(nominal=planned, host=host, pid=os.getpid(), nonce=nonce, since=now),
+            lease,
+            queues=self.queues,
+            stands_by=self.stands_by,
+            tries=self.tries,
+            seen=seen,
+            former=self.former,
+            survived=self.survived,
+            work=self.work,
+            again=self.again,
+            start_over=self.start_over,
+        )
+
+    def _wait_for_turn(self, me: host_runs.Candidate, session: Session) -> "Turn | Ended":
+        answered = False
+        while not self.wait.cancelled:
+            session.check()
+            try:
+                now, answered = self.read(me.nominal), True
+                if (other := self._run_to_join(now, me)) and not self.joined:
+                    self.joined = other
+                    me = self._candidate(me.lease, me.seen)
+                    continue
+                holder = msgspec.structs.replace(me.holder, since=self.client.store_time())
+                me = replace(me, seen=me.seen or now.has_open(me.nominal), holder=holder)
+                step = host_runs.next_step(self.keys, now, me)
+                if isinstance(step, host_runs.Run):
+                    self.former = me.nonce
+                    me = replace(me, token=step.token, holder=now.holder_of(me.nominal) or holder)
+                    return Turn(self, me, session, step.token, found=now)
+                self.stood_by |= now.holder_of(me.nominal) is not None
+                self.began = self.began or now.began(me.nominal)
+                self.other_work = now.other_work(me)
+                match step:
+                    case host_runs.Leave():
+                        return self._ended(step)
+                    case host_runs.Refuse(why):
+                        raise ConfigurationError(why)
+                    case host_runs.Write(transaction):
+                        transaction.send(self.client)  # the next read shows whether it succeeded
+                    case host_runs.Wait():
+                        self._wait_for_change(now.revision, session)
+            except (Unavailable, OutcomeUnknown) as error:
+                if not answered:
+                    raise
+                log.info("%s: waiting for the store: %s", self.name, error)
+                time.sleep(_PAUSE_S)
+        return Ended("the wait was cancelled")
+
+    def _wait_for_change(self, revision: int, session: Session) -> None:
+        """Wait until something has changed about the job since `revision`. The caller reads it again."""
+        until, wait = time.monotonic() + _WATCH_MAX_S, self.wait
+        prefix = self.keys.prefix("once-hosts", self.name)
+        with suppress(Compacted), Watch(self.client, prefix, start_revision=revision + 1) as watch:
+            wait.stop_with(watch.close)
+            while time.monotonic() < until and not wait.cancelled and watch.poll(session.ttl / 3) is None:
+                session.check()
+
+
+class _OwnRun(Run):
+    """A run that a host has started, as opposed to that of a Celery task."""
+
+
+class Turn:
+    """This process's turn to run the job. Call `finish` when the work is done or has failed."""
+
+    def __init__(
+        self,
+        owner: Start,
+        me: host_runs.Candidate,
+        session: Session,
+        token: int,
+        warning: str = "",
+        found: host_runs.Situation | None = None,
+    ) -> None:
+        self._start, self._me = owner, me
+        self.session = session
+        self.fencing_token = token
+        """A number larger than that of every earlier run of this job, for jobguard.fencing."""
+        self.cluster_id = owner.client.cluster_id()
+        self.planned = me.nominal
+        """When the run was due, in UTC: the same on all hosts."""
+        self.warning = warning
+        """What is odd about this start, if anything."""
+        last = found and found.checkpoint
+        self.progress = StoredProgress(
+            client=owner.client,
+            keys=owner.keys,
+            run=Occurrence(owner.name, me.nominal),
+            claim=host_runs.holder_key(owner.keys, owner.name),
+            token=token,
+            check=self.check,
+            lost=found.job.record.runs[0].lost if found and found.job else 0,
+            found=last.record if last else None,
+            revision=last.mod_revision if last else 0,
+        )
+
+    @property
+    def guard(self) -> Compare:
+        """A compare for your own transactions in the store, true while this process has the run."""
+        return compare_created(self.progress.claim, self.fencing_token)
+
+    def is_valid(self) -> bool:
+        """Whether this process has the run, by this host's clock. Does not ask the store."""
+        return self.session.state is not State.LOST
+
+    def check(self) -> None:
+        """Raise LockLost if the run may be lost to another host. Does not ask the store."""
+        if not self.is_valid():
+            raise LockLost(f"the run of {self._start.name!r} is lost: its lease ended")
+
+    @contextmanager
+    def as_current(self) -> Iterator[None]:
+        """Make this run the one that `jobguard.current()` returns, except in a scheduled Celery task.
+
+        Such a task may fence with its own run before and after, and a larger token would lock it out.
+        """
+        run = _OwnRun(
+            job=self._start.name,
+            nominal_time=self.planned,
+            key=run_key(self._start.client.namespace, Occurrence(self._start.name, self.planned)),
+            attempt=self._me.holder.n,
+            fencing_token=self.fencing_token,
+            cluster_id=self.cluster_id,
+            check_held=self.check,
+            progress=self.progress,
+        )
+        outer = RUN.get(run)
+        with within(RUN, run if isinstance(outer, _OwnRun) else outer):
+            yield
+
+    def lose(self) -> None:
+        """Leave the run to another try, after its work was stopped because the lease was lost.
+
+        The next `take` records that this host survived, so the run is not suspected of killing its hosts.
+        """
+        self._start.survived = self.progress.commits.is_closed = True
+        self.session.close()
+
+    def finish(self, *, error: str = "", output: str = "", stays: bool = False, final: bool = False) -> bool:
+        """Record the run's outcome. Returns whether it is left to another try, because it failed.
+
+        `stays` says that this process would `take` it again, and `final` that no host may. Raises LockLost if
+        another host has taken over.
+
+        In a forked child this does nothing, because the run is its parent's.
+        """
+        if self._me.holder.pid != os.getpid():
+            return False
+        self.progress.commits.is_closed = True
+        if error and not final and self.progress.is_interrupted:
+            self.lose()  # probably `checkpoint` has raised LockLost, and the rest of the work is still to do
+            return True
+        try:
+            again = self._write_end(kept_text(error), masked(output), stays=stays, final=final)
+            trim_after_run(self._start.client, self._start.name)
+        except BaseException:
+            self.session.discard()
+            raise
+        give_back(self.session)
+        return again
+
+    def _write_end(self, error: str, output: str, *, stays: bool, final: bool) -> bool:
+        start, until, sent = self._start, time.monotonic() + _PATIENCE_S, False
+        while True:
+            try:
+                now, at = start.read(self.planned), start.client.store_time()
+                end = host_runs.end(
+                    start.keys, now, self._me, at, error=error, output=output, stays=stays, final=final
+                )
+                if end is None and not (sent and error):  # else an earlier sending has left it to others
+                    raise LockLost(
+                        f"the run of {start.name!r} was lost before it finished; another host may have run it"
+                    )
+                if end is None or end.transaction is None or end.transaction.send(start.client):
+                    return end is None or end.again
+            except (Unavailable, OutcomeUnknown) as failure:
+                if time.monotonic() > until:
+                    raise
+                log.info("%s: its outcome is not recorded yet: %s", start.name, failure)
+                time.sleep(_PAUSE_S)
+            sent = True
+
+
+class Body:
+    """A `with` block around the Python code of a try: it is the current run, and its end is recorded.
+
+    Operators can read its stack from the frame `first` on. If the caller `retries`, a failure that leaves
+    another try is logged instead of raised. One of the `interruptions` leaves the run without a verdict.
+    """
+
+    def __init__(
+        self,
+        turn: Turn,
+        first: FrameType | None = None,
+        *,
+        retries: bool = False,
+        interruptions: type[BaseException] = HandedOver,  # of the Celery task around the block
+    ) -> None:
+        self._turn, self._start, self._first = turn, turn._start, first
+        self._retries, self._interruptions = retries, interruptions
+        self._context = ExitStack()
+
+    def __enter__(self) -> Turn:
+        self._context.enter_context(self._turn.as_current())
+        if self._first:
+            nonce = self._turn._me.holder.nonce
+            self._context.enter_context(stack_on_request(self._start.client, nonce, self._first))
+        return self._turn
+
+    def __exit__(self, _kind: object, failure: BaseException | None, *_: object) -> bool:
+        self._context.close()
+        if failure is None or is_clean_exit(failure):
+            return self._turn.finish()
+        if isinstance(failure, self._interruptions):
+            self._turn.lose()
+            return False
+        stays = self._retries and isinstance(failure, Exception)
+        final = isinstance(failure, KeyboardInterrupt)
+        try:
+            if self._turn.finish(error=error_text(failure), stays=stays, final=final) and stays:
+                log.error("%s failed; trying again", self._start.name, exc_info=failure)
+                return True
+        except JobguardError as error:
+            log.warning("%s: its outcome was not recorded: %s", self._start.name, error)
+        return False
+
+    async def __aenter__(self) -> Turn:
+        return self.__enter__()
+
+    async def __aexit__(self, kind: object, failure: BaseException | None, *_: object) -> bool:
+        self._context.close()  # here, because the thread has other context variables
+        return await in_own_thread(partial(self.__exit__, kind, failure))
+
+
+def is_clean_exit(failure: BaseException) -> bool:
+    """Whether a body has called `sys.exit(0)` itself. If a signal handler has, the work was cut short."""
+    if not isinstance(failure, SystemExit) or failure.code not in (None, 0):
+        return False
+    for (caller, _), (frame, _) in pairwise(traceback.walk_tb(failure.__traceback__)):
+        for value in frame.f_locals.values():  # a handler gets the frame that it interrupts as an argument
+            if any(each is caller for each in (value if type(value) is tuple else (value,))):
+                return False
+    return True
+
+
+def work_digest(module: str, arguments: list[object]) -> str:
+    """Return what tells calls of one function apart. It is short, so that it gives no argument away."""
+    script = getattr(sys.modules.get(module), "__file__", "") if module == "__main__" else ""
+    return hashlib.sha256(ascii([os.path.basename(script), arguments]).encode()).hexdigest()[:6]

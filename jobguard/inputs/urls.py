@@ -1,0 +1,97 @@
+"""Read lists of endpoints, take the user and password out of URLs, and tell who can reach them.
+
+Invariant: this happens before the URLs are checked, kept or printed, and no error here contains them.
+"""
+
+import re
+from collections.abc import Iterable
+from ipaddress import ip_address
+from typing import NamedTuple
+from urllib.parse import unquote, urlsplit
+
+from jobguard.errors import ConfigurationError
+
+AROUND = " \t\r\n\"'"
+# A JSON list, perhaps without quotes, which a shell may have removed. `[::1]` is an address.
+_LIST = re.compile(r"""\[(\s*|\s*["'h].*)\]""", re.DOTALL)
+_BETWEEN = re.compile(r",|\s+(?=https?://|[^@]*$)")  # a password may have a space
+
+
+class UrlLogin(NamedTuple):
+    urls: tuple[str, ...]  # without user and password
+    username: str | None = None
+    password: str | None = None
+
+    def completing(
+        self, username: str | None, password: str | None, file: object
+    ) -> tuple[str | None, str | None]:
+        """Return the user and password to log in with. Those that were set apart from the URLs come first."""
+        if password is not None or file is not None:
+            return username or self.username, password
+        if self.password is not None and username in (None, self.username):
+            return self.username, self.password
+        return username, None
+
+
+def split_login(urls: Iterable[str]) -> UrlLogin:
+    """Separate the endpoints from the login that they have. Raises ValueError if they have several."""
+    parts = [_parts(url) for url in urls]
+    logins = {login for _, login, _ in parts if login}
+    # A comma in a password has cut its URL in two, so a part of the password looks like a host.
+    is_cut = any(login and not scheme for scheme, login, _ in parts) and not all(
+        login for _, login, _ in parts
+    )
+    if len(logins) > 1 or is_cut:
+        raise ValueError("all endpoints must have the same user and password; write a comma in them as %2C")
+    username, colon, password = next(iter(logins), "").partition(":")
+    clean = tuple(scheme + host for scheme, _, host in parts)
+    return UrlLogin(clean, unquote(username) or None, unquote(password) if colon else None)
+
+
+def without_login(url: str) -> str:
+    scheme, _, host = _parts(url)
+    return scheme + host
+
+
+def _parts(url: str) -> tuple[str, str, str]:
+    # Not urlsplit, which takes a password with a slash or a question mark for the host and the path.
+    name, separator, rest = url.partition("://")
+    scheme, rest = (name + separator, rest) if separator and name.isalnum() else ("", url)
+    login, _, host = rest.rpartition("@")
+    return scheme, login, host
+
+
+def endpoint_urls(value: str | Iterable[object]) -> tuple[str, ...]:
+    """Read the URLs of nodes from a list, or from a text with commas or spaces between them.
+
+    It removes the quotes that Docker's --env-file leaves around a value, and the brackets of a JSON list.
+    Raises ConfigurationError if there is no URL.
+    """
+    text = (value if isinstance(value, str) else ",".join(map(str, value))).strip(AROUND)
+    if listed := _LIST.fullmatch(text):
+        text = listed[1]
+    found = tuple(url for each in _BETWEEN.split(text) if (url := each.strip(AROUND)))
+    if not found:
+        raise ConfigurationError("at least one endpoint is needed, such as http://127.0.0.1:2379")
+    return found
+
+
+def endpoints_and_login(value: str | Iterable[object]) -> UrlLogin:
+    """Read the URLs of nodes, and take out the user and password. Raises ConfigurationError."""
+    urls = endpoint_urls(value)
+    try:
+        return split_login(urls)
+    except ValueError as error:
+        raise ConfigurationError(str(error)) from None
+
+
+# --- Loopback -----------------------------------------------------------------------------------------------
+# Tell whether other hosts can reach a URL.
+
+
+def is_loopback(url: str) -> bool:
+    host = urlsplit(url).hostname or ""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

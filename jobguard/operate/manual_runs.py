@@ -1,0 +1,402 @@
+"""Start runs by hand: one more now, those of a past window, or ones that have ended.
+
+The new run has the planned time of the old one, plus a microsecond. So a task that works on its planned time
+does the same work, and if two operators start the same run again, it starts once. It gets a copy of the old
+run's checkpoint, unless the operator chooses to start over.
+
+Invariant: the new run has the job's present arguments, so it gets no checkpoint that was made with others.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from itertools import islice, takewhile
+from shlex import quote
+from typing import Annotated
+
+import msgspec
+
+from jobguard.client import Client
+from jobguard.errors import ConfigurationError, JobguardError
+from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, prefix_end, put_op
+from jobguard.etcd.wire import RangeRequest
+from jobguard.jobs.message_times import timing_of
+from jobguard.jobs.times import DAY, times_of
+from jobguard.observe.consistent_reads import NotFound, read
+from jobguard.observe.facts.runs import WENT_WRONG, RunProgress, occurrence_of
+from jobguard.observe.facts.schedules import defined
+from jobguard.observe.health.attention import cause_of
+from jobguard.observe.health.job_health import HealthCheck, JobHealth
+from jobguard.observe.problems import Kind
+from jobguard.observe.views.run_in_full import latest_repeat
+from jobguard.operate.audited import Actor, Once, commit, store_time
+from jobguard.operate.schedules import record_at
+from jobguard.runs.keys import Keys, Occurrence, cluster_name, stamp
+from jobguard.runs.records.encoding import encode, readable
+from jobguard.runs.records.run import Checkpoint, Done, Open, Verdict
+from jobguard.runs.records.schedule import StoredSchedule
+from jobguard.runs.transaction_parts import TOGETHER, Seen
+
+AT_ONCE = 200
+"""How many runs one request starts at most, because each takes a transaction."""
+
+Moment = Annotated[datetime, msgspec.Meta(tz=True)]
+
+_MICROSECOND = timedelta(microseconds=1)
+
+
+class CannotResume(ConfigurationError):
+    """A run's checkpoint belongs to other arguments than its job has now, so nothing was started."""
+
+
+class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+    """Which of the unhealthy jobs are meant. What is not given does not matter."""
+
+    job: str = ""
+    containing: str = ""  # in the name of the job
+    verdict: list[str] = []
+    error: str = ""  # a part of it
+    problem: str = ""  # the `cause` of a problem, as the status has it
+    since: Moment | None = None  # when the run was due
+    until: Moment | None = None
+
+    def has(self, job: JobHealth) -> bool:
+        due = job.nominal_time
+        return (
+            self.job in ("", job.job)
+            and self.containing.casefold() in job.job.casefold()
+            and job.state in (self.verdict or (*WENT_WRONG, Kind.SUBTASKS_FAILED))
+            and self.error.casefold() in job.error.casefold()
+            and (not self.problem or self.problem == cause_of(job))
+            and (not self.since or (due is not None and due >= self.since))
+            and (not self.until or (due is not None and due < self.until))
+        )
+
+
+class BadRun(msgspec.Struct, frozen=True, kw_only=True):
+    """The latest run of a job, which did not succeed."""
+
+    run_id: str
+    job: str
+    nominal_time: datetime
+    verdict: str
+    why: str
+    usual_seconds: float | None = None
+
+
+class BadRuns(msgspec.Struct, frozen=True, kw_only=True):
+    """The `count` runs that would start again, by the names of their jobs.
+
+    `more` of them have to wait for the next request. `busy` names jobs that are left out, because another run
+    of them is running or is about to start.
+    """
+
+    count: int
+    runs: list[BadRun]
+    more: int = 0
+    busy: list[str] = []
+
+
+def bad_runs(client: Client, wanted: Wanted, *, stale: bool = False) -> BadRuns:
+    """Find the jobs whose latest run ended badly. If a job has succeeded since, it needs no other run.
+
+    Jobs that hosts start themselves are left out, because no beat can start them.
+    """
+    check = HealthCheck(client)
+    found = [each for each in check.look(stale=stale).items if not each.by_hosts and wanted.has(each)]
+    found.sort(key=lambda each: each.job)
+    unended = {run.job for run in check.runs}
+    ready = [each for each in found if each.job not in unended]
+    runs = [
+        BadRun(
+            run_id=each.run_id,
+            job=each.job,
+            nominal_time=each.nominal_time,
+            verdict=each.state,
+            why=each.why,
+            usual_seconds=each.usual_seconds,
+        )
+        for each in ready[:AT_ONCE]
+        if each.nominal_time
+    ]
+    return BadRuns(
+        count=len(runs),
+        runs=runs,
+        more=len(ready[AT_ONCE:]),
+        busy=[each.job for each in found if each.job in unended],
+    )
+
+
+def run_all_again(
+    client: Client, wanted: Wanted, *, count: int, actor: Actor, key: str = "", start_over: bool = False
+) -> list[Occurrence]:
+    """Start the runs again that `bad_runs` finds, and return the new ones.
+
+    `count` is the number of runs that the caller has seen there. Raises NotConfirmed if it has been
+    replaced. A caller that sends the same request again, with the same `key`, gets the same answer. Runs
+    that could resume only with other arguments are left out.
+    """
+
+    def find() -> list[str]:
+        found = bad_runs(client, wanted)
+        if found.count != count:
+            raise NotConfirmed(f"{found.count} runs can start again now, and {count} were confirmed")
+        return [each.run_id for each in found.runs]
+
+    once = Once(client, key, f"run again {wanted} {actor.reason}{' from scratch' * start_over}")
+    started = []
+    for run_id in once.same_runs(find):
+        with suppress(NotFound, CannotResume):  # the job was removed meanwhile, or changed
+            started.append(repeat_of(client, run_id, actor=actor, start_over=start_over))
+    return started
+
+
+def next_repeat(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:
+    """Start a run again, also if its repeats have gone wrong too. Return a repeat that has not ended.
+
+    Raises NotFound if the run is not known, or if its last repeat has succeeded.
+    """
+    last = latest_repeat(client, occurrence_of(run_id))
+    if last and not last.ended:
+        return occurrence_of(last.id)
+    if last and last.verdict == Verdict.RAN and not (last.subtasks and last.subtasks.failed):
+        how = f"but {last.subtasks.text}" if last.subtasks and last.subtasks.outstanding else "and succeeded"
+        again = f"jobguard runs again {quote(last.job)} {stamp(last.nominal_time)}"
+        raise NotFound(f"this run was already repeated, {how}; `{again}` starts it once more")
+    return repeat_of(client, last.id if last else run_id, actor=actor, start_over=start_over)
+
+
+def repeat_of(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:
+    """Start a run again, or return the run that repeats it already. Raises NotFound if it is not known."""
+    if started := run_again(client, run_id, actor=actor, start_over=start_over):
+        return started
+    keys, repeat = Keys(client.namespace), _repeat(occurrence_of(run_id))
+    if client.get(keys.open(repeat)) or client.get(keys.done(repeat)):
+        return repeat
+    raise NotFound("this run has not ended yet, or is not known any more")
+
+
+def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence | None:
+    """Plan an ended run once more, with the present schedule of its job, even if the job is paused.
+
+    A resumable run continues at its last checkpoint, unless it is to `start_over`. Return None if the run was
+    started again before, or is not known any more. Raises NotFound if the job is gone, and CannotResume.
+    """
+    keys, before = Keys(client.namespace), occurrence_of(run_id)
+    while True:
+        schedule, now = defined(client, before.job), store_time(client)
+        opened = started_by_hand(schedule.record, _repeat(before).nominal, now, client.cluster_id())
+        # The run is not late, although it was due long ago.
+        opened = msgspec.structs.replace(opened, not_before=now.replace(microsecond=0))
+        after = opened.occurrence
+        unchanged = compare_mod(keys.schedule(before.job), schedule.mod_revision)
+        seen = [
+            compare_present(keys.done(before)),
+            compare_absent(keys.open(after)),
+            compare_absent(keys.done(after)),
+        ]
+        writes, how = [put_op(keys.open(after), encode(opened))], ""
+        if not start_over and (last := next(_checkpoints(client, [before]))):
+            if client.txn(seen).succeeded:
+                _check_same_call(client, before, last, schedule.record)
+            copy = msgspec.structs.replace(last, lost=0, opened=0)
+            writes.append(put_op(keys.checkpoint(after), encode(copy)))
+            how = ", from its last checkpoint"
+        audit = actor.audit(
+            "run again", f"schedule {before.job}", before=before.stamp, after=after.stamp + how
+        )
+        if commit(client, audit, [unchanged, *seen], writes):
+            return after
+        if client.txn(seen).succeeded:
+            continue  # the schedule was changed meanwhile
+        return None
+
+
+def _check_same_call(client: Client, run: Occurrence, last: Checkpoint, present: StoredSchedule) -> None:
+    keys = Keys(client.namespace)
+    # A copy was made as its run was opened. For a checkpoint of release 0.2.0, this is the best guess.
+    opened = last.opened or (kv.create_revision if (kv := client.get(keys.checkpoint(run))) else 0)
+    original = record_at(client, keys, run.job, opened)
+    if original is None or not original.calls_the_same(present):
+        raise CannotResume(
+            f"{run.job} cannot resume, because its task or arguments {'have' if original else 'may have'} "
+            "changed since this run began: start it over (--start-over), or change them back"
+        )
+
+
+def resumable(client: Client, run_ids: Sequence[str], *, stale: bool = False) -> dict[str, RunProgress]:
+    """Return where those of these runs would continue that can be resumed, by their ids."""
+    found = _checkpoints(client, [occurrence_of(each) for each in run_ids], stale)
+    return {id: RunProgress.of(last) for id, last in zip(run_ids, found, strict=True) if last}
+
+
+def _checkpoints(
+    client: Client, runs: Sequence[Occurrence], stale: bool = False
+) -> Iterator[Checkpoint | None]:
+    """Yield for each run its checkpoint, if it is resumable and has ended without success."""
+    keys = Keys(client.namespace)
+    for position in range(0, len(runs), TOGETHER):
+        part = runs[position : position + TOGETHER]
+        asked = [RangeRequest(key=of(run)) for run in part for of in (keys.done, keys.checkpoint)]
+        values = read(client, asked, stale=stale).ranges
+        for verdicts, checkpoints in zip(values[::2], values[1::2], strict=True):
+            undone = any(done.verdict is not Verdict.RAN for done in readable(verdicts, Done))
+            yield next(
+                (last for last in readable(checkpoints, Checkpoint) if undone and last.resumable), None
+            )
+
+
+def _repeat(run: Occurrence) -> Occurrence:
+    return Occurrence(run.job, run.nominal + _MICROSECOND)
+
+
+# --- Backfill -----------------------------------------------------------------------------------------------
+# Run a job again for a past window of time, after the caller has confirmed the number of runs.
+# A run is identified by its job and the time at which it was due. So each new run is due a microsecond after
+# the former one, which stays as it is. A second backfill of the same window adds another microsecond. No cron
+# and no interval of whole seconds has such times, so the regular planning is not affected.
+
+LIMIT = 1000
+"""The most runs in one backfill."""
+
+_STEP = 50  # runs in one transaction, with two compares each
+
+
+class NotConfirmed(JobguardError):
+    """The window's number of runs differs from the confirmed one, or the job has changed since."""
+
+
+class Window(msgspec.Struct, frozen=True, kw_only=True):
+    """The runs that a backfill would start."""
+
+    job: str
+    count: int
+    first: datetime | None = None
+    last: datetime | None = None
+    overlap: str = ""  # wait: one after the other; allow: side by side
+
+
+def preview(client: Client, job: str, start: datetime, end: datetime) -> Window:
+    """Return which runs a backfill from `start` until just before `end` would start.
+
+    Raises NotFound if the job is not planned, and ConfigurationError if the window cannot be backfilled.
+    """
+    schedule, nominals = _look(client, job, start, end)
+    return Window(
+        job=job,
+        count=len(nominals),
+        first=nominals[0] if nominals else None,
+        last=nominals[-1] if nominals else None,
+        overlap=_overlap(schedule.record),
+    )
+
+
+def backfill(
+    client: Client, job: str, start: datetime, end: datetime, *, count: int, actor: Actor
+) -> list[Occurrence]:
+    """Plan the runs of the window from `start` until just before `end` again, even if the job is paused.
+
+    `count` is the number of runs that the caller has confirmed. The job's policies apply. If its runs must
+    not overlap, they run one after the other. A run ends as late if no worker starts it within a day, or
+    within a longer `start_deadline`.
+
+    Raises NotFound, ConfigurationError and NotConfirmed. Each 50 runs are planned in one transaction, the
+    oldest first, so after an error some of them may be planned.
+    """
+    schedule, nominals = _look(client, job, start, end)
+    if len(nominals) != count:
+        raise NotConfirmed(f"the window holds {len(nominals)} runs, and {count} were confirmed")
+    now, shift = store_time(client), _shift(client, job, nominals)
+    opens = [_open(schedule.record, nominal + shift, now, client.cluster_id()) for nominal in nominals]
+    for position in range(0, len(opens), _STEP):
+        part = opens[position : position + _STEP]
+        _plan(client, schedule, part, actor, f"{position + 1} to {position + len(part)} of {count}")
+    return [each.occurrence for each in opens]
+
+
+def _look(
+    client: Client, job: str, start: datetime, end: datetime
+) -> tuple[Seen[StoredSchedule], Sequence[datetime]]:
+    if start >= end or end > store_time(client):
+        raise ConfigurationError("a backfill needs a window in the past, with its start before its end")
+    seen = defined(client, job)
+    try:
+        after = times_of(seen.record.fingerprint).after(start - _MICROSECOND)
+        nominals = list(islice(takewhile(lambda each: each < end, after), LIMIT + 1))
+    except ValueError as error:
+        raise ConfigurationError(f"{job} cannot be backfilled: {error}") from None
+    except OverflowError:
+        raise ConfigurationError("a backfill needs a later start than the year 1") from None
+    if len(nominals) > LIMIT:
+        raise ConfigurationError(f"the window holds more than {LIMIT} runs: split it into smaller windows")
+    return seen, nominals
+
+
+def _shift(client: Client, job: str, nominals: Sequence[datetime]) -> timedelta:
+    """Return how much later the new runs are due, because two runs of a job cannot share a time."""
+    keys, shift = Keys(client.namespace), _MICROSECOND
+    if not nominals:
+        return shift
+    # The stamp of a whole second, without its Z, is the prefix of the stamps of all its fractions.
+    first, last = (Occurrence(job, nominals[at].replace(microsecond=0)) for at in (0, -1))
+    asked = [
+        RangeRequest(key=of(first)[:-1], range_end=prefix_end(of(last)[:-1]), keys_only=True)
+        for of in (keys.open, keys.done)
+    ]
+    there = {keys.occurrence(kv.key).nominal for each in read(client, asked).ranges for kv in each}
+    while any(nominal + shift in there for nominal in nominals):
+        shift += _MICROSECOND
+    return shift
+
+
+def _open(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
+    record = started_by_hand(schedule, nominal, now, cluster_id)
+    deadline = max(record.deadline or now, now + DAY)
+    expires = timing_of(schedule.options).planned_expiry(nominal, deadline)
+    return msgspec.structs.replace(
+        record, trigger="backfill", overlap=_overlap(schedule), deadline=deadline, expires=expires
+    )
+
+
+def _overlap(schedule: StoredSchedule) -> str:
+    return "allow" if schedule.policy.get("overlap") == "allow" else "wait"
+
+
+def _plan(
+    client: Client, schedule: Seen[StoredSchedule], opens: Sequence[Open], actor: Actor, part: str
+) -> None:
+    keys, job = Keys(client.namespace), schedule.record.job
+    window = f"{part}: {opens[0].occurrence.stamp} to {opens[-1].occurrence.stamp}"
+    audit = actor.audit("backfill", f"schedule {job}", after=window)
+    absent = [compare_absent(of(each.occurrence)) for each in opens for of in (keys.open, keys.done)]
+    seen = [compare_mod(keys.schedule(job), schedule.mod_revision), *absent]
+    if not commit(client, audit, seen, [put_op(keys.open(each.occurrence), encode(each)) for each in opens]):
+        raise NotConfirmed(
+            f"{job} was changed or backfilled meanwhile: {part} and those after them are not planned"
+        )
+
+
+# --- Manual run ---------------------------------------------------------------------------------------------
+# Build the record of a run that an operator starts.
+
+
+def started_by_hand(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
+    """Return the record of a run that an operator starts by hand, with the policies of its job."""
+    # The field `planner` stays empty, which tells the leading beat that no beat has published the run yet.
+    policy = schedule.policy
+    overlap, on_lost, seconds = policy.get("overlap"), policy.get("on_lost"), policy.get("start_deadline")
+    timing = timing_of(schedule.options)
+    return Open(
+        n=1,
+        r=0,
+        job=schedule.job,
+        nominal=nominal,
+        task=schedule.task,
+        trigger="manual",
+        overlap={"queue-one": "wait", "allow": "allow"}.get(str(overlap), "skip"),
+        reruns=on_lost["rerun"] if isinstance(on_lost, dict) else 0,
+        deadline=now + (timedelta(seconds=seconds) if seconds else DAY) + timing.delay(nominal),
+        cluster=cluster_name(cluster_id),
+        eta=timing.start(nominal),
+        requested_at=now,
+    )

@@ -1,0 +1,599 @@
+"""Decide which of many hosts runs a job that the hosts start themselves, such as a line in each crontab.
+
+Such a job has keys of its own, since a beat would publish or delete what stands under schedules/ and open/:
+
+    once/<job>                                  the job's times, and its runs that have no verdict yet
+    once-hosts/<job>/holder                     the process that has the first of these runs, on its lease
+    once-hosts/<job>/waiting/<nominal>/<nonce>  a process that would take that run over, on its lease
+
+A verdict is stored under done/, as for every run. There is no other clerk: whoever comes next ends what a
+dead host has left. A process reads these keys, and `next_step` says what it does. Each write compares what
+was read. So after a lost answer the process reads again, and finds its own nonce if the write had succeeded.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from typing import Any, Literal
+
+import msgspec
+
+from jobguard.etcd.txn import (
+    compare_absent,
+    compare_created,
+    compare_mod,
+    compare_none,
+    delete_op,
+    get_op,
+    get_prefix_op,
+    prefix_end,
+    put_op,
+)
+from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
+from jobguard.inputs.masking import masked_command
+from jobguard.jobs.times import FromMidnight, due, times_of, upcoming
+from jobguard.runs.keys import Keys, Occurrence, stamp
+from jobguard.runs.records.encoding import Record, encode
+from jobguard.runs.records.run import Checkpoint, Done, Verdict
+from jobguard.runs.records.schedule import Control, StoredSchedule
+from jobguard.runs.recovery import RESUMES_MAX
+from jobguard.runs.transaction_parts import Ops, Seen, Transaction, first, kvs, only_if, see
+from jobguard.system.struct_types import build_decoders, structs_in
+
+LOST_MAX = 3
+"""How many hosts may die one after the other while they have a run. The run may be what kills them."""
+
+STOPPED_MAX = 10
+"""How often a run may be lost, if its hosts live on. It may be what keeps them from renewing their leases."""
+
+_CLOCKS_APART = timedelta(minutes=2)
+"""How far two hosts' clocks may be apart: each may be a minute off the store's."""
+
+_OTHER_CHECKPOINT = (
+    "the run's checkpoint belongs to another command or other arguments: repeat the original call, or start "
+    "from scratch with --start-over (in Python: start_over)"
+)
+
+StartedBy = Literal["command", "function", "apscheduler"]
+
+
+class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A run that has no verdict yet. `holder` is the nonce of the process that had it last."""
+
+    nominal: datetime
+    holder: str = ""
+    gave_up: bool = False  # the holder itself has said that it failed, so it was not lost
+    failed: int = 0
+    lost: int = 0
+    survived: int = 0  # how many of the hosts that lost it have come back
+    error: str = ""  # of the last failure
+    work: str = ""  # a digest of what the job's `task` does not say about a Python call: script and arguments
+
+    @property
+    def tries(self) -> int:
+        return self.failed + self.lost
+
+    @property
+    def lost_by_now(self) -> int:
+        """How many hosts have lost this run, if no process has it now."""
+        return self.lost + (self.holder != "" and not self.gave_up)
+
+    def is_given_up(self, checkpoint: Checkpoint | None) -> bool:
+        """Whether the run has cost too many hosts since it last made progress, if no process has it now."""
+        in_vain = self.lost_by_now - (checkpoint.lost if checkpoint and checkpoint.resumable else 0)
+        return in_vain - self.survived > LOST_MAX or in_vain > STOPPED_MAX or self.lost_by_now > RESUMES_MAX
+
+
+class OnceJob(StoredSchedule, frozen=True, kw_only=True):
+    """A job that hosts start themselves, stored under once/<job>. Its `by` is the host that wrote it last."""
+
+    latest: datetime  # `latest_run` plus the lead of its times
+    runs: tuple[OnceRun, ...] = ()  # in the order in which they came
+    started_by: str = ""  # a StartedBy; empty if release 0.1.0 wrote the record
+
+    @property
+    def latest_run(self) -> datetime:
+        """The latest run that has begun, or was skipped."""
+        return self.latest - _lead(self.fingerprint)
+
+    @property
+    def refuses_until(self) -> datetime:
+        """No run due until then can start. Only its verdict keeps a later run from starting again."""
+        return self.latest_run - _CLOCKS_APART
+
+
+def _lead(fingerprint: str) -> timedelta:
+    """Return how far `latest` is ahead of the latest run, so that hosts of release 0.1.0 leave the job.
+
+    They round a period such as 45m to one that cron fields can express, so they would run the same start
+    under another planned time. But they leave a run alone that is `_CLOCKS_APART` older than `latest`.
+    """
+    with suppress(ValueError):  # a later version wrote it
+        if isinstance(times := times_of(fingerprint), FromMidnight):
+            return times.period + 2 * _CLOCKS_APART
+    return timedelta()
+
+
+class OnceHolder(Record, frozen=True, kw_only=True):
+    """The process that has a run, stored under once-hosts/<job>/holder.
+
+    Its create_revision is the fencing token.
+    """
+
+    nominal: datetime
+    host: str
+    pid: int
+    nonce: str
+    since: datetime
+    n: int = 1
+
+    @property
+    def where(self) -> str:
+        return f"{self.host} pid {self.pid}"
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A process that was started for a run, and how it was told to behave."""
+
+    job: OnceJob  # as this process knows it
+    holder: OnceHolder  # as it would be written now
+    lease: int
+    queues: bool = False  # wait for the run before, instead of skipping this one
+    stands_by: bool = True  # wait while another process has this run, and take it over if need be
+    tries: int = 1
+    seen: bool = False  # whether this process has found its run without a verdict before
+    former: str = ""  # the nonce of its try before, which failed
+    survived: bool = False  # it had the run, stopped its work because the lease was lost, and has come back
+    again: bool = False  # start the run although it has a verdict
+    start_over: bool = False  # and do not resume at its checkpoint
+    token: int = 0  # while it has the run
+    work: str = ""  # as in OnceRun
+
+    @property
+    def nominal(self) -> datetime:
+        return self.holder.nominal
+
+    @property
+    def nonce(self) -> str:
+        return self.holder.nonce
+
+
+@dataclass(frozen=True, slots=True)
+class Situation:
+    """What the store says about a job and one of its runs at `revision`."""
+
+    revision: int
+    job: Seen[OnceJob] | None = None
+    holder: Seen[OnceHolder] | None = None
+    waiting: frozenset[tuple[str, str]] = frozenset()  # stamp and nonce
+    done: Done | None = None
+    is_planned: bool = False  # a beat plans a job of this name
+    control: Control | None = None
+    checkpoint: Seen[Checkpoint] | None = None
+
+    def has_open(self, nominal: datetime) -> bool:
+        return self.job is not None and any(run.nominal == nominal for run in self.job.record.runs)
+
+    def holder_of(self, nominal: datetime) -> OnceHolder | None:
+        return self.holder.record if self.holder and self.holder.record.nominal == nominal else None
+
+    def began(self, nominal: datetime) -> datetime | None:
+        """Return when the present or last try of the run that was read began, if the store says so."""
+        if holder := self.holder_of(nominal):
+            return holder.since
+        return self.done.started if self.done else None
+
+    def read_otherwise(self, me: Candidate) -> list[datetime]:
+        """Return the runs that a host may have made of this start, if it reads the same line differently.
+
+        That host has release 0.1.0, with its own rules for periods and days, or it counts in another zone.
+        """
+        known = self.job.record if self.job else None
+        if known is None or known.fingerprint == me.job.fingerprint:
+            return []
+        same_fields = known.text.split()[:5] == me.job.text.split()[:5]
+        rounded = _lead(me.job.fingerprint) and not _lead(known.fingerprint)
+        if not (same_fields or rounded) or me.again or self.done or self.has_open(me.nominal):
+            return []
+        # An old host keeps a `latest` that is a little ahead of its own run.
+        near = upcoming(times_of(known.fingerprint), known.latest_run - _CLOCKS_APART, 2)
+        return sorted({known.latest_run, *near} - {me.nominal}, reverse=True)
+
+    def other_work(self, me: Candidate) -> str:
+        """Describe what another start has run as this process's run, if this process would run other work."""
+        if self.job and self.job.record.latest_run == me.nominal and self.has_open(me.nominal):
+            task, host = self.job.record.task, self.job.record.by
+            work = next(run.work for run in self.job.record.runs if run.nominal == me.nominal)
+        elif self.done and (self.done.started or self.checkpoint):
+            task, host, work = self.done.task, self.done.host, self.done.work
+        else:
+            return ""
+        task = masked_command(task)  # older code masks less
+        where = " on this host" if host == me.holder.host else host and f" on {host}"
+        other = f"another one{where}, {task!r}"
+        if task and me.job.task and task != masked_command(me.job.task):
+            return other
+        if work and me.work and work != me.work:
+            return f"{other} with other arguments or in another script"
+        return ""
+
+
+# --- what a process does next ---
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """The run is this process's own."""
+
+    token: int
+
+
+@dataclass(frozen=True, slots=True)
+class Write:
+    """Apply this transaction, then read the job again."""
+
+    transaction: Transaction[bool]
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Look again when something has changed. `behind` is in the way, if it is known."""
+
+    behind: OnceHolder | None
+
+
+@dataclass(frozen=True, slots=True)
+class Leave:
+    """There is nothing to do. `why` says it in a sentence."""
+
+    why: str
+    done: Done | None = None
+    is_running: bool = False  # on another host
+
+
+@dataclass(frozen=True, slots=True)
+class Refuse:
+    """The job cannot be started like this."""
+
+    why: str
+
+
+Step = Run | Write | Wait | Leave | Refuse
+
+
+def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
+    def situation(answer: TxnResponse) -> Situation:
+        return Situation(
+            answer.revision,
+            see(first(answer, 0), OnceJob),
+            see(first(answer, 1), OnceHolder),
+            frozenset((parts[3], parts[4]) for parts in (keys.parts(kv.key) for kv in kvs(answer, 2))),
+            done.record if (done := see(first(answer, 3), Done)) else None,
+            first(answer, 4) is not None,
+            control.record if (control := see(first(answer, 5), Control)) else None,
+            see(first(answer, 6), Checkpoint),
+        )
+
+    asked = [keys.once(job), holder_key(keys, job), keys.done(Occurrence(job, nominal)), keys.schedule(job)]
+    runs, holder, done, planned = map(get_op, asked)
+    waiting = get_prefix_op(keys.prefix("once-hosts", job, "waiting"))
+    control, checkpoint = get_op(keys.control(job)), get_op(keys.checkpoint(Occurrence(job, nominal)))
+    return Transaction((), (runs, holder, waiting, done, planned, control, checkpoint), (), situation)
+
+
+def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
+    """Say what this process does. A `Write` may fail, because others write at the same time."""
+    if now.holder and now.holder.record.nonce == me.nonce:
+        return Run(int(now.holder.create_revision))
+    if now.done and not now.has_open(me.nominal) and (me.seen or not me.again):
+        return _retry(keys, now, now.done, me) or Leave(_told(now.done), now.done)
+    is_resumable = now.checkpoint and now.checkpoint.record.resumable and not now.holder
+    if is_resumable and me.again and not (me.start_over or me.former) and now.other_work(me):
+        return Refuse(_OTHER_CHECKPOINT)
+    known = now.job.record if now.job else None
+    mine = next((run for run in known.runs if run.nominal == me.nominal), None) if known else None
+    if known is None or mine is None:
+        return _arrive(keys, now, known, me)
+    head = known.runs[0]
+    if now.holder is None:
+        if head is not mine and not _awaited(now, head):
+            return Write(_end_as_lost(keys, now, known, me))
+        if head is mine and not (head.holder == me.former != "" and _others_wait(now, me)):
+            is_restart = me.again and me.start_over and not me.former  # of a run that its host has left
+            return Write(_restart(keys, now, known, me) if is_restart else _take(keys, now, known, me))
+    holder = now.holder.record if now.holder else None
+    if not me.stands_by and head is mine and holder:
+        return Leave(f"{holder.where} runs it since {holder.since:%H:%M:%S} UTC", is_running=True)
+    if not _waits(now, me):
+        key = _waiting(keys, me)
+        wait = put_op(key, encode(me.holder), me.lease)
+        if me.survived and head is mine:
+            return Write(_change(keys, now, _with_survivor(now, known, me), wait))
+        return Write(only_if([compare_absent(key)], wait))
+    return Wait(holder)
+
+
+def _retry(keys: Keys, now: Situation, done: Done, me: Candidate) -> Write | None:
+    """Open a failed run again for a process that came after its end, if a try is left."""
+    known = now.job.record if now.job else None
+    if me.seen or not done.retryable or done.n >= me.tries or now.holder:
+        return None
+    if known is None or known.runs or known.latest_run != me.nominal:
+        return None
+    if now.control and now.control.skips(me.holder.since):
+        return None
+    run = OnceRun(
+        nominal=me.nominal, failed=done.n - done.lost, lost=done.lost, error=done.error, work=me.work
+    )
+    return Write(_take(keys, now, msgspec.structs.replace(_with_my_times(known, me), runs=(run,)), me))
+
+
+def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) -> Step:
+    """Decide about a run that nobody has begun, or that has ended so long ago that its verdict is gone."""
+    if now.is_planned:
+        return Refuse(f"a Celery beat plans a job called {me.job.job!r}: choose another name")
+    if me.seen:
+        return Leave("it has ended")
+    if known and not me.again and me.nominal <= known.refuses_until:
+        return Leave(f"a later run has begun, {stamp(known.latest_run)}")
+    if now.control and now.control.skips(me.nominal) and not me.again:
+        reason = f"the job was paused by {now.control.by}: {now.control.why}"
+        return Write(_skip(keys, now, known, me, reason=reason))
+    if known is None or not known.runs:
+        if now.holder:  # a restored backup has it, until its lease ends
+            return Wait(now.holder.record)
+        return Write(_take(keys, now, _admitted(known, me), me, *_from_scratch(keys, now, me)))
+    head = known.runs[0]
+    if not now.holder and not _awaited(now, head):
+        return Write(_end_as_lost(keys, now, known, me))
+    if me.queues:
+        return Write(_change(keys, now, _admitted(known, me), *_from_scratch(keys, now, me)))
+    where = f"running on {now.holder.record.where}" if now.holder else "waiting for another host"
+    reason = f"{stamp(head.nominal)} is {where}"
+    if me.again:
+        return Leave(reason)
+    return Write(_skip(keys, now, known, me, reason=reason, blocked_by=head.nominal))
+
+
+def _awaited(now: Situation, run: OnceRun) -> bool:
+    return any(nominal == stamp(run.nominal) for nominal, _ in now.waiting)
+
+
+def _waits(now: Situation, me: Candidate) -> bool:
+    return (stamp(me.nominal), me.nonce) in now.waiting
+
+
+def _others_wait(now: Situation, me: Candidate) -> bool:
+    return any(nominal == stamp(me.nominal) and nonce != me.nonce for nominal, nonce in now.waiting)
+
+
+def _told(done: Done) -> str:
+    where = f" on {done.host} pid {done.pid}" if done.host else ""
+    return ": ".join(
+        filter(None, (f"{done.verdict}{where}, {done.finished:%H:%M:%S} UTC", done.reason, done.error))
+    )
+
+
+# --- writes ---
+
+
+def _admitted(known: OnceJob | None, me: Candidate) -> OnceJob:
+    runs = (*(known.runs if known else ()), OnceRun(nominal=me.nominal, work=me.work))
+    return msgspec.structs.replace(_with_my_times(known, me), runs=runs)
+
+
+def _from_scratch(keys: Keys, now: Situation, me: Candidate) -> Ops:
+    """Delete the checkpoint of a run that is opened, unless it has ended badly and is to be resumed."""
+    resumes = now.done is not None and now.done.verdict is not Verdict.RAN and not me.start_over
+    return () if resumes else (delete_op(keys.checkpoint(Occurrence(me.job.job, me.nominal))),)
+
+
+def _with_my_times(known: OnceJob | None, me: Candidate) -> OnceJob:
+    """Return the job's record with this process's times and command, since its crontab may be newer."""
+    latest = max(known.latest_run if known else me.nominal, me.nominal) + _lead(me.job.fingerprint)
+    if known is None:
+        return msgspec.structs.replace(me.job, latest=latest)
+    return msgspec.structs.replace(me.job, since=known.since, latest=latest, runs=known.runs)
+
+
+def _with_survivor(now: Situation, job: OnceJob, me: Candidate) -> OnceJob:
+    """Count this process as a survivor of the first run, unless that was done when it began to wait."""
+    if not me.survived or _waits(now, me):
+        return job
+    run = msgspec.structs.replace(job.runs[0], survived=job.runs[0].survived + 1)
+    return msgspec.structs.replace(job, runs=(run, *job.runs[1:]))
+
+
+def _unchanged(keys: Keys, now: Situation, job: str) -> tuple[Compare, ...]:
+    """Return comparisons that hold while the job's runs and their holder are as they were read."""
+    runs, holder = keys.once(job), holder_key(keys, job)
+    return (
+        compare_mod(runs, now.job.mod_revision) if now.job else compare_absent(runs),
+        compare_created(holder, now.holder.create_revision) if now.holder else compare_absent(holder),
+    )
+
+
+def _change(keys: Keys, now: Situation, job: OnceJob, *more: RequestOp) -> Transaction[bool]:
+    writes = put_op(keys.once(job.job), encode(job)), *_passed_over(keys, now, job), *more
+    return only_if(_unchanged(keys, now, job.job), *writes)
+
+
+def _passed_over(keys: Keys, now: Situation, job: OnceJob) -> Iterator[RequestOp]:
+    """Record the runs that no host has started, and that can no longer start once `job` is written."""
+    known = now.job.record if now.job else None
+    if (
+        known is None
+        or known.fingerprint != job.fingerprint
+        or job.refuses_until <= known.latest_run
+        or not job.times
+    ):
+        return
+    reason = "no host started it, or none could reach the store"
+    for each in (
+        due(job.times, known.latest_run, job.refuses_until).not_started(reason, job.refuses_until).missed
+    ):
+        if not (now.control and now.control.skips(each.nominal)):
+            how = {
+                "reason": reason,
+                "count": each.count,
+                "until": None if each.until == each.nominal else each.until,
+            }
+            yield _put_verdict(keys, job, each.nominal, Verdict.MISSED, "", job.latest_run, **how)
+
+
+def _take(keys: Keys, now: Situation, job: OnceJob, me: Candidate, *more: RequestOp) -> Transaction[bool]:
+    """Take the first run, or end it as lost if it has cost too many hosts."""
+    job = _with_survivor(now, job, me)
+    run = job.runs[0]
+    if _is_given_up(now, run, me):
+        return _end_as_lost(keys, now, job, me)
+    ours = msgspec.structs.replace(run, holder=me.nonce, gave_up=False, lost=run.lost_by_now)
+    holder = msgspec.structs.replace(me.holder, n=ours.tries + 1)
+    # Only the latest run can be started again. So a job keeps one checkpoint, and needs no beat to trim them.
+    every, own = keys.prefix("checkpoints", job.job), keys.checkpoint(Occurrence(job.job, run.nominal))
+    return _change(
+        keys,
+        now,
+        msgspec.structs.replace(job, runs=(ours, *job.runs[1:])),
+        put_op(holder_key(keys, job.job), encode(holder), me.lease),
+        delete_op(_waiting(keys, me)),
+        delete_op(every, own),
+        *more,
+    )
+
+
+def _restart(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> Transaction[bool]:
+    """Take the first run without its checkpoint, and with this process's command."""
+    runs = (msgspec.structs.replace(known.runs[0], work=me.work), *known.runs[1:])
+    job = msgspec.structs.replace(_with_my_times(known, me), runs=runs)
+    return _take(keys, now, job, me, *_from_scratch(keys, now, me))
+
+
+def _is_given_up(now: Situation, run: OnceRun, me: Candidate) -> bool:
+    return run.is_given_up(now.checkpoint.record if now.checkpoint and run.nominal == me.nominal else None)
+
+
+def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> Transaction[bool]:
+    """End the first run, which no process has. No process may wait for it, unless it has cost many hosts."""
+    run = known.runs[0]
+    lost, verdict = run.lost_by_now, Verdict.LOST
+    if is_given_up := _is_given_up(now, run, me):
+        reason = f"{lost} hosts died or lost their lease while they had it"
+    elif run.gave_up:
+        verdict, reason = Verdict.FAILED, "no host was left to try again"
+    elif run.holder:
+        reason = "its host died or lost its lease, and no other one stood by"
+    else:
+        reason = "the hosts that waited for its turn have gone"
+    how = {"reason": reason, "n": run.tries + 1, "lost": lost, "error": run.error, "work": run.work}
+    done = _put_verdict(keys, known, run.nominal, verdict, me.nonce, me.holder.since, **how)
+    ended = _change(keys, now, msgspec.structs.replace(known, runs=known.runs[1:]), done)
+    if is_given_up:
+        return ended
+    waiting = keys.prefix("once-hosts", known.job, "waiting", stamp(run.nominal))
+    return replace(ended, compare=(*ended.compare, compare_none(waiting, prefix_end(waiting))))
+
+
+def _skip(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate, **why: Any) -> Transaction[bool]:
+    done = _put_verdict(keys, me.job, me.nominal, Verdict.SKIPPED, me.nonce, me.holder.since, **why)
+    return _change(keys, now, _with_my_times(known, me), done)
+
+
+def _put_verdict(
+    keys: Keys, job: OnceJob, nominal: datetime, verdict: Verdict, nonce: str, at: datetime, **how: Any
+) -> RequestOp:
+    how |= {"task": job.task, "trigger": "host"}
+    done = Done(job=job.job, nominal=nominal, verdict=verdict, nonce=nonce, finished=at, **how)
+    return put_op(keys.done(done.occurrence), encode(done))
+
+
+def _ran_on(holder: OnceHolder) -> dict[str, Any]:
+    return {"host": holder.host, "pid": holder.pid, "started": holder.since}
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """How a process ends its run. `again` says that the run is left to the next try."""
+
+    transaction: Transaction[bool] | None  # None if it was written already
+    again: bool
+
+
+def end(
+    keys: Keys,
+    now: Situation,
+    me: Candidate,
+    at: datetime,
+    *,
+    error: str = "",
+    output: str = "",
+    stays: bool,
+    final: bool = False,
+) -> Ending | None:
+    """End this process's run, or leave it to the next try if it failed.
+
+    `stays` says that this process would try again itself, and `final` that no process may.
+    Return None if the run is not this process's.
+    """
+    if now.done and now.done.nonce == me.nonce:
+        return Ending(None, again=False)
+    known = now.job.record if now.job else None
+    run = known.runs[0] if known and known.runs else OnceRun(nominal=me.nominal)
+    if known is None or (run.nominal, run.holder) != (me.nominal, me.nonce):
+        return None
+    if run.gave_up:
+        return Ending(None, again=True)
+    # If the lease has ended and nobody has taken the run since, it is still this process's to end.
+    left, rest = delete_op(holder_key(keys, known.job)), known.runs[1:]
+    if error and not final and run.tries + 1 < me.tries and (stays or _others_wait(now, me)):
+        failed = msgspec.structs.replace(run, gave_up=True, failed=run.failed + 1, error=error)
+        changed = msgspec.structs.replace(known, runs=(failed, *rest))
+        return Ending(_change(keys, now, changed, left), again=True)
+    verdict = Verdict.FAILED if error else Verdict.RAN
+    how = {"n": run.tries + 1, "lost": run.lost, "token": me.token, "error": error, "output": output}
+    how |= {"retryable": bool(error) and not final, "work": me.work}
+    done = _put_verdict(keys, me.job, run.nominal, verdict, me.nonce, at, **how, **_ran_on(me.holder))
+    spent = () if error else (delete_op(keys.checkpoint(Occurrence(known.job, run.nominal))),)
+    changed = msgspec.structs.replace(known, runs=rest)
+    return Ending(_change(keys, now, changed, left, done, *spent), again=False)
+
+
+def release(keys: Keys, now: Situation, reason: str, at: datetime, *, end: bool) -> Transaction[bool]:
+    """Take the first run from its holder, and `end` it, or else leave it to a host that waits for it."""
+    assert now.job, "somebody has its first run"
+    assert now.holder, "somebody has its first run"
+    known, holder = now.job.record, now.holder
+    run, *rest = known.runs
+    writes = [delete_op(holder_key(keys, known.job))]
+    if end:
+        how = {"n": holder.record.n, "lost": run.lost, "token": int(holder.create_revision)}
+        how |= _ran_on(holder.record) | {"work": run.work}
+        # It has no nonce, because no process may take this verdict for its own.
+        writes.append(_put_verdict(keys, known, run.nominal, Verdict.RELEASED, "", at, reason=reason, **how))
+    else:
+        rest.insert(0, msgspec.structs.replace(run, gave_up=True, error=reason))
+    return _change(keys, now, msgspec.structs.replace(known, runs=tuple(rest)), *writes)
+
+
+def end_waiting(
+    keys: Keys, now: Situation, nominal: datetime, reason: str, at: datetime
+) -> Transaction[bool]:
+    """End a run that no process has, on behalf of an operator."""
+    assert now.job, "the run is open"
+    known = now.job.record
+    rest = tuple(run for run in known.runs if run.nominal != nominal)
+    verdict = _put_verdict(keys, known, nominal, Verdict.RELEASED, "", at, reason=reason)
+    return _change(keys, now, msgspec.structs.replace(known, runs=rest), verdict)
+
+
+def holder_key(keys: Keys, job: str) -> bytes:
+    return keys.key("once-hosts", job, "holder")
+
+
+def _waiting(keys: Keys, me: Candidate) -> bytes:
+    return keys.key("once-hosts", me.job.job, "waiting", stamp(me.nominal), me.nonce)
+
+
+build_decoders(*structs_in(globals()))

@@ -1,0 +1,153 @@
+"""A small file for each beat on this host, with its role and the time at which its loop last ran.
+
+`jobguard health` reads these files, so it can answer while the store is unreachable. The files are
+memory-mapped, so a beat never waits for the disk.
+
+A beat holds a lock on its file as long as it lives. A process id could not show that a beat lives, because
+containers that share a folder may use the same ids, and the system gives the id of an ended process to
+another one.
+"""
+
+import fcntl
+import os
+import pwd
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from struct import Struct
+from typing import Literal
+
+import msgspec
+
+from jobguard.system.boot_clock import boottime
+from jobguard.system.mapped_file import MappedRecord
+
+STALLED_S = 30.0
+"""A beat that has finished no tick for so long hangs. If it leads, it gives up its leadership."""
+
+Role = Literal["leader", "follower"]
+
+_PREFIX = "jobguard-beat-"
+_SIZE = 4096  # enough for the texts of a Beat
+_TEXT_MAX = 300
+
+
+class Beat(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a Celery beat when its loop last ran. `at` is that time, by `boottime()`."""
+
+    pid: int
+    namespace: str
+    role: Role
+    at: float
+    trouble: str = ""
+    stands_back: bool = False  # the namespace is another project's, or another store's
+    no_broker: str = ""  # why it cannot reach the broker
+
+
+class Pulse:
+    """Writes what this process's beat does to a file, for `jobguard health`."""
+
+    def __init__(self, namespace: str) -> None:
+        self._namespace = namespace
+        self._path: Path | None = None
+        self._record: MappedRecord | None = None
+        self._failed = False
+
+    def tick(self, role: Role, trouble: str, *, stands_back: bool = False, no_broker: str = "") -> None:
+        """Record that the beat's loop has run once more.
+
+        `trouble` says why the beat cannot work now, or is empty. `stands_back` is True if the beat does not
+        lead because its namespace belongs to another project or store.
+        """
+        # Not in the constructor, because Celery also makes schedulers that only print a banner.
+        if self._record is None and not self._failed:
+            try:
+                self._open()
+            except OSError:
+                self._failed = True
+        if self._record is None:
+            return
+        beat = Beat(
+            pid=os.getpid(),
+            namespace=self._namespace[:_TEXT_MAX],
+            role=role,
+            at=boottime(),
+            trouble=trouble[:_TEXT_MAX],
+            stands_back=stands_back,
+            no_broker=no_broker[:_TEXT_MAX],
+        )
+        self._record.pack(msgspec.json.encode(beat))
+
+    def _open(self) -> None:
+        descriptor, name = tempfile.mkstemp(prefix=f"{_PREFIX}{os.getpid()}-")
+        fcntl.flock(descriptor, fcntl.LOCK_EX)  # held until the process ends
+        os.fchmod(descriptor, 0o644)  # a probe may run as another user
+        self._path = Path(name)
+        self._record = MappedRecord(self._path, Struct(f"{_SIZE}s"), create=True)
+
+    def close(self) -> None:
+        # A signal handler may call this, even twice.
+        if self._path is not None:
+            self._path.unlink(missing_ok=True)
+
+
+def beats(namespace: str) -> list[Beat]:
+    """Read the records of the beats that run on this host in `namespace`.
+
+    Files that this user may not read are left out, and `hidden_from_us` lists their owners.
+    """
+    found = []
+    for path in sorted(Path(tempfile.gettempdir()).glob(f"{_PREFIX}*")):
+        try:
+            beat = _read(path)
+        except (OSError, ValueError):  # not readable, or just being made or removed
+            continue
+        if beat is not None and beat.namespace == namespace[:_TEXT_MAX]:
+            found.append(beat)
+    return found
+
+
+def hidden_from_us() -> list[str]:
+    """List the users whose beats hide their files from this user. Only beats of older versions do that."""
+    owners = set()
+    for path in Path(tempfile.gettempdir()).glob(f"{_PREFIX}*"):
+        try:
+            os.close(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+        except PermissionError:
+            with suppress(FileNotFoundError):  # it was removed meanwhile
+                owners.add(path.stat().st_uid)
+        except OSError:
+            continue
+    return sorted(_user(uid) for uid in owners)
+
+
+def _user(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:  # in a container the user may have no name
+        return f"uid {uid}"
+
+
+def _read(path: Path) -> Beat | None:
+    if _is_abandoned(path):
+        path.unlink(missing_ok=True)
+        return None
+    record = MappedRecord(path, Struct(f"{_SIZE}s"), create=False, writes=False).unpack()
+    if record is None or not isinstance(record[0], bytes):
+        return None
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(record[0].rstrip(b"\0"), type=Beat)
+    return None
+
+
+def _is_abandoned(path: Path) -> bool:
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        # The lock is free, so the beat has ended. But if the file is empty, its beat has only just made it,
+        # and may not have locked it yet.
+        return os.fstat(descriptor).st_size > 0
+    except BlockingIOError:
+        return False
+    finally:
+        os.close(descriptor)

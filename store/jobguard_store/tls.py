@@ -1,0 +1,284 @@
+"""Check the TLS flags, load the certificates that they name, and listen for encrypted connections.
+
+Invariant: a forgotten flag is an error at startup. It never turns TLS off, or lets anyone in without a
+certificate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+import ssl
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+
+from jobguard.etcd.tls import Certificates, UnusableCertificate, explained
+from jobguard_store.errors import StartupError
+
+log = logging.getLogger("jobguard_store.doors")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TlsFiles:
+    """The certificate files for connections with clients, or for those with peers."""
+
+    cert: str = ""
+    key: str = ""
+    cacert: str = ""  # if given, whoever connects needs a certificate that this authority has signed
+    allowed_cn: str = ""  # if given, the common name that this certificate must have
+
+    def serving(self) -> Certificates:
+        """Load the certificates for accepting connections. Raises StartupError."""
+        return self._certificates(AlertingContext)
+
+    def connecting(self) -> Certificates:
+        """Load the certificates for opening connections. Raises StartupError."""
+        return self._certificates(None)
+
+    def _certificates(self, server: type[ssl.SSLContext] | None) -> Certificates:
+        try:
+            return Certificates(
+                server=server, cert=self.cert or None, key=self.key or None, cacert=self.cacert or None
+            )
+        except UnusableCertificate as error:
+            raise StartupError(f"{error}.") from None
+
+
+NO_TLS = TlsFiles()
+
+
+class PeerTls:
+    """The certificates for connections with peers. Creating it raises StartupError if a file is bad."""
+
+    def __init__(self, files: TlsFiles = NO_TLS) -> None:
+        self.serving = files.serving()
+        self.allowed_cn = files.allowed_cn
+        self._connecting = files.connecting()
+
+    def context(self, *, tls: bool) -> ssl.SSLContext | None:
+        """Return the TLS context for connecting to a peer, or None if the peer's URL is http."""
+        return self._connecting.context() if tls else None
+
+    def objection(self, stream: asyncio.BaseTransport) -> str:
+        """Return why a peer must not connect, or an empty string if it may.
+
+        The peer's certificate must have the common name that --peer-cert-allowed-cn requires.
+        """
+        if not self.allowed_cn:
+            return ""
+        shown = stream.get_extra_info("peercert") or {}
+        names = [value for part in shown.get("subject", ()) for kind, value in part if kind == "commonName"]
+        if self.allowed_cn in names:
+            return ""
+        return f"the common name of its certificate is {', '.join(names) or 'missing'}"
+
+
+def tls_files(
+    urls: Sequence[str],
+    *,
+    prefix: str,
+    cert: str,
+    key: str,
+    cacert: str,
+    client_auth: bool,
+    allowed_cn: str = "",
+) -> TlsFiles:
+    """Check the TLS flags for clients, or those for peers, and return the files that they name.
+
+    `prefix` is "peer-" for the flags about peers, otherwise empty. Raises StartupError if the flags do not
+    fit each other or the `urls` to listen on.
+    """
+    listen = f"--listen-{'peer' if prefix else 'client'}-urls"
+    given = {
+        f"--{prefix}cert-file": cert,
+        f"--{prefix}key-file": key,
+        f"--{prefix}trusted-ca-file": cacert,
+        f"--{prefix}client-cert-auth": client_auth,
+        f"--{prefix}cert-allowed-cn": allowed_cn,
+    }
+    first = next((flag for flag, value in given.items() if value), None)
+    if secured := next((url for url in urls if url.startswith("https:")), None):
+        for flag in (f"--{prefix}cert-file", f"--{prefix}key-file"):
+            if not given[flag]:
+                raise StartupError(f"{listen} {secured} needs a {flag}.")
+    elif first is not None:
+        raise StartupError(f"{first} is given, but {listen} {','.join(urls)} is not https.")
+    if not cacert and (client_auth or allowed_cn):
+        flag = f"--{prefix}client-cert-auth" if client_auth else f"--{prefix}cert-allowed-cn"
+        raise StartupError(
+            f"{flag} needs a --{prefix}trusted-ca-file, which says whose certificates are valid."
+        )
+    if prefix and cacert and (plain := next((url for url in urls if not url.startswith("https:")), None)):
+        raise StartupError(
+            f"{listen} {plain} is not https, so peers could connect there without a certificate."
+        )
+    # As in etcd, a --trusted-ca-file makes certificates mandatory, even without --client-cert-auth.
+    return TlsFiles(cert=cert, key=key, cacert=cacert, allowed_cn=allowed_cn)
+
+
+# --- Listener -----------------------------------------------------------------------------------------------
+# Listen for TLS connections, and hand each to its protocol once the handshake has succeeded.
+# Unlike asyncio's own server, this one uses the newest TLS context for each handshake. So a replaced
+# certificate or authority takes effect with the next connection, and no earlier session is resumed.
+# Invariant: a client that does not finish its handshake delays no other, and is disconnected after
+# HANDSHAKE_S.
+
+HANDSHAKE_S = 5.0
+HANDSHAKES_MAX = 1024  # one more ends the oldest, so clients that stay silent cannot block the port
+ACCEPT_AGAIN_S = 1.0
+
+
+def bound(host: str, port: int) -> socket.socket:
+    """Bind a socket to an address, without listening yet. Raises OSError.
+
+    `::` stands for all addresses, also those of IPv4, and also on a host that has no IPv6.
+    """
+    if host == "::" and not socket.has_dualstack_ipv6():
+        host = "0.0.0.0"
+    family, kind, protocol, _, location = socket.getaddrinfo(
+        host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+    )[0]
+    listener = socket.socket(family, kind, protocol)
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if host == "::":
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        listener.bind(location)
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+class TlsListener:
+    """A server for TLS connections. Creating it raises OSError if it cannot listen."""
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        certificates: Certificates,
+        protocol: Callable[[], asyncio.BaseProtocol],
+        *,
+        backlog: int = 100,
+        handshakes_max: int = HANDSHAKES_MAX,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._listener = listener
+        self._certificates = certificates
+        self._protocol = protocol
+        self._handshakes_max = handshakes_max
+        self._handshakes: dict[asyncio.Task[None], None] = {}  # in the order in which they began
+        self._closed = False
+        listener.setblocking(False)
+        listener.listen(backlog)
+        self._listen()
+
+    def close(self) -> None:
+        if not self._closed:
+            self._closed = True
+            self._loop.remove_reader(self._listener)
+            self._listener.close()
+        for handshake in self._handshakes:
+            handshake.cancel()
+
+    async def wait_closed(self) -> None:
+        """Do nothing. Uvicorn calls this on every server that it stops."""
+
+    def _listen(self) -> None:
+        if not self._closed:
+            self._loop.add_reader(self._listener, self._accept)
+
+    def _accept(self) -> None:
+        try:
+            connection, remote = self._listener.accept()
+        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            return
+        except (
+            OSError
+        ) as error:  # probably too many open files; without a pause this would run in a busy loop
+            log.warning("cannot accept a connection: %s", error.strerror)
+            self._loop.remove_reader(self._listener)
+            self._loop.call_later(ACCEPT_AGAIN_S, self._listen)
+            return
+        connection.setblocking(False)
+        if len(self._handshakes) >= self._handshakes_max:
+            next(iter(self._handshakes)).cancel()
+        handshake = self._loop.create_task(self._shake_hands(connection, f"{remote[0]}:{remote[1]}"))
+        self._handshakes[handshake] = None
+        handshake.add_done_callback(partial(self._ended, connection))
+
+    def _ended(self, connection: socket.socket, handshake: asyncio.Task[None]) -> None:
+        del self._handshakes[handshake]
+        if (
+            handshake.cancelled()
+        ):  # perhaps before the task started, so that only this can close the connection
+            connection.close()
+
+    async def _shake_hands(self, connection: socket.socket, remote: str) -> None:
+        handshake_socket.set(connection)
+        try:
+            await self._loop.connect_accepted_socket(
+                self._protocol,
+                connection,
+                ssl=self._certificates.context(),
+                ssl_handshake_timeout=HANDSHAKE_S,
+            )
+        except ssl.SSLError as error:
+            log.warning("refused a connection from %s: %s", remote, explained(error))
+            connection.close()
+        except OSError as error:  # it took too long or left, as the probes of load balancers do
+            log.info("a connection from %s ended before its handshake: %s", remote, error)
+            connection.close()
+
+
+# --- Send handshake alert -----------------------------------------------------------------------------------
+# Send the TLS alert when a handshake fails, so that the client learns why.
+# asyncio and uvloop close such a connection without sending the alert that OpenSSL has written. Then a client
+# whose certificate is rejected would take the node for dead. It also would not know that its request was not
+# read: in TLS 1.3, it has sent the request before the server checks the certificate.
+
+handshake_socket: ContextVar[socket.socket] = ContextVar("handshake_socket")
+"""The socket of the handshake that the current task makes; the task must set it before."""
+
+
+class _Handshake(ssl.SSLObject):
+    connection: socket.socket
+    outgoing: ssl.MemoryBIO
+
+    def do_handshake(self) -> None:
+        try:
+            super().do_handshake()
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            raise
+        except ssl.SSLError:
+            with contextlib.suppress(OSError):  # the client has left, or does not read
+                self.connection.send(self.outgoing.read())
+            raise
+
+
+class AlertingContext(ssl.SSLContext):
+    """A server's TLS context that sends the TLS alert to the client if a handshake fails."""
+
+    sslobject_class = _Handshake
+
+    def __init__(self, protocol: int) -> None:
+        # Clients that offer HTTP/1.1 get it. gRPC clients offer only h2, and newer ones disconnect if it is
+        # not chosen.
+        self.set_alpn_protocols(["http/1.1", "h2"])
+
+    def wrap_bio(
+        self,
+        incoming: ssl.MemoryBIO,
+        outgoing: ssl.MemoryBIO,
+        server_side: bool = False,
+        server_hostname: str | bytes | None = None,
+        session: ssl.SSLSession | None = None,
+    ) -> ssl.SSLObject:
+        handshake = super().wrap_bio(incoming, outgoing, server_side, server_hostname, session)
+        assert isinstance(handshake, _Handshake)
+        handshake.connection, handshake.outgoing = handshake_socket.get(), outgoing
+        return handshake

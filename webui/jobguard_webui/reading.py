@@ -1,0 +1,152 @@
+"""Read the store for the pages: once for all who look, and from a single node if there is no leader.
+
+Invariant: no stale answer is shown as a current one.
+
+Without a leader, the store takes a while to reject a read. So after a rejected read, this server asks only a
+single node for a few seconds, and pages stay fast.
+"""
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from threading import Lock, Thread
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from flask import Flask, current_app, g
+from werkzeug.wrappers import Response
+
+from jobguard import Client, observe
+from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
+from jobguard.observe.health.job_health import HealthCheck, JobHealth
+from jobguard.observe.health.overdue import Late, Lateness
+from jobguard.operate.audited import changes_made
+
+if TYPE_CHECKING:
+    from jobguard import Client
+
+T = TypeVar("T")
+
+NO_LEADER_REMEMBERED_S = 3.0
+
+
+@dataclass
+class Store:
+    """The store's client, with the time and the reason of the last read that no leader confirmed."""
+
+    client: "Client"
+    failed_at: float = float("-inf")
+    failure: str = ""
+
+
+def store() -> Store:
+    found: Store = current_app.extensions["jobguard_store"]
+    return found
+
+
+def read(reading: Callable[..., T], *args: Any, **how: Any) -> T:
+    """Call a function of jobguard.observe, with `stale=True` if the store has no leader."""
+    known = store()
+    if time.monotonic() - known.failed_at > NO_LEADER_REMEMBERED_S:
+        try:
+            return reading(known.client, *args, **how)
+        except (Unavailable, OutcomeUnknown) as error:
+            known.failed_at, known.failure = time.monotonic(), sentence(str(error))
+    g.stale_because = known.failure
+    return reading(known.client, *args, **how, stale=True)
+
+
+def stale_because() -> str:
+    return str(g.get("stale_because", ""))
+
+
+def sentence(text: str) -> str:
+    text = text.strip() or "the store did not answer"
+    end = "" if text.endswith("?") else "."
+    first = text[0] if text.startswith("http") else text[0].upper()
+    return first + text[1:].rstrip(".") + end
+
+
+# --- Shared reading -----------------------------------------------------------------------------------------
+# Read the store once for all who look at the same page.
+# Each open page asks again every two seconds. So a reading serves all requests of the next second. After that
+# second, requests still get the last reading, while a thread reads again for the next ones. A request waits
+# for a new reading only if the last one is older, as it is when a single page is open.
+
+FRESH_S = 1.0
+STILL_SHOWN_S = 2.0
+
+
+class SharedReading(Generic[T]):
+    """Calls `look(stale=…)` at most once a second."""
+
+    def __init__(self, look: Callable[..., T]) -> None:
+        self._look = look
+        self._reading = Lock()
+        self._last: dict[bool, tuple[float, float, T]] = {}  # by whether it was stale
+        self._expired_at = float("-inf")
+
+    def __call__(self, *, stale: bool = False) -> T:
+        age, value = self._known(stale)
+        if value is not None and age < STILL_SHOWN_S:
+            if age >= FRESH_S and self._reading.acquire(blocking=False):
+                Thread(target=self._read_ahead, args=(stale,), daemon=True).start()
+            return value
+        with self._reading:
+            age, value = self._known(stale)
+            return value if value is not None and age < FRESH_S else self._read(stale)
+
+    def expire(self) -> None:
+        """Make the next request wait for a reading that begins after this call."""
+        self._expired_at = time.monotonic()
+
+    def _known(self, stale: bool) -> tuple[float, T | None]:
+        began, ended, value = self._last.get(stale, (0.0, 0.0, None))
+        return time.monotonic() - ended, value if began > self._expired_at else None
+
+    def _read(self, stale: bool) -> T:
+        began = time.monotonic()
+        value = self._look(stale=stale)
+        self._last = {stale: (began, time.monotonic(), value)}
+        return value
+
+    def _read_ahead(self, stale: bool) -> None:
+        try:
+            with suppress(JobguardError):  # the next request that waits for a reading answers with the error
+                self._read(stale)
+        finally:
+            self._reading.release()
+
+
+def shared(name: str, make: Callable[[], Callable[..., T]]) -> SharedReading[T]:
+    """Return the reading of this name that all requests share. `make` returns its `look` at first."""
+    # Two first requests may each make one. Then the later one stays.
+    known = current_app.extensions.setdefault("jobguard_readings", {})
+    if name not in known:
+        known[name] = SharedReading(make())
+    found: SharedReading[T] = known[name]
+    return found
+
+
+def expire_all(app: Flask) -> None:
+    for reading in list(app.extensions.get("jobguard_readings", {}).values()):
+        reading.expire()
+
+
+def expire_after_change(response: Response) -> Response:
+    """Let the page that follows a form show what the form has changed."""
+    if changes_made():
+        expire_all(current_app)
+    return response
+
+
+def late_runs(client: Client, **how: Any) -> observe.Page[Late]:
+    return shared("late runs", lambda: Lateness(client).look)(**how)
+
+
+def jobs_health(client: Client, **how: Any) -> observe.Page[JobHealth]:
+    return shared("health of jobs", lambda: HealthCheck(client).look)(**how)
+
+
+def first_page(client: Client, **how: Any) -> observe.Overview:
+    return shared("first page", lambda: observe.FirstPage(client).look)(**how)
