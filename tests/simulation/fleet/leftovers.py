@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 _OF_A_RUN = ("running", "active")  # these go with its verdict
 _OF_A_LEASE = ("active", "children", "consumers", "workers", "refusals", "other-beats", "locks", "completed")
 _STAGING = Keys(STAGING).prefix()
-THREADS_MAX = 11  # of a leading beat, while it asks the workers which store they use
+THREADS_MAX = 11  # of a leading beat
+_ASKING = Counter(("jobguard-namespace-owner", "jobguard-workers"))  # one more of each, until workers answer
 FILES_MAX = 4
 MESSAGES_MAX = 12
 _FILES = ("lease", "child", "guards")  # a live worker has these; all others last for moments
@@ -48,7 +49,7 @@ def _keys(world: "World") -> Iterator[str]:
 def _threads(world: "World") -> Iterator[str]:
     for process in world.system.processes.values():
         names = Counter(each.name for each in process.strands if not each.greenlet.dead)
-        if process.alive and names.total() > THREADS_MAX:
+        if process.alive and (names - _ASKING).total() > THREADS_MAX:
             yield f"{process.name} has {names.total()} threads: {names}"
 
 
