@@ -52,6 +52,26 @@ def digest(*users: str) -> None:
         mail.delay(user)
 
 
+@app.task(name="digest_at_a_gate")
+def digest_at_a_gate(*users: str) -> None:
+    """Send the mails behind a task that waits for the test, and an ordinary task behind them."""
+    stand_at_the_gate.delay()
+    for user in users:
+        mail.delay(user)
+    pass_by.delay()
+
+
+@app.task
+def stand_at_the_gate() -> None:
+    note("at the gate", "")
+    wait_for(str(JOURNAL.with_name("gate-digest")))
+
+
+@app.task
+def pass_by() -> None:
+    note("passed", "")
+
+
 @app.task(name="mail", bind=True, jobguard={"once": ["user"], "window": "run", "on_skip": "raise"})
 def mail(self: Any, user: str) -> None:
     if user == "slow" and is_among_first(1, "slow"):

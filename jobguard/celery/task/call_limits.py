@@ -11,7 +11,7 @@ If a call cannot have the key, one of these follows:
     another call has the key, or completed in the `once` window    skip this call
 
 A skipped call returns None, because `Ignore` would leave chords and callers waiting. If the store does not
-answer, a call fails, but a scheduled run is given back, and starts later.
+answer, a call fails. But a scheduled run, and a call with the window "run", is given back, and starts later.
 
 Invariant: a body that lost its key never counts as completed, except as `_counts_late` says.
 """
@@ -30,11 +30,12 @@ from celery.utils.log import get_logger
 
 from jobguard.body import current
 from jobguard.celery.compat import Context, Task
-from jobguard.celery.task import body_end, saved_results
+from jobguard.celery.task import body_end, resend, saved_results
 from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.call_limit_option import TurnOption
 from jobguard.celery.task.delivery import notes_of
 from jobguard.celery.task.dropped import Dropped
+from jobguard.celery.task.message_fate import LATER_S
 from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.shared_files import Activity, WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
@@ -46,6 +47,7 @@ from jobguard.runs.keys import Occurrence, stamp, task_id
 from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.subtasks import SUBTASK, read_subtask
 from jobguard.runs.transaction_parts import Seen
+from jobguard.system.boot_clock import boottime
 from jobguard.watch import Watch
 
 logger = get_logger(__name__)
@@ -58,6 +60,9 @@ logger = get_logger(__name__)
 # Invariant: no entry stays in the queue after its call. If this process cannot delete it, because the store
 # does not answer or a signal interrupted the call, the worker's main process does. The main process also
 # deletes the entries of calls that no process of its worker runs any more.
+
+POSTPONED = "jobguard_postponed"
+"""The header of a call that a worker has sent again, because the store did not answer."""
 
 _PAUSE_FIRST_S = 0.005
 _PAUSE_MAX_S = 0.25
@@ -253,7 +258,7 @@ class Call:
 
         Raises Ignore if that delivery is for the same retry and its worker lives, because it will give the
         result. In a scheduled run, that delivery or attempt has lost its claim or given it back, and is about
-        to leave the queue.
+        to leave the queue. So is the delivery that a postponed one replaces.
         """
         own = self._own_ids() if line.before else set()
         same = [each for each in line.before if each.turn and each.turn.task_id in own]
@@ -264,6 +269,7 @@ class Call:
                 self._step_aside(each)
             elif (
                 self.unscheduled
+                and not hasattr(self.request, POSTPONED)
                 and each.turn.r >= self.r
                 and (theirs == lease.id or self._is_renewed(theirs))
             ):
@@ -368,6 +374,7 @@ class Call:
 # --- Call limit ---------------------------------------------------------------------------------------------
 
 _FOREVER = datetime.max.replace(tzinfo=UTC)
+_OVERDUE_S = 2.0  # if the worker has waited so long for a lease or its renewal, the store is unreachable
 
 
 def run(
@@ -394,7 +401,11 @@ def _sending_run(process: PoolProcess, request: Context) -> Occurrence | None:
 
 
 def _run(call: Call, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
+    outage_s = boottime() - call.process.lease().answer_due_at
+    may_postpone = call.unscheduled and call.option.per_run
     try:
+        if may_postpone and outage_s > _OVERDUE_S:  # to wait would hold up all tasks behind this one
+            raise Unavailable(f"the worker has not reached the store for {outage_s:.0f} s")
         held = call.take()
     except Skipped as skipped:
         logger.info("%s skipped: %s", call, skipped)
@@ -403,6 +414,9 @@ def _run(call: Call, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
             raise
         return None
     except (Unavailable, OutcomeUnknown) as error:
+        if may_postpone and _postpone(call, min(max(outage_s, _OVERDUE_S), LATER_S)):
+            logger.info("%s is sent again, to run later: %s", call, error)
+            raise Dropped(f"sent again, to run later: {error}") from None
         if call.unscheduled:
             raise
         raise Reject(f"it could not ask for {call.name}: {error}", requeue=True) from error
@@ -410,6 +424,13 @@ def _run(call: Call, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
         return saved_results.decode_result(held.result)
     run = _HeldRun(call, held, stoppable)
     return body_end.run(call.process, partial(run.call_body, body), run.record)
+
+
+def _postpone(call: Call, after_s: float) -> bool:
+    """Publish the call again. Unlike a retry, this does not count against the task's `max_retries`."""
+    again = call.task.signature_from_request(call.request)
+    again.set(headers={**(again.options.get("headers") or {}), POSTPONED: True})
+    return resend.publish(again, after_s, call)
 
 
 @dataclass(frozen=True, slots=True)

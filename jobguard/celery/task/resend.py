@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from typing import Any, NoReturn
 
 import msgspec
+from celery.canvas import Signature
 from celery.exceptions import Reject
 from celery.utils.log import get_logger
 
@@ -64,13 +65,18 @@ def drop(delivery: Delivery, fate: Fate, why: str, *, level: int = logging.INFO,
 
 
 def send(delivery: Delivery, header: Header, after_s: float = 0.0, patience_s: float = 0.0) -> bool:
-    """Publish a message again, with a new jobguard header. Returns whether that succeeded.
+    """Publish a run's message again, with a new jobguard header. Returns whether that succeeded."""
+    again = delivery.task.signature_from_request(delivery.request)
+    set_header(again, msgspec.to_builtins(header))
+    with header_kept(delivery.request.id, lambda: again.options["headers"][HEADER]):
+        return publish(again, after_s, delivery, patience_s)
+
+
+def publish(again: Signature, after_s: float, call: object, patience_s: float = _BROKER_PATIENCE_S) -> bool:
+    """Publish a copy of the message of `call`, which is named in the log. Returns whether that succeeded.
 
     `patience_s` is the time to wait for an unreachable broker. Only a process that runs tasks has any.
     """
-    task, request = delivery.task, delivery.request
-    again = task.signature_from_request(request)
-    set_header(again, msgspec.to_builtins(header))
     # A soft time limit would lose the message, or leave it open whether the broker has it.
     may_strike = patience_s and threading.current_thread() is threading.main_thread()
     try:
@@ -78,15 +84,14 @@ def send(delivery: Delivery, header: Header, after_s: float = 0.0, patience_s: f
         # perhaps before the broker has confirmed the message, and kombu would then publish it a second time.
         with (
             without_soft_limit() if may_strike else nullcontext(),
-            task.app.connection_for_write() as connection,
+            again.type.app.connection_for_write() as connection,
         ):
             if patience_s:
                 # Wait for the connection only. A message that was not confirmed may be out, and repeating it
                 # would multiply it.
                 connection.ensure_connection(timeout=patience_s)
-            with header_kept(request.id, lambda: again.options["headers"][HEADER]):
-                again.apply_async(countdown=after_s, connection=connection, **{confirm_option(): _CONFIRM_S})
+            again.apply_async(countdown=after_s, connection=connection, **{confirm_option(): _CONFIRM_S})
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
-        logger.warning("%s: cannot be sent again by its worker: %s", delivery, error)
+        logger.warning("%s: cannot be sent again by its worker: %s", call, error)
         return False
     return True

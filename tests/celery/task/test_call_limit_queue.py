@@ -18,8 +18,10 @@ from celery.exceptions import Ignore, Reject
 from jobguard.body import current
 from jobguard.celery.task import call_limits as call_limit_queue
 from jobguard.celery.task import call_limits as turn
+from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.call_limits import Call, HeldKey
+from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
 from jobguard.client import Client
@@ -338,6 +340,36 @@ def send_mail(process: PoolProcess, task_id: str, body: Callable[[], Any]) -> An
     subtask = Subtask(origin=origin, n=1, task_id=task_id, sender="a", number=0)
     setattr(mail.request, SUBTASK, encode(subtask).decode())
     return turn.run(process, mail.option, mail.task, mail.request, NAME, body)
+
+
+def test_a_subtask_goes_back_to_the_broker_at_once_if_the_worker_knows_of_an_outage(
+    process: PoolProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent: list[tuple[Any, float]] = []
+    monkeypatch.setattr(resend, "publish", lambda again, after_s, *_: sent.append((again, after_s)) or True)
+    monkeypatch.setattr(process, "lease_to_claim_on", lambda _: pytest.fail("it waits for the store"))
+    process._lease_file.write(WorkerLease(answer_due_at=boottime() - 3600))
+    with pytest.raises(Dropped, match="sent again"):
+        send_mail(process, "first", pytest.fail)
+    ((again, after_s),) = sent
+    assert (again.options["task_id"], again.options["retries"], after_s) == ("first", 0, 30)
+    assert again.options["headers"][call_limit_queue.POSTPONED]
+
+    monkeypatch.setattr(resend, "publish", lambda *_: False)
+    with pytest.raises(Unavailable):  # so that its run counts it as failed
+        send_mail(process, "first", pytest.fail)
+
+
+def test_a_postponed_subtask_waits_for_the_entry_that_it_has_left_behind(
+    stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The store's answer was lost, and the main process has not deleted the entry yet."""
+    left = stands(stage, "ours", ttl=600)
+    monkeypatch.setattr(Call, "_is_renewed", lambda *_: True)
+    monkeypatch.setattr(Call, "_wait_for_change", lambda *_: stage.client.delete(left.key) or True)
+    again = call(process, {"once": ["customer"], "window": "run"})
+    setattr(again.request, call_limit_queue.POSTPONED, True)
+    assert isinstance(again.take(), HeldKey)
 
 
 def test_a_subtask_that_returns_during_an_outage_is_not_repeated(

@@ -36,10 +36,10 @@ def operator(bench: Bench) -> Iterator[Client]:
         yield client
 
 
-def start(bench: Bench, job: str, later: timedelta, *users: str) -> Occurrence:
-    opened = Open(n=1, r=0, job=job, nominal=NOW.replace(microsecond=0) + later, task="digest")
+def start(bench: Bench, job: str, later: timedelta, *users: str, task: str = "digest") -> Occurrence:
+    opened = Open(n=1, r=0, job=job, nominal=NOW.replace(microsecond=0) + later, task=task)
     bench.client.put(bench.keys.open(opened.occurrence), encode(opened))
-    bench.send(opened.occurrence, "digest", 1, *users)
+    bench.send(opened.occurrence, task, 1, *users)
     return opened.occurrence
 
 
@@ -97,6 +97,22 @@ def test_every_call_runs_if_no_run_has_sent_it(bench: Bench) -> None:
     until(lambda: all(bench.state(each) == "SUCCESS" for each in sent), "all calls have succeeded")
     assert [each["key"] for each in noted(bench, "mailed")] == [None] * 3
     assert not bench.client.prefix(bench.keys.prefix(SUBTASKS_ONCE)).kvs
+
+
+def test_subtasks_outlast_an_outage_in_the_broker_and_let_other_tasks_pass(bench: Bench) -> None:
+    bench.worker("-c", "1", app=APP, TEST_CLAIM_TIMEOUT="3")
+    run = start(bench, "digest", timedelta(), "ada", "ada", "bob", task="digest_at_a_gate")
+    until(lambda: noted(bench, "at the gate"), "the run has begun")
+    bench.store.pause()
+    try:
+        bench.gate("digest").touch()
+        until(lambda: noted(bench, "passed"), "the ordinary task behind them has run")
+        assert not noted(bench, "mailed")
+    finally:
+        bench.store.resume()
+        bench.store.wait_until_ready()
+    counted(bench, run, succeeded=5)
+    assert sorted(each["user"] for each in noted(bench, "mailed")) == ["ada", "bob"]
 
 
 def at_last(ask: Callable[[], Any], what: str) -> Any:
