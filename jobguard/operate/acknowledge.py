@@ -33,6 +33,8 @@ def acknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concer
     jobs = concern.jobs[:JOBS_KEPT] if concern.is_about_jobs else []
     said = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=jobs)
     writes = [put_op(keys.acknowledged(concern.cause), encode(said)), *_sweep(client, concerns, now)]
+    if concern.kind is Kind.ENDED_WITHOUT_JOB:  # so that a later run's problem leaves these runs out
+        writes.append(put_op(keys.acknowledged(concern.kind), encode(replace(said, at=concern.since))))
     if concern.kind is Kind.EMPTIED:  # nothing else would end it
         writes = [delete_op(keys.emptied())]
     # `before` and `after` stay empty, because released builds read them as schedules for an unknown action.
@@ -63,7 +65,7 @@ def _find(concerns: Sequence[observe.Concern], problem: str) -> observe.Concern:
 def _sweep(client: Client, concerns: Sequence[observe.Concern], now: datetime) -> list[RequestOp]:
     """Return operations that delete old acknowledgements of problems that are gone."""
     keys = Keys(client.namespace)
-    current = {keys.acknowledged(each.cause) for each in concerns}
+    current = {keys.acknowledged(name) for each in concerns for name in (each.cause, each.kind)}
     return [
         nested((compare_mod(kv.key, kv.mod_revision),), (delete_op(kv.key),))
         for kv in client.prefix(keys.prefix("acknowledged")).kvs

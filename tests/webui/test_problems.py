@@ -422,6 +422,25 @@ def test_a_problem_of_several_removed_jobs_names_them_all(scene: Scene) -> None:
     ]
 
 
+def test_the_acknowledged_runs_of_removed_jobs_do_not_come_back_with_a_later_one(scene: Scene) -> None:
+    def fail(job: str, seconds_ago: float) -> None:
+        entry = Audit(at=after(-600), by="a", via="cli", action="remove", target=f"schedule {job}", reason="")
+        scene.put(scene.keys.audit(entry.at, job), entry)
+        ended(scene.client, done(job, seconds_ago, Verdict.FAILED))
+
+    for jobs, seconds_ago, runs in (
+        ("ab", 300, "2 runs"),
+        ("c", 200, "a run of c"),
+        ("d", 100, "a run of d"),
+    ):
+        for job in jobs:
+            fail(job, seconds_ago)
+        (concern,) = observe.status(scene.client).attention
+        assert concern.headline.endswith(runs)
+        assert scene.paste(f"jobguard acknowledge {concern.cause} --reason known").exit_code == 0
+        assert observe.status(scene.client).summary == "All is well."
+
+
 def test_the_run_of_a_removed_job_may_wait_for_busy_workers(scene: Scene) -> None:
     scene.waits(600, job="removed", published=1)
     assert observe.status(scene.client).summary == "All is well."

@@ -8,9 +8,12 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.config import editable_text, operators_value
+from jobguard.etcd.wire import RangeRequest
 from jobguard.inputs.masking import masked
 from jobguard.observe.consistent_reads import Page, cursor_text, last_keys, opaque, read
+from jobguard.observe.problems import Kind
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import Acknowledgement
 from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control, StoredSchedule
@@ -199,8 +202,16 @@ class BadEnd(msgspec.Struct, frozen=True):
 
 
 def ended_after_removal(client: Client, runs: Sequence[BadEnd], *, stale: bool = False) -> list[BadEnd]:
-    """Of some `runs` of removed or disabled jobs, return those that ended only after that change."""
-    changes = schedule_changes(client, limit=_STEP * _STEPS_MAX, stale=stale).items if runs else []
+    """Of some `runs` of removed or disabled jobs, return those that ended only after that change.
+
+    Runs that an operator has acknowledged are left out.
+    """
+    if not runs:
+        return []
+    key = Keys(client.namespace).acknowledged(Kind.ENDED_WITHOUT_JOB)
+    said = first_readable(read(client, [RangeRequest(key=key)], stale=stale).ranges[0], Acknowledgement)
+    runs = [each for each in runs if not said or said.at < each.finished]
+    changes = schedule_changes(client, limit=_STEP * _STEPS_MAX, stale=stale).items
     # A beat disables a job by installing it for the last time.
     at = {each.job: each.at for each in reversed(changes) if each.action in ("withdraw", "remove", "install")}
     return [each for each in runs if each.job in at and at[each.job] < each.finished]
