@@ -18,7 +18,7 @@ from jobguard.alarms.outbox import RECOVERED, JobEvent, Outbox, write
 from jobguard.client import Client
 from jobguard.observe.consistent_reads import to_json
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.problems import KINDS
+from jobguard.observe.problems import KINDS, Kind
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
 from jobguard.runs.keys import Keys
@@ -142,6 +142,8 @@ def _is_old(job: JobHealth, last: JobEvent) -> bool:
     That run is newer than the verdict's. Or it is older, as when it is caught up, and has hidden the verdict.
     """
     planned = planned_time(last.run_id, last.since)
+    if job.kind is Kind.SUBTASKS_FAILED and job.nominal_time and job.since:  # this outlasts later verdicts
+        return bool(planned and job.nominal_time < planned and job.since <= last.at)
     is_earlier = bool(planned and job.last_run and job.last_run < planned)
     return job.state == job.last_verdict and (is_earlier or job.last_run == last.hidden_run)
 

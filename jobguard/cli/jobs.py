@@ -72,7 +72,7 @@ def _print_jobs(call: Invocation, page: observe.Page[observe.Schedule]) -> None:
 def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
     schedule = job.schedule
     click.echo(one_line(f"{schedule.job}: {_state(health)}"))
-    of_what = " (of the task alone)" if health.state == observe.SUBTASKS_FAILED else ""
+    of_what = " (of the task alone)" if health.subtasks and health.last_succeeded else ""
     facts = {
         "why": health.why,
         "paused": pause_text(schedule),

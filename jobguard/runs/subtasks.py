@@ -39,6 +39,7 @@ RETIRED_FOR = timedelta(days=1)
 _LATEST = 60  # runs of a job, among which one has to succeed after a failure
 _REPORTED_WITHIN = timedelta(seconds=10)
 """If a run has no tally so long after its end, it has sent no subtasks."""
+_FAILED = (Verdict.FAILED, Verdict.LOST)
 _Timeout = Annotated[float, msgspec.Meta(gt=0, le=1e10)]
 
 
@@ -172,6 +173,7 @@ class Failing(Record, frozen=True, kw_only=True):
     since: datetime
     at: datetime  # of the last failure
     in_a_row: int = 1  # runs
+    succeeded_at: datetime | None = None  # the job's last success before these runs, if it was recent
 
 
 class Outstanding(Record, frozen=True, kw_only=True):
@@ -266,18 +268,21 @@ def _grouped(known: Sequence[SubtaskError], failures: Iterable[Ended]) -> list[S
     return sorted(groups.values(), key=lambda each: -each.count)
 
 
-def _failing(
-    was: Failing | None, run: Occurrence, tally: Tally, failed_at: datetime | None
-) -> Failing | None:
+def _failing(seen: "Stored", run: Occurrence, tally: Tally, failed_at: datetime | None) -> Failing | None:
     """Return the job's record after a report. `failed_at` is set if the report had new failures."""
+    was = seen.failing.record if seen.failing else None
     is_ours = was is not None and was.nominal == run.nominal
     if not tally.has_too_many_failed:
         return None if is_ours else was  # a share is tolerated again once more subtasks are sent
     counts: dict[str, Any] = {"sent": tally.sent, "failed": tally.failed, "error": tally.errors[0].error}
     if failed_at is None:
         return replace(was, **counts) if was and is_ours else was
-    since, in_a_row = (was.since, was.in_a_row + (run.nominal > was.nominal)) if was else (failed_at, 1)
-    return Failing(nominal=run.nominal, since=since, at=failed_at, in_a_row=in_a_row, **counts)
+    if was is None:
+        return Failing(
+            nominal=run.nominal, since=failed_at, at=failed_at, succeeded_at=seen.succeeded_at, **counts
+        )
+    in_a_row = was.in_a_row + (run.nominal > was.nominal)
+    return replace(was, nominal=run.nominal, at=failed_at, in_a_row=in_a_row, **counts)
 
 
 def _outstanding(
@@ -301,6 +306,8 @@ class Stored:
 
     is_open: bool
     done_revision: int
+    has_failed: bool  # by the run's own verdict
+    succeeded_at: datetime | None  # when another run of the job last did; read only if a subtask has failed
     tally: Seen[Tally] | None
     failing: Seen[Failing] | None
     days: Seen[FailedDays] | None
@@ -308,15 +315,26 @@ class Stored:
     now: datetime
 
 
-def look(keys: Keys, run: Occurrence, now: datetime) -> Transaction[Stored]:
+def look(keys: Keys, run: Occurrence, now: datetime, *, has_failures: bool = False) -> Transaction[Stored]:
     def read(answer: TxnResponse) -> Stored:
         opened, done, tally, failing, days, left = (first(answer, position) for position in range(6))
         records = see(tally, Tally), see(failing, Failing), see(days, FailedDays), see(left, Outstanding)
-        return Stored(opened is not None, done.mod_revision if done else 0, *records, now)
+        has_failed = any(each.verdict in _FAILED for each in readable(kvs(answer, 1), Done))
+        others = (
+            each for each in readable(kvs(answer, 6) if has_failures else (), Done) if each.occurrence != run
+        )
+        ran_at = max((each.finished for each in others if each.verdict is Verdict.RAN), default=None)
+        return Stored(opened is not None, done.mod_revision if done else 0, has_failed, ran_at, *records, now)
 
     of_job = keys.failed_subtasks(run.job), keys.subtask_days(run.job), keys.outstanding_subtasks(run.job)
     asked = keys.open(run), keys.done(run), keys.subtasks(run), *of_job
-    return Transaction((), tuple(map(get_op, asked)), (), read)
+    history = [_latest(keys.prefix("done", run.job), _LATEST)] if has_failures else []
+    return Transaction((), (*map(get_op, asked), *history), (), read)
+
+
+def _latest(prefix: bytes, limit: int) -> RequestOp:
+    every = RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=int64(limit))
+    return RequestOp(request_range=replace(every, sort_target="KEY", sort_order="DESCEND"))
 
 
 def store(keys: Keys, origin: Origin, seen: Stored, report: Report) -> Transaction[bool]:
@@ -331,11 +349,13 @@ def store(keys: Keys, origin: Origin, seen: Stored, report: Report) -> Transacti
         writes.append(put_op(key, encode(record)) if record else delete_op(key))
 
     # Failures for which a run waits become its verdict, which raises the alarm and counts in the summary.
-    if not ((origin.waits and seen.is_open) or (report.workflow and report.workflow.error)):
+    # And a run that has failed itself needs no second alarm.
+    if not (
+        (origin.waits and seen.is_open) or seen.has_failed or (report.workflow and report.workflow.error)
+    ):
         is_news = tally.failed > before.failed
         failed_at = max(each.at for each in report.ended if each.error) if is_news else None
-        was = seen.failing.record if seen.failing else None
-        if (failing := _failing(was, run, tally, failed_at)) != was:
+        if (failing := _failing(seen, run, tally, failed_at)) != (seen.failing and seen.failing.record):
             put(keys.failed_subtasks(run.job), seen.failing, failing)
         days = seen.days.record if seen.days else FailedDays()
         if failed_at and tally.has_too_many_failed and not tally.failed_on:
@@ -352,17 +372,20 @@ def store(keys: Keys, origin: Origin, seen: Stored, report: Report) -> Transacti
 
 
 def is_cured(keys: Keys, record: KeyValue, now: datetime) -> Transaction[bool]:
-    """Ask whether a job's `Failing` can go: a later run has wholly succeeded, or the job is long gone."""
-    job, failing = keys.parts(record.key)[1], decode(record.value, Failing)
+    """Ask whether a job's `Failing` record can be deleted.
 
-    def latest(part: str, limit: int) -> RequestOp:
-        prefix = keys.prefix(part, job)
-        every = RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=int64(limit))
-        return RequestOp(request_range=replace(every, sort_target="KEY", sort_order="DESCEND"))
+    It can if a later run has succeeded with its subtasks, or if the job was removed long ago. It also can if
+    its only run has failed itself, because that verdict keeps the job unhealthy.
+    """
+    job, failing = keys.parts(record.key)[1], decode(record.value, Failing)
 
     def read(answer: TxnResponse) -> bool:
         tallies = {keys.occurrence(kv.key): decode(kv.value, Tally) for kv in kvs(answer, 2)}
-        for age, done in enumerate(readable(kvs(answer, 1), Done), 1):
+        dones = list(readable(kvs(answer, 1), Done))
+        last = next((each for each in dones if each.verdict is not Verdict.SKIPPED), None)
+        if last and last.nominal == failing.nominal and last.verdict in _FAILED and failing.in_a_row == 1:
+            return True
+        for age, done in enumerate(dones, 1):
             tally = tallies.get(done.occurrence, Tally())
             # A few subtasks that never report must not keep a job from recovering.
             is_over = not tally.outstanding or (tally.succeeded and tally.is_silent(now)) or age == _LATEST
@@ -371,8 +394,8 @@ def is_cured(keys: Keys, record: KeyValue, now: datetime) -> Transaction[bool]:
                 return True
         return first(answer, 0) is None and now - failing.at >= RETIRED_FOR
 
-    asked = get_op(keys.schedule(job)), latest("done", _LATEST), latest("subtasks", 2 * _LATEST)
-    return Transaction((), asked, (), read)
+    history = _latest(keys.prefix("done", job), _LATEST), _latest(keys.prefix("subtasks", job), 2 * _LATEST)
+    return Transaction((), (get_op(keys.schedule(job)), *history), (), read)
 
 
 build_decoders(*structs_in(globals()))

@@ -114,6 +114,20 @@ def test_an_old_failure_is_not_reported_again_when_the_late_run_starts() -> None
     assert receiver.hears(after("failed", 5, "failed"), minute=8) == [("digest", "failed")]
 
 
+def test_failed_subtasks_are_not_reported_again_when_a_later_run_is_no_longer_late() -> None:
+    def subtasks_failed(run: int, since: float = 1) -> JobHealth:
+        facts = {"nominal_time": planned(run), "since": planned(since), "last_run": planned(5)}
+        return digest("subtasks failed", str(run), last_verdict="ran", **facts)
+
+    receiver, late = Receiver(), digest("not started", "5")
+    assert receiver.hears(after("failed", 0, "failed"), minute=2) == [("digest", "failed")]
+    assert receiver.hears(late, minute=6) == [("digest", "late")]
+    assert receiver.hears(subtasks_failed(0), minute=7) == []
+    assert receiver.hears(subtasks_failed(5), minute=8) == [("digest", "failed")]
+    assert receiver.hears(late, minute=9) == [("digest", "late")]
+    assert receiver.hears(subtasks_failed(0, since=10), minute=11) == [("digest", "failed")]
+
+
 def test_a_removed_job_has_recovered() -> None:
     receiver = Receiver()
     receiver.hears(digest("failed"))

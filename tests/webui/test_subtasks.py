@@ -53,7 +53,8 @@ def report(
     run, error = occurrence("digest", seconds_ago), "SMTPError: <b>mailbox {} is full</b>"
     outcomes = [outcome(n, error.format(n) * (n < bad), "a", seconds_ago - 3) for n in range(good + bad)]
     origin = Origin(ns=scene.keys.namespace, job=run.job, nominal=run.stamp, **policy)
-    seen = subtasks.look(scene.keys, run, NOW - timedelta(seconds=seconds_ago - 4)).send(scene.client)
+    now = NOW - timedelta(seconds=seconds_ago - 4)
+    seen = subtasks.look(scene.keys, run, now, has_failures=bad > 0).send(scene.client)
     step = subtasks.store(scene.keys, origin, seen, Report({"a": good + bad + silent}, ended=outcomes))
     assert step.send(scene.client)
     assert not step.send(scene.client), "the tally has changed"
@@ -339,6 +340,49 @@ def test_the_subtasks_of_a_rare_job_get_their_time_in_each_run(scene: Scene) -> 
     assert standing(scene) == ("well", ["subtasks outstanding"])
     trimming.trim(scene.keys, None, [run], forget_job=True).send(scene.client)
     assert scene.client.get(scene.keys.outstanding_subtasks("digest")) is None
+
+
+def test_a_run_whose_subtasks_failed_is_not_the_jobs_last_success(scene: Scene, api: FlaskClient) -> None:
+    fan_out(scene, 900, good=2)
+    ended(scene.client, done("digest", 800, Verdict.FAILED))
+    for seconds_ago in (600, 300):
+        fan_out(scene, seconds_ago, good=1, bad=1)
+    (shown,) = re.findall(r"^jobguard_schedule_last_success\S+ (\S+)", api.get("/metrics").text, re.MULTILINE)
+    assert float(shown) == pytest.approx(done("digest", 900).finished.timestamp(), abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("good", "now"), [(5, "5 of 5 subtasks succeeded"), (4, "1 of 5 subtasks is outstanding")]
+)
+def test_a_lost_run_whose_subtasks_report_late_has_only_their_present_counts(
+    scene: Scene, good: int, now: str
+) -> None:
+    reason = "5 of 5 subtasks have not reported; the run ended after 60 s without a report"
+    ended(scene.client, done("digest", 600, Verdict.LOST, reason))
+    why = observe.run(scene.client, observe.run_id(report(scene, 600, good=good, silent=5 - good))).why
+    assert why == f"The run gave up waiting for its subtasks. By now, {now}."
+
+
+@pytest.mark.parametrize("reported", ["before its verdict", "after it"])
+def test_the_subtasks_of_a_run_that_has_failed_itself_are_no_second_problem(
+    scene: Scene, reported: str
+) -> None:
+    if reported == "before its verdict":
+        report(scene, 600, good=1, bad=1)
+    ended(scene.client, done("digest", 600, Verdict.FAILED))
+    report(scene, 600, good=1, bad=1)
+    record = scene.client.get(scene.keys.failed_subtasks("digest"))
+    assert (record is None) is (reported == "after it")
+    assert record is None or subtasks.is_cured(scene.keys, record, NOW).send(scene.client)
+
+
+def test_a_run_that_fails_does_not_end_the_problem_of_an_earlier_runs_subtasks(scene: Scene) -> None:
+    fan_out(scene, 900, good=1, bad=1)
+    report(scene, 600, good=1, bad=1)
+    ended(scene.client, done("digest", 600, Verdict.FAILED))
+    record = scene.client.get(scene.keys.failed_subtasks("digest"))
+    assert record
+    assert not subtasks.is_cured(scene.keys, record, NOW).send(scene.client)
 
 
 def decided(record: Open, tally: Tally | None, after_s: float = 0) -> tuple[str, str] | None:

@@ -142,7 +142,8 @@ class SubtaskReports:
     def _store(self, origin: Origin, report: Report) -> bool:
         """Try to store a report. Return whether nothing of it is left to do."""
         shared, keys = self._shared, self._shared.keys
-        seen = shared.send(subtasks.look(keys, origin.occurrence, shared.client.store_time()))
+        now, has_failures = shared.client.store_time(), any(each.error for each in report.ended)
+        seen = shared.send(subtasks.look(keys, origin.occurrence, now, has_failures=has_failures))
         if not (seen.is_open or seen.done_revision):
             # Its history is trimmed. Or it ran without the store, and its verdict is still on its way.
             since = self._unknown_since.pop(origin, time.monotonic())

@@ -47,6 +47,7 @@ from jobguard.runs.records.run import (
     Ground,
     Open,
     Verdict,
+    is_about_subtasks,
 )
 from jobguard.runs.recovery import with_send_error
 from jobguard.runs.state import Phase, RunState, states_of
@@ -385,6 +386,10 @@ def with_subtasks(client: Client, runs: Sequence[Run], *, stale: bool = False) -
 
     def with_its(run: Run, its: RunSubtasks) -> Run:
         why = run.why if its.text in run.why else f"{run.why.removesuffix('.')}; {its.text}."
+        if (
+            why != run.why and run.verdict == Verdict.LOST and is_about_subtasks(run.reason)
+        ):  # its counts are old
+            why = f"The run gave up waiting for its subtasks. By now, {its.text}."
         return msgspec.structs.replace(run, subtasks=its, why=why)
 
     return [with_its(run, its) if (its := found.get(run.occurrence)) else run for run in runs]

@@ -241,6 +241,7 @@ class HealthCheck:
         about = definition.about if definition else NOTHING
         overdue = [each for each in behind if _is_overdue(each, about, find)]
         disabled = definition is not None and definition.disabled
+        failing = self._failing.records.get(job)
         healthy = "well" if summary.last or summary.skipped else "new"
         facts = JobHealth(
             job=job,
@@ -263,7 +264,7 @@ class HealthCheck:
             skipped=summary.skipped,
             failed_in_a_row=0 if last and last.is_fine else summary.bad,
             ended=summary.ended,
-            succeeded_at=summary.succeeded_at,
+            succeeded_at=failing.succeeded_at if failing else summary.succeeded_at,
             usual_seconds=usual(summary.took),
             due_next=None if paused else self._lateness.due_next(job),
             delay_seconds=definition.delay.total_seconds() if definition else 0.0,
@@ -286,7 +287,7 @@ class HealthCheck:
             return _ended_badly(facts, last, summary.bad_since, find)
         if summary.blocked and _is_blocked(summary.blocked) and not paused and not going:
             return _blocked(facts, summary.blocked)
-        if failing := self._failing.records.get(job):
+        if failing:
             return _subtasks_failed(facts, failing)
         if last and last.killed and last.verdict is Verdict.RAN:
             how = {"since": last.finished, "last_succeeded": False}

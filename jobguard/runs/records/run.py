@@ -182,7 +182,9 @@ BROADCAST = "it is a broadcast"
 """How the reason begins if a run is unclaimed only because its message went to all workers."""
 
 
-_OF_SUBTASKS = re.compile(r"[\d,]+ of [\d,]+ subtasks? ")
+def is_about_subtasks(reason: str) -> bool:
+    """Whether the reason or error of a verdict begins with the counts of the run's subtasks."""
+    return bool(re.match(r"[\d,]+ of [\d,]+ subtasks? ", reason))
 
 
 class Ground(Enum):
@@ -258,7 +260,7 @@ class Done(Record, frozen=True, kw_only=True):
                 )
             case Verdict.FAILED if self.error.startswith("the command "):
                 return Ground.EXIT_CODE, self.error
-            case Verdict.FAILED | Verdict.LOST if _OF_SUBTASKS.match(self.error or self.reason):
+            case Verdict.FAILED | Verdict.LOST if is_about_subtasks(self.error or self.reason):
                 return Ground.SUBTASKS, self.error or self.reason
             case Verdict.LOST if not self.error:
                 return Ground.OTHER, self.reason.partition(" was lost")[2].partition(": ")[2] or self.reason
