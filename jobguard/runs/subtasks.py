@@ -1,10 +1,11 @@
 """Count the tasks that a run has sent, and how they have ended.
 
-A worker numbers the subtasks that it sends for a run, and the number travels in the message. The run's tally
-has two bits for each number: ended, and failed. Workers report by setting bits.
+A worker gives each subtask that it sends a number, and puts it into the message. The store has one record
+for each run, the tally, with two bits for each number: "ended" and "failed". The worker that runs a subtask
+reports its outcome by setting these bits.
 
-Invariant: adding a report twice, or reports in another order, gives the same counts. So no subtask counts
-twice, whether the broker repeats its message or a worker repeats its report.
+Invariant: the counts are the same if reports are repeated or arrive in another order. So no subtask counts
+twice, even if the broker delivers it twice.
 """
 
 import zlib
@@ -35,23 +36,23 @@ NUMBERS_MAX = 1_000_000  # of one sender
 SENDERS_MAX = 500
 ERRORS_MAX, FAILURES_MAX, ERROR_TEXT_MAX = 10, 25, 300
 RETIRED_FOR = timedelta(days=1)
-"""How long a run is reported that ended badly after its job was removed or disabled."""
-_LATEST = 60  # runs of a job, among which one has to succeed after a failure
+"""How long a bad run stays a problem if it ended after its job was removed or disabled."""
+_LATEST = 60  # how many of a job's latest runs are searched for a success
 _REPORTED_WITHIN = timedelta(seconds=10)
-"""If a run has no tally so long after its end, it has sent no subtasks."""
+"""A run that still has no tally this long after its end has sent no subtasks."""
 _FAILED = (Verdict.FAILED, Verdict.LOST)
 _Timeout = Annotated[float, msgspec.Meta(gt=0, le=1e10)]
 
 
 class Origin(Record, frozen=True, kw_only=True):
-    """The run that a subtask belongs to."""
+    """The run that a subtask belongs to, and that run's policies for subtasks."""
 
     ns: str
     job: str
     nominal: str
-    tolerated: Annotated[str, msgspec.Meta(pattern=r"^\d+(\.\d+)?%?$")] = "0"  # failures, as "3" or "0.5%"
+    tolerated: Annotated[str, msgspec.Meta(pattern=r"^\d+(\.\d+)?%?$")] = "0"  # failures: "3" or "0.5%"
     timeout_s: _Timeout = 3600.0  # the policy `subtasks_timeout`
-    waits: bool = False  # the run stays open until its subtasks have ended, and its verdict tells of them
+    waits: bool = False  # the run stays open until its subtasks have ended, and fails if they do
 
     @property
     def occurrence(self) -> Occurrence:
@@ -59,19 +60,19 @@ class Origin(Record, frozen=True, kw_only=True):
 
 
 class Subtask(Record, frozen=True, kw_only=True):
-    """What a subtask's message says about it. A retry has the same `sender` and `number`."""
+    """The header of a subtask's message. `sender` and `number` identify the subtask, also in its retries."""
 
     origin: Origin
-    n: int  # the attempt of the run from which it descends
-    task_id: str  # another message that has only inherited this header is no subtask
-    sender: str  # empty if the run does not count it; `parent_run()` and the option `once` still work
+    n: int  # the attempt of the run that has sent it, directly or through other subtasks
+    task_id: str  # a message with another id has only copied this header, and is no subtask
+    sender: str  # the worker's counter that has numbered it; empty if the run does not count it
     number: Annotated[int, msgspec.Meta(ge=0, lt=NUMBERS_MAX)]
     depth: int = 1  # 1 if the run's body has sent it
     workflow: str = ""  # the run's task id, if its task has replaced itself with a workflow
 
 
 def read_subtask(header: object, task_id: str) -> Subtask | None:
-    """Read a message's header. Return None if it is missing, unreadable, or that of another message."""
+    """Read a subtask's header. Return None if it is missing, unreadable, or copied from another task."""
     try:
         found = decode(header.encode(), Subtask) if isinstance(header, str) else None
         return found if found and found.origin.occurrence and found.task_id == task_id else None
@@ -80,7 +81,10 @@ def read_subtask(header: object, task_id: str) -> Subtask | None:
 
 
 class Sender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The subtasks that one worker has numbered. Bit i is bit i % 8 of byte i // 8, compressed with zlib."""
+    """The subtasks that one worker has sent for a run.
+
+    `ended` and `failed` are bitmaps, compressed with zlib. Subtask i has bit i % 8 of byte i // 8.
+    """
 
     sent: int = 0
     ended: bytes = b""
@@ -88,7 +92,7 @@ class Sender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class SubtaskError(msgspec.Struct, frozen=True, kw_only=True):
-    """Failures of one task for one reason. `error` is that of the first, and `task_ids` name the first."""
+    """Subtasks of one task that failed for the same reason, with the first error and the first task ids."""
 
     task: str
     error: str
@@ -97,7 +101,7 @@ class SubtaskError(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkflowEnd(msgspec.Struct, frozen=True, kw_only=True):
-    """The last step of the workflow that has replaced attempt `n` of a run."""
+    """The step that has ended a workflow. Attempt `n` of the run had replaced itself with that workflow."""
 
     n: int
     task: str
@@ -105,16 +109,16 @@ class WorkflowEnd(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tally(Record, frozen=True, kw_only=True):
-    """How the subtasks of a run stand, stored under subtasks/<job>/<nominal>."""
+    """The counts and errors of one run's subtasks, stored under subtasks/<job>/<nominal>."""
 
     sent: int = 0
     succeeded: int = 0
     failed: int = 0
     tolerated: str = "0"  # as in Origin
     timeout_s: _Timeout = 3600.0  # as in Origin
-    cut: bool = False  # more tasks were sent than a run follows
+    cut: bool = False  # the counts are incomplete, because the run has reached a limit such as DEPTH_MAX
     last_ended: datetime | None = None
-    reported_at: datetime | None = None  # for the last time, by the store's clock
+    reported_at: datetime | None = None  # the time of the last report, by the store's clock
     failed_on: date | None = None  # the day under which the run counts in `FailedDays`
     workflow: WorkflowEnd | None = None
     errors: list[SubtaskError] = []
@@ -130,11 +134,11 @@ class Tally(Record, frozen=True, kw_only=True):
         return self.failed > (number * self.sent / 100 if self.tolerated.endswith("%") else number)
 
     def is_silent(self, now: datetime) -> bool:
-        """Whether the outstanding subtasks have had their time, and count as not reported."""
+        """Whether no report has come for `timeout_s`. Outstanding subtasks then count as not reported."""
         return self.reported_at is not None and (now - self.reported_at).total_seconds() >= self.timeout_s
 
     def text(self, *, is_silent: bool = False) -> str:
-        """Say in a few words how the subtasks stand: "3 of 412 subtasks failed, and 20 are outstanding"."""
+        """Return the counts as a phrase: "3 of 412 subtasks failed, and 20 are outstanding"."""
         every, left = of_subtasks(self.sent), self.outstanding
         has, are = ("has", "is") if left == 1 else ("have", "are")
         rest = f"{has} not reported" if is_silent else f"{are} outstanding"
@@ -150,7 +154,7 @@ def of_subtasks(sent: int) -> str:
 class FailedDays(Record, frozen=True, kw_only=True):
     """How many runs of a job had too many failed subtasks on each day, stored under subtask-days/<job>.
 
-    Verdicts and summaries do not know of these runs, and their tallies may be trimmed within hours.
+    The job's summary counts these runs as successes, and their tallies may be trimmed within hours.
     """
 
     runs: dict[date, int] = {}
@@ -161,9 +165,10 @@ class FailedDays(Record, frozen=True, kw_only=True):
 
 
 class Failing(Record, frozen=True, kw_only=True):
-    """The latest run of a job of which too many subtasks have failed, stored under failed-subtasks/<job>.
+    """A job's latest run with too many failed subtasks, stored under failed-subtasks/<job>.
 
-    It lets a health check find such jobs without reading tallies. It stays until a later run `is_cured`.
+    The job is unhealthy while this record exists, so a health check need not read tallies. The leading beat
+    deletes it: see `is_cured`.
     """
 
     nominal: datetime
@@ -177,7 +182,7 @@ class Failing(Record, frozen=True, kw_only=True):
 
 
 class Outstanding(Record, frozen=True, kw_only=True):
-    """A job's latest run that has sent subtasks, while some are outstanding: outstanding-subtasks/<job>."""
+    """A job's latest run, if it has outstanding subtasks. It is stored under outstanding-subtasks/<job>."""
 
     nominal: datetime
     tally: Tally  # without its bitmaps and errors
@@ -208,7 +213,7 @@ class Report:
 
 
 def added(tally: Tally, report: Report) -> Tally:
-    """Return the tally with a report. If one delivery of a subtask fails and another succeeds, it failed."""
+    """Add a report to a tally. A subtask that was delivered twice has failed if either delivery has."""
     by_sender: dict[str, list[Ended]] = {name: [] for name in report.sent}
     for each in report.ended:
         by_sender.setdefault(each.subtask.sender, []).append(each)
@@ -219,7 +224,7 @@ def added(tally: Tally, report: Report) -> Tally:
             cut = True
             continue
         before = senders.get(name, Sender())
-        # Numbers have no gaps, so an outcome also counts sends that a killed sender has not reported.
+        # An outcome for number 9 proves that ten were sent, even if the sender was killed before it reported.
         count = max(before.sent, report.sent.get(name, 0), *(each.subtask.number + 1 for each in outcomes))
         ended_bits, new = _with_bits(before.ended, count, outcomes)
         failed_bits, failed = _with_bits(before.failed, count, [each for each in outcomes if each.error])
@@ -269,7 +274,7 @@ def _grouped(known: Sequence[SubtaskError], failures: Iterable[Ended]) -> list[S
 
 
 def _failing(seen: "Stored", run: Occurrence, tally: Tally, failed_at: datetime | None) -> Failing | None:
-    """Return the job's record after a report. `failed_at` is set if the report had new failures."""
+    """Return the job's new `Failing` record, if it has one. `failed_at` is set after new failures."""
     was = seen.failing.record if seen.failing else None
     is_ours = was is not None and was.nominal == run.nominal
     if not tally.has_too_many_failed:
@@ -288,10 +293,10 @@ def _failing(seen: "Stored", run: Occurrence, tally: Tally, failed_at: datetime 
 def _outstanding(
     was: Outstanding | None, run: Occurrence, tally: Tally, report: Report, now: datetime
 ) -> Outstanding | None:
-    """Return the job's record after a report."""
+    """Return the job's new `Outstanding` record, if it has one."""
     if was and was.nominal > run.nominal:
         return replace(was, quiet_since=now) if report.ended else was
-    # If a job runs again within two timeouts, its silence continues. Or a frequent job would never time out.
+    # The silence continues if the next run comes within two timeouts, so that frequent jobs time out, too.
     is_quiet = was and not report.ended and not was.tally.is_silent(now - timedelta(seconds=tally.timeout_s))
     counts, since = replace(tally, senders={}, errors=[]), was.quiet_since if was and is_quiet else now
     return Outstanding(nominal=run.nominal, tally=counts, quiet_since=since) if tally.outstanding else None
@@ -306,8 +311,8 @@ class Stored:
 
     is_open: bool
     done_revision: int
-    has_failed: bool  # by the run's own verdict
-    succeeded_at: datetime | None  # when another run of the job last did; read only if a subtask has failed
+    has_failed: bool  # the run's own verdict is failed or lost
+    succeeded_at: datetime | None  # the last success of another run; read only if a subtask has failed
     tally: Seen[Tally] | None
     failing: Seen[Failing] | None
     days: Seen[FailedDays] | None
@@ -316,14 +321,15 @@ class Stored:
 
 
 def look(keys: Keys, run: Occurrence, now: datetime, *, has_failures: bool = False) -> Transaction[Stored]:
+    """Read the records that `store` needs. Pass `has_failures` if the report has a failed subtask."""
+
     def read(answer: TxnResponse) -> Stored:
         opened, done, tally, failing, days, left = (first(answer, position) for position in range(6))
         records = see(tally, Tally), see(failing, Failing), see(days, FailedDays), see(left, Outstanding)
         has_failed = any(each.verdict in _FAILED for each in readable(kvs(answer, 1), Done))
-        others = (
-            each for each in readable(kvs(answer, 6) if has_failures else (), Done) if each.occurrence != run
-        )
-        ran_at = max((each.finished for each in others if each.verdict is Verdict.RAN), default=None)
+        latest = readable(kvs(answer, 6) if has_failures else (), Done)
+        ran = (each for each in latest if each.verdict is Verdict.RAN)
+        ran_at = max((each.finished for each in ran if each.occurrence != run), default=None)
         return Stored(opened is not None, done.mod_revision if done else 0, has_failed, ran_at, *records, now)
 
     of_job = keys.failed_subtasks(run.job), keys.subtask_days(run.job), keys.outstanding_subtasks(run.job)
@@ -338,7 +344,7 @@ def _latest(prefix: bytes, limit: int) -> RequestOp:
 
 
 def store(keys: Keys, origin: Origin, seen: Stored, report: Report) -> Transaction[bool]:
-    """Add a report to the run's tally, unless another worker has changed it, or the run was trimmed."""
+    """Store a report. The transaction fails if a record has changed since `look`, or the run was trimmed."""
     run, empty = origin.occurrence, Tally(tolerated=origin.tolerated, timeout_s=origin.timeout_s)
     before = seen.tally.record if seen.tally else empty
     tally = replace(added(before, report), reported_at=seen.now)
@@ -348,11 +354,9 @@ def store(keys: Keys, origin: Origin, seen: Stored, report: Report) -> Transacti
         compare.append(compare_mod(key, was.mod_revision if was else 0))
         writes.append(put_op(key, encode(record)) if record else delete_op(key))
 
-    # Failures for which a run waits become its verdict, which raises the alarm and counts in the summary.
-    # And a run that has failed itself needs no second alarm.
-    if not (
-        (origin.waits and seen.is_open) or seen.has_failed or (report.workflow and report.workflow.error)
-    ):
+    # The run's own verdict raises the alarm if the run has failed, or will fail because of these subtasks.
+    is_awaited = (origin.waits and seen.is_open) or (report.workflow and report.workflow.error)
+    if not (seen.has_failed or is_awaited):
         is_news = tally.failed > before.failed
         failed_at = max(each.at for each in report.ended if each.error) if is_news else None
         if (failing := _failing(seen, run, tally, failed_at)) != (seen.failing and seen.failing.record):

@@ -59,10 +59,11 @@ class Counter(Record, frozen=True, kw_only=True):
 
 
 def parent_run() -> ParentRun:
-    """Return the scheduled run that has sent the calling task, directly or through other subtasks.
+    """Return the scheduled run that the current task belongs to.
 
-    In a run's own body, and so in its direct and eager calls, that is the run itself. Raises NotGuarded if no
-    run has sent the task, or if the job's policy ignores subtasks.
+    In a subtask, this is the run that sent it, directly or through other subtasks. In the scheduled task, and
+    in tasks that it calls directly or eagerly, it is that task's own run. Raises NotGuarded in any other
+    task, and in the subtasks of a job with `"subtasks": "ignore"`.
     """
     request = compat.delivered_request()
     if subtask := request and read_subtask(getattr(request, SUBTASK, None), request.id):

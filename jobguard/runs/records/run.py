@@ -298,13 +298,16 @@ class Done(Record, frozen=True, kw_only=True):
 
 
 class Waiting(Record, frozen=True, kw_only=True):
-    """What a run waits for after its task has ended. The leading beat then gives it its verdict."""
+    """Marks an open run whose task has ended, but whose subtasks or workflow have not.
 
-    done: Done  # the verdict of the task alone
-    workflow: bool = False  # the end of the workflow that has replaced the task
-    subtasks: bool = False  # the end of all subtasks; only this holds up other runs of the job
-    sent: dict[str, int] = {}  # by sender, as in the tally: the worker may die before it reports them
-    timeout_s: float  # the run is lost after so long without a report
+    The leading beat writes the run's verdict when they have ended, too.
+    """
+
+    done: Done  # the verdict that the run would have got without waiting
+    workflow: bool = False  # the task has replaced itself with a workflow, and the run waits for that
+    subtasks: bool = False  # the run waits for all subtasks; only then does `overlap` count it as running
+    sent: dict[str, int] = {}  # the task's subtasks by sender, in case its worker dies before it reports them
+    timeout_s: float  # the run is lost if no subtask reports for this long
 
 
 build_decoders(*structs_in(globals()))
