@@ -94,11 +94,15 @@ def priority_number(priority: object) -> int:
 def why_no_remote_control(app: Celery, failure: Exception | None = None) -> str:
     """Return why the app's workers cannot be asked, or an empty string if they can.
 
-    `failure` is the error of a question. It counts only if the broker is up, and so has refused the question.
+    `failure` is the error of a question. It is a refusal only if the connection held and the broker is up.
     """
     with app.connection_for_read() as connection:
         if not connection.supports_exchange_type("fanout"):  # which sends one message to all workers
             return "this broker cannot broadcast to workers"
+        cause = failure.__cause__ if isinstance(failure, OperationalError) else failure
+        # RabbitMQ may also refuse by closing the connection, but that error is not recoverable.
+        kinds = connection.connection_errors, connection.recoverable_connection_errors
+        was_cut = isinstance(cause, OSError) or all(isinstance(cause, each) for each in kinds)
     if not app.conf.worker_enable_remote_control:
         return "worker_enable_remote_control is off"
     if isinstance(failure, ContentDisallowed):
@@ -106,7 +110,7 @@ def why_no_remote_control(app: Celery, failure: Exception | None = None) -> str:
             f"a worker answers in a form that this app refuses ({failure}; if it is another project's, set "
             "control_exchange to another name in one of the two projects)"
         )
-    if failure is None or isinstance(failure, OSError) or connection_error(app):
+    if failure is None or was_cut or connection_error(app):
         return ""
     return f"the broker refuses it ({error_text(failure)})"
 

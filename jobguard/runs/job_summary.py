@@ -64,7 +64,7 @@ class Blocked(msgspec.Struct, frozen=True, kw_only=True):
     """The latest runs of a job, which were all skipped although their work was wanted."""
 
     count: int
-    since: datetime  # when the first one was due
+    since: datetime  # when the first one was skipped, to the second
     last: Done
 
 
@@ -143,7 +143,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
 def _blocked(before: Blocked | None, done: Done) -> Blocked | None:
     if done.read_reason()[0] is Ground.NOT_WANTED:
         return None
-    count, since = (before.count, before.since) if before else (0, done.nominal)
+    count, since = (before.count, before.since) if before else (0, done.finished.replace(microsecond=0))
     return Blocked(
         count=count + 1, since=since, last=msgspec.structs.replace(done, reason=done.reason[:_TEXT_MAX])
     )

@@ -115,7 +115,9 @@ def whereabouts(trail: Trail) -> Workers | None:
         return Workers.RECEIVED
     if trail.missing_since is None:
         return Workers.QUEUED if look.length or look.sees_all else Workers.NONE
-    if look.at - trail.missing_since < look.held_lag_s:
+    # A worker may have started during this look, and taken the message too late to be asked.
+    has_just_left = trail.since < trail.missing_since == look.at
+    if has_just_left or look.at - trail.missing_since < look.held_lag_s:
         return None
     if look.silent or trail.ahead > 0:
         return Workers.PERHAPS if look.sees_all else Workers.NONE
@@ -346,6 +348,8 @@ def _resend(
     if record.retry_at and sent < record.retry_at:
         sent = record.retry_at  # Celery sent it when the task asked for the retry
         due = sent + RETRY_GRACE
+        if record.expires:  # after that, it would only keep the job's next run from starting
+            due = min(due, max(sent, record.expires) + DEADLINE_GRACE)
     elif record.published == 0:
         due = sent
     else:

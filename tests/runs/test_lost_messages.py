@@ -33,18 +33,22 @@ def test_a_message_waits_for_as_long_as_its_queue_stands_still() -> None:
 
 
 def test_a_message_is_lost_once_a_queue_that_is_never_empty_has_moved_past_it() -> None:
-    looks = [queue(10, w1=900 + 3 * step, w2=2 * step) for step in range(6)]
-    assert found(*looks) == [QUEUED] * 5 + [LOST]
+    looks = [queue(10, w1=900 + 3 * step, w2=2 * step) for step in range(7)]
+    assert found(*looks) == [QUEUED] * 5 + [None, LOST]
+
+
+def test_a_message_that_has_just_left_its_queue_may_be_with_a_worker_that_has_just_started() -> None:
+    assert found(queue(1), queue(0), queue(0) | {"held": True}) == [QUEUED, None, Workers.RECEIVED]
 
 
 def test_messages_that_came_later_do_not_hide_a_loss() -> None:
     assert found(queue(0), queue(5000)) == [LOST, LOST]
-    assert found(queue(1, w1=0), queue(5000, w1=0), queue(9000, w1=2))[-1] is LOST
+    assert found(queue(1, w1=0), queue(5000, w1=0), *[queue(9000, w1=2)] * 2)[-1] is LOST
 
 
 def test_a_long_queue_that_was_purged_need_not_be_worked_off() -> None:
     looks = queue(9000, w1=0), queue(9000, w1=0), queue(3, w1=1), queue(3, w1=2), queue(3, w1=8)
-    assert found(*looks) == [QUEUED] * 4 + [LOST]
+    assert found(*looks, looks[-1]) == [QUEUED] * 4 + [None, LOST]
 
 
 def test_what_a_worker_took_before_it_was_first_heard_does_not_count() -> None:
@@ -72,10 +76,13 @@ def test_a_worker_that_reports_through_the_store_gets_time_to_do_so() -> None:
 
 
 def test_a_new_message_may_be_missing_from_the_length_of_an_sqs_queue() -> None:
-    assert found(queue(0), queue(0), queue(1), queue(0), length_lag_s=15) == [QUEUED] * 3 + [LOST]
+    assert found(queue(0), queue(0), queue(1), *[queue(0)] * 2, length_lag_s=15) == [QUEUED] * 3 + [
+        None,
+        LOST,
+    ]
 
 
 def test_a_message_is_never_called_lost_if_an_unseen_worker_may_have_run_it() -> None:
-    assert found(queue(1), queue(0), sees_all=False) == [QUEUED, Workers.VANISHED]
+    assert found(queue(1), queue(0), queue(0), sees_all=False) == [QUEUED, None, Workers.VANISHED]
     assert found(queue(0), sees_all=False, silent=True) == [Workers.NONE]
     assert found(queue(None), sees_all=False) == [Workers.NONE]

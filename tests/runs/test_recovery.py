@@ -133,6 +133,13 @@ def test_a_message_that_waits_in_its_queue_is_never_sent_again() -> None:
     assert needs(expiring, 40, workers=Workers.QUEUED) == needs(expiring, 40, workers=Workers.GUARDED)
 
 
+def test_a_lost_retry_ends_when_it_expires_so_that_the_next_run_is_not_skipped() -> None:
+    record = opened(r=1, published=1, published_at=DUE, retry_at=after(12), expires=after(15))
+    assert needs(record, 16, workers=Workers.GUARDED) == Wait(after(17))
+    assert needs(record, 17, workers=Workers.GUARDED).verdict is Verdict.EXPIRED
+    assert isinstance(needs(record, 17, workers=Workers.RECEIVED), Wait)
+
+
 def test_a_message_that_a_stopping_worker_may_hold_is_replaced_within_seconds() -> None:
     record = opened(published=1, published_at=DUE)
     assert needs(record, 2, workers=Workers.GUARDED, a_worker_stops=True) == Publish(first=False)

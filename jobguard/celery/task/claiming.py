@@ -160,12 +160,12 @@ def _patience(process: PoolProcess, delivery: Delivery, lease: WorkerLease, give
 
     Otherwise each message would hold up this process, and all tasks behind it, for the whole claim timeout.
     """
-    if _may_run_unguarded(process, delivery):  # the last resort, so the store gets its whole time
-        return give_up_at
     left_s = lease.answer_due_at + process.settings.claim_timeout - boottime()
+    if delivery.header.without_store and not delivery.r and _may_run_unguarded(process, delivery):
+        left_s = 0.0  # its beat has waited in vain, too
     # A beat has just sent this message, so the store may be back, and the lease a moment away. But perhaps
     # only this worker is cut off, so it seldom waits.
-    if left_s <= 0 and not lease.id and not delivery.message.handed_on and boottime() >= process.may_wait_at:
+    elif left_s <= 0 and not (lease.id or delivery.message.handed_on) and boottime() >= process.may_wait_at:
         left_s, process.may_wait_at = _NEW_LEASE_S, boottime() + 10 * _NEW_LEASE_S
     # While the lease lives, a claim is worth a try. Perhaps only the main process hangs.
     return min(give_up_at, time.monotonic() + max(left_s, _ASK_MAX_S if lease.may_start() else 0.0))

@@ -116,18 +116,21 @@ class LeaseKeeper:
                 shared.directory.note_kill(pid, UNREACHABLE if has_no_rerun(report) else NOT_RENEWED)
                 kill_group(pid)
         outliving = (each for each in shared.reports_here() if is_late(each) and not has_no_rerun(each))
-        self.log_unstoppable(outliving, "outlives its lease")
+        self.log_unstoppable(outliving, "outlives its lease", counts=True)
         self._kill_at = {lease: at for lease, at in self._kill_at.items() if at > moment - 60}
 
-    def log_unstoppable(self, reports: Iterable[ActivityReport], problem: str) -> None:
+    def log_unstoppable(self, reports: Iterable[ActivityReport], problem: str, counts: bool = False) -> None:
+        """Log each body once. With `counts`, the outcome of a spared body is still recorded."""
         found = [report for report in reports if report.has_body and not report.incarnation]
         for report in found:
             if report.nonce not in self._logged:
+                is_spared = counts and report.spared
                 write_log(
-                    logger.error,
-                    "jobguard: a body %s and cannot be stopped in this pool: check() raises, its outcome "
-                    "will not count, and only fencing protects what it writes",
+                    logger.warning if is_spared else logger.error,
+                    "jobguard: a body %s and cannot be stopped in this pool: check() raises, %s, and only "
+                    "fencing protects what it writes",
                     problem,
+                    "a rerun may start alongside it" if is_spared else "its outcome will not count",
                 )
         running = {report.nonce for report in self._shared.reports_here()}
         self._logged = (self._logged & running) | {report.nonce for report in found}

@@ -73,7 +73,7 @@ def received(state: Any, ids: list[str], tasks: list[str], **_: object) -> dict[
     asked = [request for request in held_requests() if request.id in wanted]
     limits = {} if state.consumer.disable_rate_limits else state.consumer.task_buckets
     return {
-        "received": sorted({request.id for request in asked if not request.hangs_before_claim()}),
+        "received": sorted({each.id for each in asked if not each.hangs_before_claim(lambda _: True)}),
         "taken": counts(),
         "limited": [task for task in tasks if limits.get(task)],
         "unknown": [task for task in tasks if task not in state.app.tasks],

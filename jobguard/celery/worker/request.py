@@ -65,7 +65,7 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
 
     _main: MainProcess
     _goes_back = False  # Celery returns the message to the broker
-    _hangs = False  # its process was said to hang
+    _hangs: bool | None = None  # whether its process hangs, once that is decided
     _future: object = None  # of the pool `threads`, which is given messages before a thread is free
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
@@ -87,22 +87,23 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
         """Take this request back from the pool, if possible. Returns whether the pool will not start it."""
         return pool_result(self) is None or (isinstance(self._future, Future) and self._future.cancel())
 
-    def hangs_before_claim(self) -> bool:
-        """Whether the process that has this message probably hangs. Ask only if the run is not claimed."""
+    def hangs_before_claim(self, is_unclaimed: Callable[[Any], bool]) -> bool:
+        """Whether the process that has this message probably hangs. Calls `is_unclaimed` at most once."""
         # If the guard does not see this task's bodies, one of them may be running, and must not run twice.
         began = self.time_start
         if began is None or time.time() - began < _HANGS_S:
             return False
         if not self._main.unclaimed_runs.is_guarded(None, self.task.name):
             return False
-        if not self._hangs:
-            logger.error(
-                "%s: process %s took it %d s ago, has not claimed its run, and probably hangs. "
-                "Kill that process, or it keeps its place in the pool",
-                *(self, self.worker_pid, time.time() - began),
-            )
-        self._hangs = True
-        return True
+        if self._hangs is None:
+            self._hangs = is_unclaimed(self)
+            if self._hangs:
+                logger.error(
+                    "%s: process %s took it %d s ago, has not claimed its run, and probably hangs. "
+                    "Kill that process, or it keeps its place in the pool",
+                    *(self, self.worker_pid, time.time() - began),
+                )
+        return self._hangs
 
     def drop_if_late(self) -> None:
         """Raise TaskRevokedError if this is the first message of a run whose deadline has passed.
@@ -331,4 +332,6 @@ def _settle(shared: Shared, delivery: Delivery, done: Done) -> float | None:
     retry = opened.record if opened and r else None
     at = claims.retry_to_settle(opened, n, r)
     step = claims.settle(keys, run, n, at, done, identity=delivery.header.identity, unanswered=retry)
+    if opened is None and delivery.header.without_store:  # or the beat would plan it later, and send it again
+        step = claims.record_unguarded(keys, run, n, r, done, identity=delivery.header.identity)
     return None if shared.send(step) or not waits else AGAIN_S

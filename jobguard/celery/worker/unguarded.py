@@ -79,6 +79,14 @@ class UnclaimedRuns:
 
         self._shared.background.add(look, UNSEEN_S)
 
+    def awaits_claim(self, request: Request) -> bool:
+        """Ask the store whether the run still waits for a claim on the attempt of this message."""
+        if not (delivery := self._ours(request)):
+            return False
+        shared, n, r = self._shared, delivery.header.n, delivery.r
+        answer = shared.client.txn(success=reads(shared.keys, delivery.occurrence, n, r))
+        return state_of(answer).standing(n, r) is Standing.OPEN
+
     def _ours(self, request: Request) -> Delivery | None:
         delivery = Delivery.of(request.task, Context(request.request_dict))
         return delivery if delivery and delivery.header.ns == self._shared.keys.namespace else None

@@ -96,7 +96,8 @@ class WorkerEntry:
             self._held_at, taken = now, self._deliveries.taken
             if now - self._taken_at >= _TAKEN_S:
                 self._taken_at, taken = now, remote_control.counts()
-            held = (each.id for each in remote_control.held_requests() if not each.hangs_before_claim())
+            requests, is_unclaimed = remote_control.held_requests(), self._unclaimed_runs.awaits_claim
+            held = (each.id for each in requests if not each.hangs_before_claim(is_unclaimed))
             self._deliveries = Deliveries(held=task_digests(held), taken=taken)
         return self._deliveries
 

@@ -362,7 +362,7 @@ def _crashing(facts: JobHealth, run: Run) -> JobHealth:
 
 
 def _is_blocked(skips: Blocked) -> bool:
-    return skips.count >= SKIPS and skips.last.nominal - skips.since >= SKIPS_FOR
+    return skips.count >= SKIPS and skips.last.finished - skips.since >= SKIPS_FOR
 
 
 def _blocked(facts: JobHealth, skips: Blocked) -> JobHealth:

@@ -7,13 +7,14 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 
+import amqp
 import pytest
 import redis
 from celery import Celery
 from celery.worker import state as worker_state
 from kombu import Exchange, Queue
 from kombu.asynchronous.timer import Timer
-from kombu.exceptions import ContentDisallowed
+from kombu.exceptions import ContentDisallowed, OperationalError
 from msgspec import structs
 
 from jobguard.celery import ask_workers
@@ -489,6 +490,27 @@ def test_a_lasting_refusal_means_that_there_is_no_remote_control(
     monkeypatch.setattr(lost_messages, "HELD_S", 0.0)
     assert answered(fleet) is Workers.VANISHED
     assert [each.levelname for each in caplog.records if each.name == "jobguard.beat"] == ["WARNING"]
+
+
+@pytest.mark.parametrize(
+    ("broker", "error", "is_refusal"),
+    [
+        ("redis://", redis.ConnectionError("Connection closed by server."), False),
+        ("redis://", redis.exceptions.NoPermissionError("no permissions to access a channel"), True),
+        ("amqp://", amqp.ConnectionForced("broker forced connection closure"), False),
+        ("amqp://", amqp.InternalError("transient_nonexcl_queues is deprecated"), True),
+    ],
+    ids=["Redis restarts", "Redis refuses", "RabbitMQ restarts", "RabbitMQ refuses"],
+)
+def test_a_lost_connection_is_no_refusal_even_if_the_broker_is_back_at_once(
+    monkeypatch: pytest.MonkeyPatch, broker: str, error: Exception, is_refusal: bool
+) -> None:
+    monkeypatch.setattr(ask_workers, "connection_error", lambda _: None)
+    wrapped = OperationalError(str(error))
+    wrapped.__cause__ = error
+    with Celery("beats", broker=broker, set_as_current=False) as app:
+        for each in (error, wrapped):
+            assert bool(ask_workers.why_no_remote_control(app, each)) is is_refusal
 
 
 def test_a_verdict_does_not_wait_for_a_broker_that_stays_down(bench: Bench) -> None:

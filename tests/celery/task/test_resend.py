@@ -4,7 +4,6 @@ These tests need neither processes nor a store. They hand in what a process find
 """
 
 import signal
-import time
 from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import datetime
@@ -248,7 +247,21 @@ def test_the_claim_timeout_counts_from_when_the_store_stopped_answering_the_work
     assert waited == [waits_s]
 
 
-def test_a_run_that_may_start_without_the_store_first_waits_for_the_whole_claim_timeout(task: Any) -> None:
+@pytest.mark.parametrize(
+    ("silent_s", "without_store", "retries", "waits_s"),
+    [(0, False, 0, 10), (10, False, 0, 0), (0, True, 0, 0), (0, True, 1, 10)],
+    ids=["first to notice", "its worker has waited", "its beat has waited", "a retry inherits the header"],
+)
+def test_a_run_that_may_start_without_the_store_waits_only_if_no_other_has(
+    task: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    silent_s: float,
+    without_store: bool,
+    retries: int,
+    waits_s: float,
+) -> None:
+    monkeypatch.setattr(claiming, "boottime", lambda: 100.0)
+    monkeypatch.setattr(claiming, "time", SimpleNamespace(monotonic=lambda: 0.0))
     waited = []
 
     def wait(until: float) -> None:
@@ -258,10 +271,12 @@ def test_a_run_that_may_start_without_the_store_first_waits_for_the_whole_claim_
     process = pool_process(Unavailable("it is down"))
     process.settings, process.lease_to_claim_on = Settings(claim_timeout=10), wait
     process.policy = lambda job: policy_of({job: {"no_quorum": "run-unguarded"}}, job)
-    process.lease = lambda: WorkerLease(answer_due_at=float("-inf"))
-    began = time.monotonic()
-    assert isinstance(claiming.claim(process, Delivery.read(task, delivered(PLANNED), PLANNED)), UnguardedRun)
-    assert waited[0] >= began + 10
+    process.lease = lambda: WorkerLease(answer_due_at=100 - silent_s)
+    ours = {**PLANNED, "without_store": without_store}
+    request = delivered(ours)
+    request.retries = retries
+    assert isinstance(claiming.claim(process, Delivery.read(task, request, ours)), UnguardedRun)
+    assert waited == [waits_s]
 
 
 @pytest.mark.parametrize("by", ["its worker", "the broker"])

@@ -655,6 +655,17 @@ def test_a_retry_that_expires_ends_the_run_if_the_one_before_ran_without_a_claim
     assert (verdict.verdict, verdict.r) == (Verdict.EXPIRED, 2)
 
 
+def test_a_message_that_expires_before_its_run_is_planned_ends_the_run(
+    bench: Bench, main: MainProcess
+) -> None:
+    """It was sent without the store. The beat planned the run afterwards, and sent it again."""
+    occurrence = Occurrence("work", datetime(2026, 11, 24, tzinfo=UTC))
+    request = request_of(occurrence, 1)
+    request.jobguard["without_store"] = True
+    revoked_messages.on_revoked(main.shared, TASK, request, expired=True)
+    assert bench.verdict(occurrence).verdict is Verdict.EXPIRED
+
+
 def test_a_retry_that_is_given_up_is_lost_also_if_the_one_before_ran_without_a_claim(
     bench: Bench, main: MainProcess
 ) -> None:

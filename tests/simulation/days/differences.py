@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from itertools import islice
 
-from tests.simulation.days.day import Kind
-from tests.simulation.days.seen import STEP_S, How, Note, Run, Seen, What, moments
+from tests.simulation.days.day import DAILY, Kind
+from tests.simulation.days.seen import RETRY_S, STEP_S, How, Note, Run, Seen, What, moments
 
 PROMPT_S = 5.0
 """A run is not later if it has waited for no longer than this."""
@@ -57,7 +57,8 @@ def differences(plain: Seen, guarded: Seen) -> Iterator[Difference]:
         either = plain.runs.get(key) or guarded.runs[key]
         before, run = plain.run_like(either), guarded.run_like(either)
         for worse in _of_run(guarded, run, before):
-            yield Difference(worse, run, before)
+            if worse is not Worse.EXTRA or not _is_held_back(plain, run):
+                yield Difference(worse, run, before)
     known = {_wording(each) for each in plain.all(What.ERROR)}
     for note in guarded.all(What.ERROR):
         if _wording(note) not in known and not _tells_of_the_event(guarded, note):
@@ -118,6 +119,21 @@ def _had_no_broker(seen: Seen, moment: float) -> bool:
     return event.kind is Kind.BROKER and event.at <= moment <= event.at + event.lasts_s
 
 
+def _is_held_back(plain: Seen, run: Run) -> bool:
+    """Whether a crontab is due at this run's time, and Celery's beat would send it only after the day's end.
+
+    If that beat had to wait for the broker, it looks at the entry again a whole period after the message.
+    """
+    if run.every_s == DAILY or not plain.day.job(run.job).crontab or abs(run.due - run.period) > STEP_S:
+        return False
+    return any(
+        each.period == run.period - run.every_s
+        and _had_no_broker(plain, each.period)
+        and each.sent + run.every_s > plain.day.end - PROMPT_S
+        for each in plain.of_job(run.job)
+    )
+
+
 def _was_unlucky(seen: Seen, run: Run, *, is_later: bool) -> bool:
     """Whether the run's work was not done for a reason that plain Celery escaped by chance."""
     if run.bodies:
@@ -158,9 +174,20 @@ def _has_a_reason(seen: Seen, alarm: Note) -> bool:
         return True
     if event.kind is Kind.BROKER and alarm.at > event.at + _UNATTENDED_S:
         return True
+    if any(_lost_its_retry(seen, each, alarm.at) for each in runs):
+        return True
     if any(each.expires < alarm.at < each.began + 2 * PROMPT_S for each in runs if each.began > each.expires):
         return True
     if job.expires or "start_deadline" in seen.day.project.policy:
         return False  # the job says how long it may wait
     unattended = [each for each in moments(0, alarm.at) if not seen.workers_at(each)]
     return bool(unattended) and unattended[-1] - event.at >= _UNATTENDED_S
+
+
+def _lost_its_retry(seen: Seen, run: Run, moment: float) -> bool:
+    """Whether a run's retry is overdue, because the deploy has killed the worker that held its message."""
+    last = [each for each in run.bodies if each.began < moment][-1:]
+    if not last or last[0].how != How.RETRIED or moment < last[0].ended + RETRY_S:
+        return False
+    holders = [each.process for each in run.all(What.RECEIVED) if last[0].began <= each.at < moment][-1:]
+    return any(each.process in holders and each.at < moment for each in seen.all(What.KILLED))

@@ -42,6 +42,39 @@ SCENES = {
         Event(Kind.BROKER, 45, 10, harsh=True),
         settles_s=90,
     ),
+    "broker-restart-holds-up-the-beat": Day(
+        Project((Job("poll", 60, 0.3, crontab=True),), pool="threads"), Event(Kind.BROKER, 45, 46)
+    ),
+    "broker-restart-loses-a-retry-that-expires": Day(
+        Project((Job("poll", 30, 2.3, expires=15, tries_twice=True),)), Event(Kind.BROKER, 37, 3, harsh=True)
+    ),
+    "broker-restart-hides-the-end-of-a-task": Day(
+        Project((Job("poll", 20, 13.3, acks_late=True),), remote_control=False),
+        Event(Kind.BROKER, 27, 52),
+        settles_s=10,
+    ),
+    "long-task-no-control": Day(
+        Project((replace(_NIGHTLY, at=60, work_s=70),), remote_control=False), Event(Kind.CALM), 110
+    ),
+    "store-restart-solo": Day(
+        Project((replace(_LONG, acks_late=True),), pool="solo"), Event(Kind.STORE, 35, 20), settles_s=10
+    ),
+    "store-restart-unguarded": Day(
+        Project((_POLL, replace(_POLL, name="sync")), pool="solo", policy={"no_quorum": "run-unguarded"}),
+        Event(Kind.STORE, 35.5, 60),
+        settles_s=10,
+    ),
+    "no-workers-and-retries": Day(
+        Project((Job("poll", 30, 7.3, expires=600, tries_twice=True),), pool="solo"),
+        Event(Kind.NO_WORKERS, 38, 110),
+    ),
+    "deploy-kills-a-retry": Day(
+        Project((replace(_POLL, tries_twice=True),), pool="solo", remote_control=False),
+        Event(Kind.DEPLOY, 31, 40, harsh=True),
+    ),
+    "deploy-stops-a-beat-that-has-just-planned": Day(
+        Project((_POLL,), remote_control=False), Event(Kind.DEPLOY, 34.501, 10), settles_s=20
+    ),
     # These two are short enough for real processes.
     "real-store-restart": Day(
         Project((Job("poll", 10, 7.3),), session_ttl=4), Event(Kind.STORE, at=11, lasts_s=6), settles_s=12
