@@ -9,7 +9,10 @@ Invariants:
 - no exception leaves `tick`, because it would end the process.
 """
 
+import os
+import signal
 import sys
+import threading
 import time
 from functools import partial
 from typing import Any
@@ -28,6 +31,7 @@ from jobguard.system.threads import green
 _EXIT_S = 3.0
 """A beat that was closed has ended within this time, unless its SystemExit was swallowed."""
 _CLOSED_S = 0.5
+_FINISH_S = 2.0  # for the tick that SIGTERM finds running
 
 
 class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[misc]
@@ -46,6 +50,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         self._loop = Loop(app, settings, source, Publisher(self, settings, source.jobs))
         self._greenlet = _greenlet()
         self._closed_at: float | None = None
+        self._tick_ended, self._has_ticked = threading.Event(), False
         super().__init__(app, *args, **kwargs)
 
     def setup_schedule(self) -> None:
@@ -59,6 +64,9 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
 
     def tick(self, *args: Any, **kwargs: Any) -> float:
         """Do what is due. Return the seconds until the next tick. Raises only SystemExit, after `close`."""
+        if not self._has_ticked:
+            self._has_ticked = True
+            self.finish_ticks_at_sigterm()
         if self._closed_at is not None:
             # Beat's signal handler raises SystemExit in whatever code runs at that moment. If that is a
             # finalizer (`__del__`), Python ignores the exception, and beat does not end. So raise it again.
@@ -66,7 +74,33 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
                 raise SystemExit
             return _CLOSED_S
         self._greenlet = _greenlet()  # gevent may have patched the process since its start
-        return min(self._loop.tick(), self.max_interval)
+        self._tick_ended.clear()
+        pause = self._loop.tick()
+        self._tick_ended.set()
+        return min(pause, self.max_interval)
+
+    def finish_ticks_at_sigterm(self) -> None:
+        """Delay beat's own signal handler until the leader's tick has published the runs that it has planned.
+
+        The next leader could not tell whether their messages had left, and may not dare to send them.
+        """
+        handler = signal.getsignal(signal.SIGTERM)
+        if not callable(handler) or green() or threading.current_thread() is not threading.main_thread():
+            return
+
+        def signal_again() -> None:
+            self._tick_ended.wait(_FINISH_S)
+            os.kill(os.getpid(), signal.SIGTERM)
+
+        def delay(*arguments: Any) -> None:
+            signal.signal(signal.SIGTERM, handler)
+            self._closed_at = time.monotonic()
+            if self._loop.term is None or self._tick_ended.is_set():
+                handler(*arguments)
+            else:
+                threading.Thread(target=signal_again, name="jobguard-sigterm", daemon=True).start()
+
+        signal.signal(signal.SIGTERM, delay)
 
     def apply_async(self, entry: Any, producer: Any = None, advance: bool = True, **kwargs: Any) -> Any:
         """Publish an entry. The message of a run gets jobguard's header and task id."""

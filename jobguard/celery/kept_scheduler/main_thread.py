@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 import celery.beat
 from celery.utils.log import get_logger
 
+from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, Reading, overrides
 
 logger = get_logger("jobguard.beat")
@@ -66,7 +67,7 @@ class MainThread:
         self._planner: Thread | None = None
         self._closed = False
 
-    def take_charge(self, planner: celery.beat.Scheduler) -> None:
+    def take_charge(self, planner: Scheduler) -> None:
         """From now on `planner` decides what is due. It starts with beat's first tick."""
         scheduler, own_close = self._scheduler, self._scheduler.close
 
@@ -82,6 +83,7 @@ class MainThread:
                 self._planner = Thread(
                     target=context.run, args=(self._plan, planner), name="jobguard-planner", daemon=True
                 )
+                planner.finish_ticks_at_sigterm()
                 self._planner.start()
             if self._closed:
                 raise SystemExit  # the one from beat's signal handler was swallowed
@@ -93,7 +95,7 @@ class MainThread:
         scheduler.tick, scheduler.close = tick, close
         scheduler.populate_heap = lambda *_, **__: None
 
-    def _plan(self, planner: celery.beat.Scheduler) -> None:
+    def _plan(self, planner: Scheduler) -> None:
         self.source.app.set_current()
         while not self._closed:
             time.sleep(planner.tick())

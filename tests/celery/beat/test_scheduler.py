@@ -1,7 +1,9 @@
 """The scheduler as Celery sees it: it does nothing before its first tick, never raises, and calls hooks."""
 
 import copy
+import os
 import re
+import signal
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -30,6 +32,7 @@ from jobguard.runs.records.header import read_header
 from jobguard.runs.records.run import Open
 from tests.celery.stage import publish
 from tests.harness.ports import REFUSING
+from tests.harness.workers import until
 
 NOON = datetime(2026, 11, 24, 12, tzinfo=UTC)
 NOWHERE = [f"http://{REFUSING}"]
@@ -101,6 +104,35 @@ def test_a_closed_beat_ends_though_its_exit_was_swallowed(
     with pytest.raises(SystemExit):
         scheduler.tick()
     scheduler.close()
+
+
+@pytest.mark.parametrize("in_thread", [False, True], ids=["own scheduler", "kept scheduler"])
+@pytest.mark.parametrize("hangs", [False, True], ids=["ends", "hangs"])
+def test_sigterm_waits_for_the_tick_of_a_leader_unless_it_hangs(
+    app: Celery, monkeypatch: pytest.MonkeyPatch, in_thread: bool, hangs: bool
+) -> None:
+    """A deploy struck between planning and publishing. Without remote control, no beat sent that run."""
+    monkeypatch.setattr("jobguard.celery.beat.scheduler._FINISH_S", 0.0 if hangs else 3600.0)
+    scheduler, steps = Scheduler(app), list[str]()
+
+    def tick() -> float:
+        os.kill(os.getpid(), signal.SIGTERM)
+        until(lambda: steps if hangs else scheduler._closed_at, "the signal is handled")
+        steps.append("published")
+        return 1.0
+
+    monkeypatch.setattr(scheduler, "_loop", SimpleNamespace(term=object(), tick=tick))
+    before = signal.signal(signal.SIGTERM, lambda *_: steps.append("exit"))
+    try:
+        if in_thread:
+            scheduler.finish_ticks_at_sigterm()
+            threading.Thread(target=scheduler.tick).start()
+        else:
+            scheduler.tick()
+        until(lambda: len(steps) == 2, "both have happened")
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert steps == (["exit", "published"] if hangs else ["published", "exit"])
 
 
 @pytest.mark.covers("T5", "P5")
