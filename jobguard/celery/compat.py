@@ -1,4 +1,4 @@
-"""What jobguard relies on in Celery: its private names, its types, and how it ends at start-up."""
+"""What jobguard relies on in Celery: its types, its private names, and how it ends at start-up."""
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -10,8 +10,7 @@ from typing import Any, Protocol
 
 from jobguard.errors import ConfigurationError, JobguardError
 
-# --- Protocols ----------------------------------------------------------------------------------------------
-# The types of Celery's tasks and requests, as far as jobguard uses them. Celery itself has no types.
+# --- the types of tasks and requests, as far as jobguard uses them; Celery itself has none ---
 
 
 class Context(Protocol):
@@ -62,8 +61,7 @@ class Request(Protocol):
     send_event: Callable[..., None]
 
 
-# --- Private names ------------------------------------------------------------------------------------------
-# Every use of a private name of Celery, except `settings.current_app`, and a check that Celery has them all.
+# --- every use of a private name of Celery, except that in `settings.current_app` ---
 
 _CRONTAB = ("_orig_minute", "_orig_hour", "_orig_day_of_month", "_orig_month_of_year", "_orig_day_of_week")
 
@@ -172,15 +170,16 @@ def keep_receivers_in_one_list(signal: Any) -> None:
     signal._clear_dead_receivers = clear_in_place
 
 
-# --- Startup errors -----------------------------------------------------------------------------------------
-# Let a beat or a worker that cannot start as it is configured print one sentence, and no traceback.
-# Celery would log the exception with its traceback, and then the interpreter would print it once more into
-# Celery's log, line by line. SystemExit avoids both.
+# --- errors at start-up ---
 
 
 @contextmanager
 def in_one_sentence() -> Iterator[None]:
-    """Turn a JobguardError into SystemExit. The interpreter prints its text, and exits with 1."""
+    """Turn a JobguardError into SystemExit. The interpreter prints its text, and exits with 1.
+
+    Celery would log any other exception with its traceback, and then the interpreter would print it once more
+    into Celery's log, line by line.
+    """
     try:
         yield
     except JobguardError as error:

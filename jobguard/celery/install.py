@@ -25,6 +25,7 @@ STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.wo
 
 _SPAWNED = "jobguard.celery.spawned"
 _PARENT_LOOK_S = 1.0
+_SECRET_SETTINGS = "|JOBGUARD_(?:NOTIFY|WEBHOOK|HEARTBEAT|ENDPOINTS)"
 
 
 def install(app: Celery) -> None:
@@ -78,10 +79,10 @@ def _on_worker_init(sender: Any, **_: object) -> None:
 
 def _on_beat_init(sender: Any, **_: object) -> None:
     if _is_enabled(sender.app):
-        from jobguard.celery.kept_scheduler.choose import Service
+        from jobguard.celery.kept_scheduler.choose import GuardedService
 
         _unmute()
-        if not isinstance(sender, Service):
+        if not isinstance(sender, GuardedService):
             raise SystemExit(
                 "jobguard: this beat was started in a way that jobguard does not support: use celery beat "
                 "or celery worker -B"
@@ -110,14 +111,9 @@ def _end_with_worker(**_: object) -> None:
     Thread(target=watch, args=(os.getppid(),), name="jobguard-worker-watch", daemon=True).start()
 
 
-# --- Hide secrets -------------------------------------------------------------------------------------------
-# Keep our secret URLs out of `celery report`, `celery inspect conf` and Flower.
-# Celery masks a setting only if its name has a word such as SECRET or TOKEN.
-
-_OURS = "|JOBGUARD_(?:NOTIFY|WEBHOOK|HEARTBEAT|ENDPOINTS)"
-
-
 def hide_secret_settings() -> None:
+    """Keep our secret URLs out of `celery report`, `celery inspect conf` and Flower."""
+    # Celery masks a setting only if its name has a word such as SECRET or TOKEN.
     hidden = utils.HIDDEN_SETTINGS
-    if _OURS not in hidden.pattern:
-        utils.HIDDEN_SETTINGS = re.compile(hidden.pattern + _OURS, hidden.flags)
+    if _SECRET_SETTINGS not in hidden.pattern:
+        utils.HIDDEN_SETTINGS = re.compile(hidden.pattern + _SECRET_SETTINGS, hidden.flags)

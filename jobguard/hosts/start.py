@@ -205,7 +205,7 @@ class Start(ABC):
                 holder = msgspec.structs.replace(me.holder, since=self.client.store_time())
                 me = replace(me, seen=me.seen or now.has_open(me.nominal), holder=holder)
                 step = host_runs.next_step(self.keys, now, me)
-                if isinstance(step, host_runs.Run):
+                if isinstance(step, host_runs.Proceed):
                     self.former = me.nonce
                     me = replace(me, token=step.token, holder=now.holder_of(me.nominal) or holder)
                     return Turn(self, me, session, step.token, found=now)
@@ -219,7 +219,7 @@ class Start(ABC):
                         raise ConfigurationError(why)
                     case host_runs.Write(transaction):
                         transaction.send(self.client)  # the next read shows whether it succeeded
-                    case host_runs.Wait():
+                    case host_runs.StandBy():
                         self._wait_for_change(now.revision, session)
             except (Unavailable, OutcomeUnknown) as error:
                 if not answered:

@@ -24,17 +24,25 @@ from jobguard.jobs.host_times import seconds_in
 from jobguard.jobs.time_zones import zone_called
 from jobguard.jobs.window import in_utc
 
-# --- About --------------------------------------------------------------------------------------------------
-# Read what users say about a job for whoever gets its alarms: its purpose, its owner, its runbook.
-# None of this changes how a job runs. It is stored next to a job's policy and not in it, because released
-# builds ignore a field of a schedule that they do not know, but refuse such a policy.
+DEFAULTS = "*"
+"""The name in `jobguard_jobs` that stands for all jobs."""
 
 _FAILURES_MAX, _DESCRIPTION_MAX = 1000, 500
 _WAIT_MIN_S, _WAIT_MAX_S = 30, 30 * 86400
+_CATCH_UP_MAX = 50  # one transaction of the store carries so many, with the missed ones
+_SPREAD_MAX_S = 86400
+_SECONDS_MAX = 36525 * 86400.0  # any date of today plus this is still a date that Python knows
+
+
+# --- what a job is, for those who get its alarms ---
 
 
 class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a job does, who owns it, a link to its runbook, and when it raises an alarm."""
+    """What a job does, who owns it, a link to its runbook, and when it raises an alarm.
+
+    None of this changes how a job runs. It is stored next to a job's policy and not in it, because released
+    builds ignore a field of a schedule that they do not know, but refuse such a policy.
+    """
 
     description: str = ""
     owner: str = ""
@@ -110,12 +118,7 @@ READERS: dict[str, Callable[[Any], Any]] = {
 NOTHING = About()
 
 
-# --- Policy -------------------------------------------------------------------------------------------------
-
-DEFAULTS = "*"
-_CATCH_UP_MAX = 50  # one transaction of the store carries so many, with the missed ones
-_SPREAD_MAX_S = 86400
-_SECONDS_MAX = 36525 * 86400.0  # any date of today plus this is still a date that Python knows
+# --- how a job runs ---
 
 
 class Unchosen(StrEnum):

@@ -96,12 +96,12 @@ class Polled:
         found = self._since(moment)
         if found.not_due_at and now - found.next >= found.next - found.not_due_at:
             found.next = found.not_due_at  # several questions are overdue, so first see if that answer holds
-        looks = in_vain = 0
+        looks = fruitless = 0
         while found.next <= now and not self.window.has_ended(found.next):
-            looks, in_vain = looks + 1, in_vain + 1
-            too_many = in_vain > _LOOKS or looks > _LOOKS_IN_ALL
+            looks, fruitless = looks + 1, fruitless + 1
+            too_many = fruitless > _LOOKS or looks > _LOOKS_IN_ALL
             if self._look(now.replace(microsecond=0) if too_many else found.next, now):
-                in_vain = 0
+                fruitless = 0
         times = found.times[bisect_right(found.times, moment) : bisect_right(found.times, now)]
         return [each for each in times if each in self.window]
 

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
+from hashlib import sha256
 from itertools import islice, takewhile
 from typing import TypeVar
 
@@ -188,11 +189,8 @@ class Cron:
             if wall > end:
                 break
             first, second = _readings(wall, self.zone)
-            if (
-                first > second
-                and after < (instead := _after_gap(wall, self.zone)) <= upto
-                and instead in self.window
-            ):
+            instead = _after_gap(wall, self.zone) if first > second else None
+            if instead and after < instead <= upto and instead in self.window:
                 found.append(wall)
         return found
 
@@ -221,11 +219,8 @@ class Cron:
         """
         if first > second:  # the clocks skip this local time
             return () if self.dst == "skip" or not self._by_wall_clock else (_after_gap(wall, self.zone),)
-        return (
-            (first, second)
-            if first < second and (self.dst == "both" or not self._by_wall_clock)
-            else (first,)
-        )
+        runs_twice = first < second and (self.dst == "both" or not self._by_wall_clock)
+        return (first, second) if runs_twice else (first,)
 
     def _matches(self, start: datetime) -> CronSim:
         found = CronSim(self._expression(), start)
@@ -289,6 +284,9 @@ def _first_after(times: Every | FromMidnight | Cron | At, moment: datetime) -> d
 @lru_cache(maxsize=_SHARED)
 def _between(times: Every | FromMidnight | Cron | At, start: datetime, end: datetime) -> tuple[datetime, ...]:
     return tuple(takewhile(lambda each: each <= end, times.after(start)))
+
+
+# --- reading cron fields and fingerprints ---
 
 
 def cron(fields: str, zone: str = "UTC", dst: str = "once", *, either_day: bool = False) -> Cron:
@@ -373,7 +371,7 @@ def a_date_exists(days: Collection[int], months: Collection[int]) -> bool:
 def times_of(fingerprint: str) -> Times:
     """Return the times at which a job is due, from the `fingerprint` that the store keeps of its schedule.
 
-    Raises ValueError if the fingerprint does not tell the times.
+    Raises ValueError if the times cannot be computed from the fingerprint.
     """
     words, window = split_window(fingerprint)
     match words:
@@ -436,7 +434,7 @@ def _after_gap(wall: datetime, zone: tzinfo) -> datetime:
         wall += timedelta(minutes=1)
 
 
-# --- what is due ---------------------------------------------------------------------------------
+# --- what is due ---
 
 
 @dataclass(frozen=True, slots=True)
@@ -520,6 +518,18 @@ def _newest(times: Times, cursor: datetime, now: datetime, want: int) -> tuple[l
         step *= 4
 
 
+def delay_of(job: str, spread_s: float) -> timedelta:
+    """Return how long the runs of a job are held back, which is less than `spread_s` seconds.
+
+    Each job gets a fixed part of that time, so that jobs with one schedule do not all start at once.
+    Every beat and every later version must compute the same delay, or a run would look late or move.
+    """
+    if not spread_s:
+        return timedelta()
+    fraction = int.from_bytes(sha256(job.encode(errors="replace")).digest()[:4]) / 2**32
+    return timedelta(milliseconds=int(fraction * spread_s * 1000))
+
+
 def period_after(times: Times, nominal: datetime) -> timedelta:
     times = replace(times, window=ALWAYS)  # the last run before an end date has the period of all others
     if isinstance(times, Polled):
@@ -548,21 +558,19 @@ def upcoming(times: Times, moment: datetime, count: int) -> list[datetime]:
     return list(islice(times.after(moment), count))
 
 
-# --- Moved times --------------------------------------------------------------------------------------------
-# Decide whether a job owes a run because its crontab was moved to a time that has just passed.
-# A crontab repeats each hour, day, week, month or year: its period. If a nightly job is moved from 23:00 to
-# 03:00 at noon, that day would have no run. If it is moved from 02:00 to 03:00, the day has had its run.
+# --- what a moved crontab owes ---
 
 RUNS_COMPARED = 100
 """So many of a job's newest runs count. A job with more in one period is never owed one."""
-
-_INSTANT = timedelta(microseconds=1)
 
 
 def owed_run(
     old: Cron, new: Cron, planned: Collection[datetime], *, since: datetime, cursor: datetime, now: datetime
 ) -> datetime | None:
     """Return the latest of the `new` times if its period would otherwise lack a run.
+
+    A crontab repeats each hour, day, week, month or year: its period. If a nightly job is moved from 23:00 to
+    03:00 at noon, that day would have no run. If it is moved from 02:00 to 03:00, the day has had its run.
 
     The `old` times were active from `since`, and are planned up to `cursor`. `planned` has the times of the
     job's runs under any schedule.
@@ -584,7 +592,7 @@ def owed_run(
             return None
     # If the zone has changed, the same period may have begun earlier in the old one.
     counted_from = min(start, start.astimezone(new.zone).replace(tzinfo=old.zone))
-    wanted = takewhile(lambda each: each <= passed, islice(new.after(start - _INSTANT), RUNS_COMPARED))
+    wanted = takewhile(lambda each: each <= passed, islice(new.after(start - _MICROSECOND), RUNS_COMPARED))
     return passed if sum(each >= counted_from for each in runs) < len(list(wanted)) else None
 
 

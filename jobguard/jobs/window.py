@@ -1,9 +1,8 @@
-"""Limit a schedule to the time between two dates, and spread jobs with one schedule over a window."""
+"""Limit a schedule to the time between two dates."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from hashlib import sha256
 from itertools import takewhile
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -80,18 +79,3 @@ def in_utc(moment: datetime) -> datetime:
 
 def utc_text(moment: datetime) -> str:
     return moment.astimezone(UTC).isoformat().replace("+00:00", "Z")
-
-
-# --- Spread -------------------------------------------------------------------------------------------------
-# Delay each job by a fixed part of a window, so that jobs with one schedule do not all start at once.
-
-
-def delay_of(job: str, spread_s: float) -> timedelta:
-    """Return how long the runs of a job are held back, which is less than `spread_s` seconds.
-
-    Every beat and every later version must compute the same delay, or a run would look late or move.
-    """
-    if not spread_s:
-        return timedelta()
-    fraction = int.from_bytes(sha256(job.encode(errors="replace")).digest()[:4]) / 2**32
-    return timedelta(milliseconds=int(fraction * spread_s * 1000))

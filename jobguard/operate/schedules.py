@@ -158,7 +158,7 @@ def record_at(client: Client, keys: Keys, job: str, revision: int) -> StoredSche
     asked = [RangeRequest(key=keys.schedule(job)), under(keys.prefix("former", job))]
     present, former, removed = read(client, [*asked, RangeRequest(key=keys.removed(job))]).ranges
     found = [kv.value for kv in present if kv.mod_revision <= revision]
-    found += [kv.value for kv in former if int(revision) in keys.in_force(kv)[1]]
+    found += [kv.value for kv in former if int(revision) in keys.when_active(kv)[1]]
     # No copy is kept for runs that have ended, or by releases before 0.3.0.
     found = found or _before_next_change(client, keys, job, revision)
     found = found or [kv.value for kv in removed if kv.mod_revision > revision]

@@ -26,6 +26,8 @@ from jobguard.runs.transaction_parts import (
     tell_callers,
 )
 
+# --- runs ---
+
 
 def plan(
     keys: Keys,
@@ -163,8 +165,7 @@ def _unclaimed_as_seen(keys: Keys, seen: Seen[Open]) -> tuple[Compare, ...]:
     return compare_absent(keys.active(run)), compare_mod(keys.open(run), seen.mod_revision)
 
 
-# --- Deploy transactions ------------------------------------------------------------------------------------
-# Build the transactions by which the leading beat activates the schedule in its code.
+# --- the schedule ---
 
 
 def register(

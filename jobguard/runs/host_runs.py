@@ -81,8 +81,8 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def is_given_up(self, checkpoint: Checkpoint | None) -> bool:
         """Whether the run has cost too many hosts since it last made progress, if no process has it now."""
-        in_vain = self.lost_by_now - (checkpoint.lost if checkpoint and checkpoint.resumable else 0)
-        return in_vain - self.survived > LOST_MAX or in_vain > STOPPED_MAX or self.lost_by_now > RESUMES_MAX
+        stalled = self.lost_by_now - (checkpoint.lost if checkpoint and checkpoint.resumable else 0)
+        return stalled - self.survived > LOST_MAX or stalled > STOPPED_MAX or self.lost_by_now > RESUMES_MAX
 
 
 class OnceJob(StoredSchedule, frozen=True, kw_only=True):
@@ -135,7 +135,7 @@ class OnceHolder(Record, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A process that was started for a run, and how it was told to behave."""
+    """A process that was started for a run, with the options that it was given."""
 
     job: OnceJob  # as this process knows it
     holder: OnceHolder  # as it would be written now
@@ -224,7 +224,7 @@ class Situation:
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class Proceed:
     """The run is this process's own."""
 
     token: int
@@ -238,7 +238,7 @@ class Write:
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class StandBy:
     """Look again when something has changed. `behind` is in the way, if it is known."""
 
     behind: OnceHolder | None
@@ -260,7 +260,7 @@ class Refuse:
     why: str
 
 
-Step = Run | Write | Wait | Leave | Refuse
+Step = Proceed | Write | StandBy | Leave | Refuse
 
 
 def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
@@ -286,9 +286,9 @@ def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
 def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
     """Say what this process does. A `Write` may fail, because others write at the same time."""
     if now.holder and now.holder.record.nonce == me.nonce:
-        return Run(int(now.holder.create_revision))
+        return Proceed(int(now.holder.create_revision))
     if now.done and not now.has_open(me.nominal) and (me.seen or not me.again):
-        return _retry(keys, now, now.done, me) or Leave(_told(now.done), now.done)
+        return _retry(keys, now, now.done, me) or Leave(_verdict_text(now.done), now.done)
     is_resumable = now.checkpoint and now.checkpoint.record.resumable and not now.holder
     if is_resumable and me.again and not (me.start_over or me.former) and now.other_work(me):
         return Refuse(_OTHER_CHECKPOINT)
@@ -312,7 +312,7 @@ def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
         if me.survived and head is mine:
             return Write(_change(keys, now, _with_survivor(now, known, me), wait))
         return Write(only_if([compare_absent(key)], wait))
-    return Wait(holder)
+    return StandBy(holder)
 
 
 def _retry(keys: Keys, now: Situation, done: Done, me: Candidate) -> Write | None:
@@ -343,7 +343,7 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
         return Write(_skip(keys, now, known, me, reason=reason))
     if known is None or not known.runs:
         if now.holder:  # a restored backup has it, until its lease ends
-            return Wait(now.holder.record)
+            return StandBy(now.holder.record)
         return Write(_take(keys, now, _admitted(known, me), me, *_from_scratch(keys, now, me)))
     head = known.runs[0]
     if not now.holder and not _awaited(now, head):
@@ -369,7 +369,7 @@ def _others_wait(now: Situation, me: Candidate) -> bool:
     return any(nominal == stamp(me.nominal) and nonce != me.nonce for nominal, nonce in now.waiting)
 
 
-def _told(done: Done) -> str:
+def _verdict_text(done: Done) -> str:
     where = f" on {done.host} pid {done.pid}" if done.host else ""
     return ": ".join(
         filter(None, (f"{done.verdict}{where}, {done.finished:%H:%M:%S} UTC", done.reason, done.error))

@@ -102,7 +102,7 @@ class Keys:
         """Return the key that keeps the schedule that was written at `revision`, for its open runs."""
         return self.key("former", job, str(revision))
 
-    def in_force(self, former: KeyValue) -> tuple[str, range]:
+    def when_active(self, former: KeyValue) -> tuple[str, range]:
         """Return the job of a former schedule, and the revisions of the store at which it was active."""
         _, job, revision = self.parts(former.key)
         return job, range(int(revision), former.create_revision)

@@ -1,4 +1,4 @@
-"""Build the store's transactions by which runs change their state."""
+"""The parts from which the transactions of runs are built, and how their answers are read."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -135,6 +135,45 @@ def put_as_leader(
     )
 
 
+def audited_change(
+    keys: Keys, audits: Sequence[Audit], nonce: str, seen: Iterable[Compare], writes: Iterable[RequestOp]
+) -> Transaction[int]:
+    """Return a transaction that writes `writes` and `audits` if all of `seen` holds. `nonce` is random.
+
+    Its result is the revision of the change, or 0 if nothing was changed. If the transaction is sent again
+    because its answer was lost, it finds its own first audit entry.
+    """
+    entries = [
+        keys.audit(audit.at, f"{nonce}-{number}" if number else nonce) for number, audit in enumerate(audits)
+    ]
+
+    def read(answer: TxnResponse) -> int:
+        if answer.succeeded:
+            return int(answer.revision)
+        written = first(answer, 0)
+        return int(written.mod_revision) if written else 0
+
+    records = (put_op(entry, encode(audit)) for entry, audit in zip(entries, audits, strict=True))
+    return Transaction(
+        compare=(compare_absent(entries[0]), *seen),
+        success=(*writes, *records),
+        failure=(get_op(entries[0]),),
+        read=read,
+    )
+
+
+# --- reading answers ---
+
+
+def kvs(answer: TxnResponse, position: int) -> tuple[KeyValue, ...]:
+    found = answer.responses[position].response_range
+    return found.kvs if found else ()
+
+
+def first(answer: TxnResponse, position: int) -> KeyValue | None:
+    return next(iter(kvs(answer, position)), None)
+
+
 @overload
 def see(kv: KeyValue, kind: type[R]) -> Seen[R]: ...
 @overload
@@ -142,6 +181,9 @@ def see(kv: KeyValue | None, kind: type[R]) -> Seen[R] | None: ...
 def see(kv: KeyValue | None, kind: type[R]) -> Seen[R] | None:
     """Decode the record in `kv`, and keep its revisions. Return None if there is no `kv`."""
     return Seen(decode(kv.value, kind), kv.mod_revision, kv.create_revision, kv.lease) if kv else None
+
+
+# --- comparing and writing the records of a run ---
 
 
 def open_at(keys: Keys, occurrence: Occurrence, n: int, r: int) -> tuple[Compare, Compare]:
@@ -207,7 +249,7 @@ def put_attempt(keys: Keys, occurrence: Occurrence, attempt: Attempt | None) -> 
 
 
 def tell_callers(keys: Keys, given_up: Open, reason: str, at: datetime) -> tuple[RequestOp, ...]:
-    """Have the leading beat tell the callers of the open attempt that no worker stores its result."""
+    """Have the leading beat notify the callers of the open attempt that no worker stores its result."""
     if given_up.task_id:
         # The scheduler that chose the id keeps its own records of the task. A beat lacks their details,
         # and would overwrite them.
@@ -216,43 +258,3 @@ def tell_callers(keys: Keys, given_up: Open, reason: str, at: datetime) -> tuple
         return ()
     key = keys.unanswered(task_id(keys.namespace, given_up.occurrence, given_up.n))
     return (put_op(key, encode(Unanswered(task=given_up.task, reason=reason, at=at))),)
-
-
-def kvs(answer: TxnResponse, position: int) -> tuple[KeyValue, ...]:
-    found = answer.responses[position].response_range
-    return found.kvs if found else ()
-
-
-def first(answer: TxnResponse, position: int) -> KeyValue | None:
-    return next(iter(kvs(answer, position)), None)
-
-
-# --- Audited change -----------------------------------------------------------------------------------------
-# Build the transaction that makes a change and writes its audit entries.
-
-
-def audited_change(
-    keys: Keys, audits: Sequence[Audit], nonce: str, seen: Iterable[Compare], writes: Iterable[RequestOp]
-) -> Transaction[int]:
-    """Return a transaction that does `writes` if all of `seen` holds. `nonce` is random.
-
-    Its result is the revision of the change, or 0 if nothing was changed. If the transaction is sent again
-    because its answer was lost, it finds its own first audit entry.
-    """
-    entries = [
-        keys.audit(audit.at, f"{nonce}-{number}" if number else nonce) for number, audit in enumerate(audits)
-    ]
-
-    def read(answer: TxnResponse) -> int:
-        if answer.succeeded:
-            return int(answer.revision)
-        written = first(answer, 0)
-        return int(written.mod_revision) if written else 0
-
-    records = (put_op(entry, encode(audit)) for entry, audit in zip(entries, audits, strict=True))
-    return Transaction(
-        compare=(compare_absent(entries[0]), *seen),
-        success=(*writes, *records),
-        failure=(get_op(entries[0]),),
-        read=read,
-    )

@@ -117,11 +117,7 @@ def needed(keys: Keys, job: str) -> Transaction[Needed]:
     return Transaction((), tuple(map(get_op, asked)), (), read)
 
 
-build_decoders(*structs_in(globals()))
-
-
-# --- History transactions -----------------------------------------------------------------------------------
-# Build the transactions that summarise and trim the history.
+# --- transactions ---
 
 
 def trim(
@@ -211,3 +207,6 @@ def forget_call(keys: Keys, fence: Fence, seen: Seen[Completed]) -> Transaction[
     """Delete the record of a completed call, unless another call with the same lock name completed since."""
     key = keys.completed(seen.record.name)
     return only_if((fence.holds(), compare_mod(key, seen.mod_revision)), delete_op(key))
+
+
+build_decoders(*structs_in(globals()))

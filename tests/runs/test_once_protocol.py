@@ -142,7 +142,7 @@ class World:
             process.me = replace(process.me, seen=process.me.seen or now.has_open(process.me.nominal))
             step = host_runs.next_step(KEYS, now, process.me)
             match step:
-                case host_runs.Run(token):
+                case host_runs.Proceed(token):
                     self.began(process, token)
                     yield
                     if (
@@ -161,7 +161,7 @@ class World:
                 case host_runs.Leave():
                     break
                 case _:
-                    assert isinstance(step, host_runs.Wait)
+                    assert isinstance(step, host_runs.StandBy)
                     process.stands_by = True
         process.over = True
         self.lease_ends(process.me.lease)

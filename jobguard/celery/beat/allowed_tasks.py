@@ -45,17 +45,14 @@ class AllowedTasks:
         record = job.stored
         if self._patterns is None or record is None:
             return ""
-        own = code.get(job.name)
-        if own and (own.task, own.plain) == (
-            record.task,
-            PlainMessage(record.args, record.kwargs, record.options),
-        ):
+        own, message = code.get(job.name), PlainMessage(record.args, record.kwargs, record.options)
+        if own and own.task == record.task and own.plain == message:
             return ""
         found = "options that are nested this deeply" if is_too_deep(record.options) else ""
         found = found or next(self._forbidden(record.task, record.options), "")
-        return (
-            found and f"jobguard_allowed_tasks does not allow {found}: change that setting, or the schedule"
-        )
+        if not found:
+            return ""
+        return f"jobguard_allowed_tasks does not allow {found}: change that setting, or the schedule"
 
     def refused(self, jobs: Mapping[str, Job], code: Mapping[str, Job]) -> Mapping[str, str]:
         """Return the refusal of each job that has one, as of the last few seconds."""
@@ -91,9 +88,8 @@ class AllowedTasks:
     def _forbidden_callback(self, callback: Any) -> Iterator[str]:
         if not isinstance(callback, dict):
             yield from self._forbidden(callback, {})
-        elif kind := callback.get(
-            "subtask_type"
-        ):  # Celery ignores its `task`, and starts those in its kwargs
+        elif kind := callback.get("subtask_type"):
+            # Celery ignores its `task`, and starts those in its kwargs.
             yield f"a {kind} inside a callback"
         else:
             yield from self._forbidden(callback.get("task"), callback.get("options", {}))

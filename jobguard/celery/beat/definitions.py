@@ -42,93 +42,12 @@ from jobguard.runs.transaction_parts import TOGETHER, Fence, Led, Seen, Transact
 logger = get_logger("jobguard.beat")
 
 
-# --- Original jobs ------------------------------------------------------------------------------------------
-# Find the job as it was defined when a run was opened, so that the run is finished as it began.
-# A run stores nothing for this, because its record's create_revision says when it was opened. Whoever changes
-# or removes a definition keeps a copy for the open runs (`beat_transactions.keep_for_open_runs`).
-# Invariant: no attempt continues the work of an earlier one with another task or other arguments.
-
 OTHER_CALL = (
     "the job's task or arguments have changed since this run began, and the store has no copy of the "
     "original message: start the run again with --start-over"
 )
 _ROUTE = ("queue", "exchange", "exchange_type", "routing_key", "priority")
 _TIDY = timedelta(minutes=1)
-
-
-@dataclass
-class OriginalJobs:
-    """The definitions of the open runs whose jobs were changed or removed, during one term of leadership."""
-
-    client: Client
-    keys: Keys
-    source: str  # of this beat's schedule
-    _records: dict[tuple[str, int], StoredSchedule | None] = field(default_factory=dict)
-    _tidy_at: datetime = LONG_AGO
-
-    def job_of(self, opened: Seen[Open], present: Job | None) -> Job | None:
-        """Return the job by which to send a run; None if this beat has none. `present` is today's job."""
-        asked = opened.record.job, opened.create_revision
-        if asked not in self._records:
-            self._records[asked] = record_at(self.client, self.keys, *asked)
-        if (record := self._records[asked]) is None:
-            return present
-        try:
-            original = stored_job(_sendable(record, present))
-        except ConfigurationError:  # newer code has added a policy
-            return None
-        if present and _sends_the_same(present, record):
-            return replace(present, policy=original.policy)
-        if record.portable or (record.is_from_scheduler and record.source == self.source):
-            return original  # in the second case, the scheduler's entry is compared when it is sent
-        # Only the former code had the message. A run that has not started yet can begin with the new one.
-        return replace(present, refusal=OTHER_CALL) if present and opened.record.claimed else present
-
-    def forget_closed(self, opened: Collection[Seen[Open]], fence: Fence, now: datetime) -> None:
-        """Forget the definitions that none of the `opened` runs needs, and delete their copies."""
-        if self._records:
-            needed = {(each.record.job, each.create_revision) for each in opened}
-            self._records = {asked: record for asked, record in self._records.items() if asked in needed}
-        if now >= self._tidy_at:
-            self._tidy_at = now + _TIDY
-            unneeded = self._unneeded_copies()
-            for position in range(0, len(unneeded), TOGETHER):
-                send(self.client, trimming.forget(fence, unneeded[position:][:TOGETHER]))
-
-    def _unneeded_copies(self) -> list[bytes]:
-        # The runs are read after the copies, because a run that is opened later needs none of these.
-        copies = self.client.prefix(self.keys.prefix("former"), keys_only=True).kvs
-        opened_at: dict[str, list[int]] = {}
-        for run in self.client.prefix(self.keys.prefix("open"), keys_only=True).kvs if copies else ():
-            opened_at.setdefault(self.keys.parts(run.key)[1], []).append(int(run.create_revision))
-        unneeded = []
-        for kv in copies:
-            with suppress(ValueError):  # newer code may have written the key
-                job, revisions = self.keys.in_force(kv)
-                if not any(each in revisions for each in opened_at.get(job, ())):
-                    unneeded.append(kv.key)
-        return unneeded
-
-
-def _sends_the_same(present: Job, record: StoredSchedule) -> bool:
-    now = present.stored or present.definition(record.since, record.version)
-    return record.calls_the_same(now) and (not record.portable or record.options == now.options)
-
-
-def _sendable(record: StoredSchedule, present: Job | None) -> StoredSchedule:
-    """Return a former definition with today's route, and with times that need none of the former code."""
-    if planned_times(record) is None:
-        record = msgspec.structs.replace(record, fingerprint=At(record.since).fingerprint)
-    if present is None or present.task != record.task:
-        return record
-    # The deploy may have stopped the workers of the former queue.
-    options = {name: value for name, value in record.options.items() if name not in _ROUTE}
-    route = {name: value for name, value in present.options.items() if name in _ROUTE}
-    return msgspec.structs.replace(record, options=options | route)
-
-
-# --- Install definitions ------------------------------------------------------------------------------------
-
 StoredRecords = tuple[KeyValue | None, ...]  # of a job: definition, cursor, control
 _SHADOWED = "a schedule that was created at run time has the same name: rename or remove one of the two"
 READ_TOGETHER = 32  # jobs, because etcd allows 128 operations in a transaction
@@ -173,7 +92,7 @@ class Definitions:
     identity: str = ""  # of the namespace; empty if only versions without identities have led there
     _owner: Identity | None = None
     _deploy: Seen[Deploy] | None = None
-    _is_ours_in_force: bool = False
+    _is_code_active: bool = False
     _has_planned_rows: bool = False  # whether a beat has installed jobs from `source` before
     _stored: dict[str, StoredRecords] = field(default_factory=dict)
     _row_names: dict[str, str] = field(default_factory=dict)  # under which each row is stored, by its id
@@ -184,7 +103,7 @@ class Definitions:
         return cluster_name(self.client.cluster_id())
 
     @cached_property
-    def originals(self) -> OriginalJobs:
+    def originals(self) -> "OriginalJobs":
         return OriginalJobs(self.client, self.keys, self.source)
 
     def job_of(self, opened: Seen[Open]) -> Job | None:
@@ -194,27 +113,28 @@ class Definitions:
             return present
         return self.originals.job_of(opened, present)
 
+    # --- whose schedule is active ---
+
     def begin(self) -> list[str]:
         """Activate this beat's schedule if it is newer than the stored one. Return all jobs' names."""
-        parts = [self._read(part) for part in ("schedules", "cursors", "controls")]
+        schedules, cursors, controls = map(self._read, ("schedules", "cursors", "controls"))
         self.jobs, self.cursors, self.controls, self.revisions = {}, {}, {}, {}
-        schedules = parts[0]
         self.left_out, self._finished = {}, {}
-        self._is_ours_in_force = self._register(schedules)
+        self._is_code_active = self._register(schedules)
         if self.source != CODE:
-            self._is_ours_in_force = self.is_code_current
-        elif self._is_ours_in_force and replaces_all(self.code, schedules.values()):
+            self._is_code_active = self.is_code_current
+        elif self._is_code_active and replaces_all(self.code, schedules.values()):
             logger.warning(
                 "jobguard: this beat's schedule replaces one that has no job in common with it. If that is "
                 "another project's, set jobguard_namespace in one of the two"
             )
         names = [*self.code, *sorted(schedules.keys() - self.code.keys())]
         if self.source != CODE:
-            planned = (kv for name, kv in schedules.items() if name in parts[1])
+            planned = (kv for name, kv in schedules.items() if name in cursors)
             rows = [each for each in readable(planned, StoredSchedule) if each.source == self.source]
             self._has_planned_rows = bool(rows)
             self._row_names = {each.row: each.job for each in rows if each.row and not each.finished}
-        self._stored = {name: tuple(part.get(name) for part in parts) for name in names}
+        self._stored = {name: (schedules.get(name), cursors.get(name), controls.get(name)) for name in names}
         return names
 
     def _read(self, part: str) -> dict[str, KeyValue]:
@@ -223,7 +143,7 @@ class Definitions:
             self.revision = answer.revision
         return {self.keys.parts(kv.key)[1]: kv for kv in answer.kvs}
 
-    def _register(self, in_force: Mapping[str, KeyValue]) -> bool:
+    def _register(self, schedules: Mapping[str, KeyValue]) -> bool:
         """Activate this beat's schedule if it is newer than the stored one.
 
         Returns whether it is active. Raises NamespaceTaken if the stored schedule belongs to another
@@ -232,7 +152,7 @@ class Definitions:
         answer = self.client.txn(success=[get_op(self.keys.deploy()), get_op(self.keys.identity())])
         self._deploy = found = see(first(answer, 0), Deploy)
         owner = see(first(answer, 1), Identity)
-        if owner and self.project.would_replace(owner.record, self.code, in_force.values()):
+        if owner and self.project.would_replace(owner.record, self.code, schedules.values()):
             raise NamespaceTaken(f"the namespace belongs to the app {owner.record.app!r}")
         self.identity, self._owner = (owner.record.id, owner.record) if owner else ("", None)
         if found and found.record.is_of(self.version, self.registered):
@@ -241,7 +161,7 @@ class Definitions:
         handed_over = owner is not None and owner.record.handed_over and owner.record.app == self.project.app
         if found and not handed_over and not found.record.gives_way_to(self.version, self.registered):
             if self.source == CODE:
-                self._log_schedule_in_force(found.record)
+                self._log_active_schedule(found.record)
             return False
         over = found.record.over if found and found.record.version == self.version else 0
         ours = Deploy(version=self.version, registered=self.registered, by=self.host, over=over)
@@ -279,7 +199,7 @@ class Definitions:
             known = Identity(id=secrets.token_hex(8), since=store_time(self.client), former=former)
         return msgspec.structs.replace(known, app=app, broker=broker, cluster=self.cluster, handed_over=False)
 
-    def _log_schedule_in_force(self, deploy: Deploy) -> None:
+    def _log_active_schedule(self, deploy: Deploy) -> None:
         older = deploy.version != self.version
         enough = max(deploy.version, deploy.over) + 1
         logger.log(
@@ -290,11 +210,13 @@ class Definitions:
             f". If it is newer, set jobguard_schedule_version to {enough} or more" if older else "",
         )
 
+    # --- following the store ---
+
     def read_again(self, names: Sequence[str]) -> None:
         """Read the records of up to READ_TOGETHER jobs from the store again, before `choose` gets each."""
         parts = (self.keys.schedule, self.keys.cursor, self.keys.control)
         answer = self.client.txn(success=[get_op(key(name)) for name in names for key in parts])
-        self._has_planned_rows |= self._is_ours_in_force  # at the latest in `begin`
+        self._has_planned_rows |= self._is_code_active  # at the latest in `begin`
         found = (first(answer, position) for position in range(len(answer.responses)))
         for name in names:
             self._stored[name] = tuple(islice(found, len(parts)))
@@ -314,6 +236,8 @@ class Definitions:
     def note_control(self, kv: KeyValue) -> None:
         """Take over a pause from its changed record `kv`, which has no value if the record was deleted."""
         self.controls[self.keys.parts(kv.key)[1]] = see(kv, Control) if kv.value else None
+
+    # --- choosing a job's definition ---
 
     def choose(self, name: str, now: datetime) -> Installation | None:
         """Choose whether to plan a job by its stored definition, or by the one in this beat's code.
@@ -339,19 +263,47 @@ class Definitions:
                     *(name, old.record.by),
                 )
             self._adopt(stored_job(old.record), old, cursor)
-        elif self._is_ours_in_force and own:
+        elif not self._is_code_active:
+            if old:
+                self._adopt(self._job_of_other_code(own, old.record), old, cursor)
+        elif own:
             return self._installation(own, old, cursor, now)
-        elif (
-            self._is_ours_in_force and old and cursor and self._has_just_ended(old.record, cursor.record, now)
-        ):
+        elif old and cursor and self._has_just_ended(old.record, cursor.record, now):
             self._finish(old, cursor)
-        elif self._is_ours_in_force and old and cursor and self._is_disabled(old.record):
+        elif old and cursor and self._is_disabled(old.record):
             return self._disabling(old, cursor, now)
-        elif self._is_ours_in_force and old:
-            self._withdraw(name, old, now)
         elif old:
-            self._adopt(self._job_of_other_code(own, old.record), old, cursor)
+            self._withdraw(name, old, now)
         return None
+
+    def _adopt(self, job: Job | None, old: Seen[StoredSchedule], cursor: Seen[Cursor] | None) -> None:
+        """Plan a job by its stored definition `old`, from the time when that became active."""
+        if job is None:
+            return
+        start = cursor.record if cursor else first_cursor(old.record, self._owner)
+        start = msgspec.structs.replace(start, nominal=max(start.nominal, old.record.since))
+        self.jobs[job.name], self.revisions[job.name] = job, old.mod_revision
+        self.cursors[job.name] = Seen(start, cursor.mod_revision if cursor else 0)
+
+    def _job_of_other_code(self, own: Job | None, record: StoredSchedule) -> Job | None:
+        """Return the job for a definition from other code; None if this beat cannot make its message.
+
+        The store has only messages that are plain JSON. For any other, this beat sends the message of its
+        `own` job of that name, if the planned times are the same.
+        """
+        if own and own.definition(record.since, 0).says_the_same(record):
+            return own
+        if record.portable:
+            return stored_job(record)
+        if own and own.is_planned_as(record):
+            return own
+        logger.warning(
+            "jobguard: %s was installed by other code (version %d, this beat has %d) and is left to it",
+            *(record.job, record.version, self.version),
+        )
+        return None
+
+    # --- rows of a project's own scheduler ---
 
     def _past(
         self, name: str, row: Row, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None
@@ -421,32 +373,7 @@ class Definitions:
         """Return the finished jobs that `reload` would now withdraw."""
         return [name for name, until in self._finished.items() if until <= now]
 
-    def _adopt(self, job: Job | None, old: Seen[StoredSchedule], cursor: Seen[Cursor] | None) -> None:
-        """Plan a job by its stored definition `old`, from the time when that came into force."""
-        if job is None:
-            return
-        start = cursor.record if cursor else first_cursor(old.record, self._owner)
-        start = msgspec.structs.replace(start, nominal=max(start.nominal, old.record.since))
-        self.jobs[job.name], self.revisions[job.name] = job, old.mod_revision
-        self.cursors[job.name] = Seen(start, cursor.mod_revision if cursor else 0)
-
-    def _job_of_other_code(self, own: Job | None, record: StoredSchedule) -> Job | None:
-        """Return the job for a definition from other code; None if this beat cannot make its message.
-
-        The store has only messages that are plain JSON. For any other, this beat sends the message of its
-        `own` job of that name, if the planned times are the same.
-        """
-        if own and own.definition(record.since, 0).says_the_same(record):
-            return own
-        if record.portable:
-            return stored_job(record)
-        if own and own.is_planned_as(record):
-            return own
-        logger.warning(
-            "jobguard: %s was installed by other code (version %d, this beat has %d) and is left to it",
-            *(record.job, record.version, self.version),
-        )
-        return None
+    # --- writing the code's definition ---
 
     def _installation(
         self, job: Job, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
@@ -541,5 +468,86 @@ class Definitions:
             before=encode(before).decode() if before else "",
             after=encode(after).decode() if after else "",
         )
-        # If another version of the code came into force, this revision is old, and the transaction fails.
+        # If another version of the code became active, this revision is old, and the transaction fails.
         return {"deploy_mod": self._deploy.mod_revision, "audit": audit, "nonce": secrets.token_hex(8)}
+
+
+# --- the definitions with which open runs began ---
+
+
+@dataclass
+class OriginalJobs:
+    """The definitions of the open runs whose jobs were changed or removed, during one term of leadership.
+
+    A run is finished as it began. It stores nothing for this, because its record's create_revision says when
+    it was opened. Whoever changes or removes a definition keeps a copy for the open runs
+    (`beat_transactions.keep_for_open_runs`).
+
+    Invariant: no attempt continues the work of an earlier one with another task or other arguments.
+    """
+
+    client: Client
+    keys: Keys
+    source: str  # of this beat's schedule
+    _records: dict[tuple[str, int], StoredSchedule | None] = field(default_factory=dict)
+    _tidy_at: datetime = LONG_AGO
+
+    def job_of(self, opened: Seen[Open], present: Job | None) -> Job | None:
+        """Return the job by which to send a run; None if this beat has none. `present` is today's job."""
+        asked = opened.record.job, opened.create_revision
+        if asked not in self._records:
+            self._records[asked] = record_at(self.client, self.keys, *asked)
+        if (record := self._records[asked]) is None:
+            return present
+        try:
+            original = stored_job(_sendable(record, present))
+        except ConfigurationError:  # newer code has added a policy
+            return None
+        if present and _sends_the_same(present, record):
+            return replace(present, policy=original.policy)
+        if record.portable or (record.is_from_scheduler and record.source == self.source):
+            return original  # in the second case, the scheduler's entry is compared when it is sent
+        # Only the former code had the message. A run that has not started yet can begin with the new one.
+        return replace(present, refusal=OTHER_CALL) if present and opened.record.claimed else present
+
+    def forget_closed(self, opened: Collection[Seen[Open]], fence: Fence, now: datetime) -> None:
+        """Forget the definitions that none of the `opened` runs needs, and delete their copies."""
+        if self._records:
+            needed = {(each.record.job, each.create_revision) for each in opened}
+            self._records = {asked: record for asked, record in self._records.items() if asked in needed}
+        if now >= self._tidy_at:
+            self._tidy_at = now + _TIDY
+            unneeded = self._unneeded_copies()
+            for position in range(0, len(unneeded), TOGETHER):
+                send(self.client, trimming.forget(fence, unneeded[position:][:TOGETHER]))
+
+    def _unneeded_copies(self) -> list[bytes]:
+        # The runs are read after the copies, because a run that is opened later needs none of these.
+        copies = self.client.prefix(self.keys.prefix("former"), keys_only=True).kvs
+        opened_at: dict[str, list[int]] = {}
+        for run in self.client.prefix(self.keys.prefix("open"), keys_only=True).kvs if copies else ():
+            opened_at.setdefault(self.keys.parts(run.key)[1], []).append(int(run.create_revision))
+        unneeded = []
+        for kv in copies:
+            with suppress(ValueError):  # newer code may have written the key
+                job, revisions = self.keys.when_active(kv)
+                if not any(each in revisions for each in opened_at.get(job, ())):
+                    unneeded.append(kv.key)
+        return unneeded
+
+
+def _sends_the_same(present: Job, record: StoredSchedule) -> bool:
+    now = present.stored or present.definition(record.since, record.version)
+    return record.calls_the_same(now) and (not record.portable or record.options == now.options)
+
+
+def _sendable(record: StoredSchedule, present: Job | None) -> StoredSchedule:
+    """Return a former definition with today's route, and with times that need none of the former code."""
+    if planned_times(record) is None:
+        record = msgspec.structs.replace(record, fingerprint=At(record.since).fingerprint)
+    if present is None or present.task != record.task:
+        return record
+    # The deploy may have stopped the workers of the former queue.
+    options = {name: value for name, value in record.options.items() if name not in _ROUTE}
+    route = {name: value for name, value in present.options.items() if name in _ROUTE}
+    return msgspec.structs.replace(record, options=options | route)

@@ -39,12 +39,12 @@ from jobguard.jobs.times import (
     Missed,
     Times,
     a_date_exists,
+    delay_of,
     due,
     start_deadline,
     times_of,
     within,
 )
-from jobguard.jobs.window import delay_of
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.schedule import CODE, MESSAGE_BYTES_MAX, StoredSchedule, digest_of
@@ -114,7 +114,7 @@ class Job:
         return due(self.times, cursor, now - self.delay, catch_up=self.policy.catch_up, within=limit)
 
     def definition(self, since: datetime, version: int, by: str = "") -> StoredSchedule:
-        """Return the record that stores this job. `since` is when its planned times came into force."""
+        """Return the record that stores this job. `since` is when its planned times became active."""
         plain = self.plain or PlainMessage()
         return StoredSchedule(
             job=self.name,
@@ -221,6 +221,13 @@ class Job:
         )
 
 
+def occurrence_text(occurrence: Occurrence) -> str:
+    return f"{occurrence.job} of {occurrence.stamp}"
+
+
+# --- jobs from beat entries ---
+
+
 def jobs(app: Celery, schedule: Mapping[str, Any], settings: Settings) -> dict[str, Job]:
     """Return the job of each beat entry, by name. Raises ConfigurationError if one cannot be planned."""
     chosen = policies(settings.jobs, list(schedule))
@@ -255,65 +262,6 @@ def configured_jobs(app: Celery) -> dict[str, Job]:
     return jobs(app, stock.schedule, Settings.from_app(app))
 
 
-def stored_job(record: StoredSchedule) -> Job:
-    """Return the job that a stored definition describes, without the app's code.
-
-    Raises ValueError or ConfigurationError if this version cannot read what a later one wrote.
-    """
-    policy = replace(from_stored(record.policy, fail_chosen=record.fail_chosen), spread=record.spread)
-    times = times_of(record.fingerprint)
-    return Job(
-        record.job,
-        record.task,
-        times,
-        policy,
-        policy.on_lost or 0,
-        stored=record,
-        timing=timing_of(record.options),
-        options=record.options,
-        source=record.source,
-        digest=record.call_digest,
-    )
-
-
-def planned_times(record: StoredSchedule) -> Times | None:
-    """Return the times of a stored definition; None if only the app's code knows them."""
-    try:
-        return times_of(record.fingerprint)
-    except ValueError:
-        return None
-
-
-def stored_entry(record: StoredSchedule) -> dict[str, Any]:
-    """Return a stored definition as a beat entry's fields.
-
-    Raises ValueError if only the app's code knows the planned times, as for a solar schedule.
-    """
-    return {
-        "name": record.job,
-        "task": record.task,
-        "schedule": _celery_schedule(times_of(record.fingerprint)),
-        "args": record.args,
-        "kwargs": record.kwargs,
-        "options": record.options,
-    }
-
-
-def _celery_schedule(times: Times) -> Any:
-    """Return these times as one of Celery's schedules. Hooks such as Sentry's read it from the beat entry."""
-    match times:
-        case Cron(has_days_by_position=True):
-            return cron(" ".join(times.fields))
-        case Cron():
-            minute, hour, day, month, weekday = times.fields
-            return celery_schedules.crontab(minute, hour, weekday, day, month)
-        case Every():
-            return celery_schedules.schedule(times.period)
-        case At():
-            return at(times.moment)
-    raise ValueError(f"its times are known to the code alone: {times.text}")
-
-
 def _plain_message(name: str, entry: Any) -> PlainMessage | None:
     try:
         entry.args = tuple(entry.args or ())  # a generator would be empty after one message
@@ -336,10 +284,6 @@ def _timing(app: Celery, entry: Any) -> Timing:
     return timing_of({"expires": getattr(task, "expires", None), **(entry.options or {})}, app.timezone)
 
 
-def occurrence_text(occurrence: Occurrence) -> str:
-    return f"{occurrence.job} of {occurrence.stamp}"
-
-
 def _reruns(app: Celery, task: str, policy: Policy) -> int:
     """Return how often a lost run may be rerun. By default, only tasks that acknowledge late are rerun."""
     if policy.on_lost is not None:
@@ -349,6 +293,9 @@ def _reruns(app: Celery, task: str, policy: Policy) -> int:
         if app.conf.get(f"task_{option}") if known is None else getattr(known, option, False):
             return 3
     return 0
+
+
+# --- the times of Celery's schedules ---
 
 
 def times_said(name: str, schedule: Any, policy: Policy) -> Times:
@@ -444,6 +391,7 @@ def _cron(name: str, schedule: Any, policy: Policy) -> Times:
     zone = policy.zone or zone_of(schedule)
     if zone is None:
         return _polled(schedule)
+    are_fields = all(isinstance(each, str | int) for each in spelled)  # a list of minutes is no cron field
     return Cron(
         minutes=frozenset(schedule.minute),
         hours=frozenset(schedule.hour),
@@ -453,16 +401,75 @@ def _cron(name: str, schedule: Any, policy: Policy) -> Times:
         zone=zone,
         dst=policy.dst,
         wildcard=minute.startswith("*") or hour.startswith("*") or every_minute or every_hour,
-        spelled=" ".join(str(each).replace(" ", "") for each in spelled)
-        if all(isinstance(each, str | int) for each in spelled)
-        else "",  # a list of minutes is no cron field
+        spelled=" ".join(str(each).replace(" ", "") for each in spelled) if are_fields else "",
     )
 
 
-# --- Ignored settings ---------------------------------------------------------------------------------------
-# Name the settings of Celery's own beat that have no effect with jobguard, and reject unreadable entries.
-# A test compares these lists with Celery's source, so that it notices new settings.
+# --- jobs from stored definitions ---
 
+
+def stored_job(record: StoredSchedule) -> Job:
+    """Return the job that a stored definition describes, without the app's code.
+
+    Raises ValueError or ConfigurationError if this version cannot read what a later one wrote.
+    """
+    policy = replace(from_stored(record.policy, fail_chosen=record.fail_chosen), spread=record.spread)
+    times = times_of(record.fingerprint)
+    return Job(
+        record.job,
+        record.task,
+        times,
+        policy,
+        policy.on_lost or 0,
+        stored=record,
+        timing=timing_of(record.options),
+        options=record.options,
+        source=record.source,
+        digest=record.call_digest,
+    )
+
+
+def planned_times(record: StoredSchedule) -> Times | None:
+    """Return the times of a stored definition; None if only the app's code knows them."""
+    try:
+        return times_of(record.fingerprint)
+    except ValueError:
+        return None
+
+
+def stored_entry(record: StoredSchedule) -> dict[str, Any]:
+    """Return a stored definition as a beat entry's fields.
+
+    Raises ValueError if only the app's code knows the planned times, as for a solar schedule.
+    """
+    return {
+        "name": record.job,
+        "task": record.task,
+        "schedule": _celery_schedule(times_of(record.fingerprint)),
+        "args": record.args,
+        "kwargs": record.kwargs,
+        "options": record.options,
+    }
+
+
+def _celery_schedule(times: Times) -> Any:
+    """Return these times as one of Celery's schedules. Hooks such as Sentry's read it from the beat entry."""
+    match times:
+        case Cron(has_days_by_position=True):
+            return cron(" ".join(times.fields))
+        case Cron():
+            minute, hour, day, month, weekday = times.fields
+            return celery_schedules.crontab(minute, hour, weekday, day, month)
+        case Every():
+            return celery_schedules.schedule(times.period)
+        case At():
+            return at(times.moment)
+    raise ValueError(f"its times are known to the code alone: {times.text}")
+
+
+# --- settings and keys that jobguard ignores or rejects ---
+
+# A test compares these lists with Celery's source, so that it notices new settings.
 HONOURED = frozenset(
     (
         *("beat_cron_starting_deadline", "beat_max_loop_interval", "beat_schedule", "beat_scheduler"),
@@ -490,12 +497,9 @@ _ELSEWHERE = {"enabled": "to stop a job for a while, run: jobguard schedules pau
 
 def without_effect(app: Celery, schedule_filename: str | None = None) -> Iterator[str]:
     """Yield a sentence about each setting that jobguard's beat ignores, with the reason."""
+    given = {"beat_schedule_filename": schedule_filename}  # on the command line
     for name, reason in IGNORED.items():
-        value = (
-            schedule_filename
-            if name == "beat_schedule_filename" and schedule_filename
-            else app.conf.get(name)
-        )
+        value = given.get(name) or app.conf.get(name)
         if value != DEFAULTS[name]:
             yield f"{name} = {value!r} has no effect: {reason}"
     for job, entry in app.conf.beat_schedule.items():

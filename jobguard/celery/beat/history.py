@@ -24,7 +24,6 @@ from jobguard.runs.keys import SUBTASKS_ONCE
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Done
 from jobguard.runs.transaction_parts import Seen, Written, only_if, see
-from jobguard.runs.trimming import needed
 from jobguard.settings import Settings
 
 _ONE_OFFS_EVERY_S = 3600.0
@@ -33,170 +32,16 @@ _ROUND_S = 10.0
 _ALL_S = 600.0
 """While there is nothing to delete, all jobs are looked at within this time, but at most two in a second."""
 _PAUSE_MIN_S = 0.5
-
-
-@dataclass(frozen=True, slots=True)
-class HistoryLimits:
-    """Limits of the history: `count` verdicts of each job, `audits` audit entries, and none older than `age`.
-
-    A verdict records how a run ended. The last one of a planned job stays, however old it is.
-    """
-
-    count: int = 1000
-    age: timedelta = timedelta(days=400)
-    audits: int = 10_000
-
-    @classmethod
-    def of(cls, settings: Settings) -> "HistoryLimits":
-        return cls(settings.history_count, timedelta(days=settings.history_days), settings.audit_count)
-
-
-class BudgetKeeper:
-    """Keeps the budget in every beat, and removes finished one-offs. Both may read thousands of keys."""
-
-    def __init__(self, settings: Settings, leads: Callable[[], object]) -> None:
-        self._age, self._leads = timedelta(days=settings.history_days), leads
-        self._client, self._budget = Client.from_settings(settings), Budget()
-        self._one_offs_at = 0.0
-
-    def round(self) -> float:
-        """Delete what is due, and return the seconds until the next round."""
-        self._budget.keep(self._client)
-        if self._leads() and time.monotonic() >= self._one_offs_at:
-            now = self._client.store_time()
-            remove_finished(self._client, now, REMEMBERED, self._age)
-            forget_ended_jobs(self._client, now)
-            self._one_offs_at = time.monotonic() + _ONE_OFFS_EVERY_S
-        return self._budget.pause_s
-
-
-@dataclass
-class HistoryTrimmer:
-    """Trims the history during one term of leadership, in a thread beside the loop."""
-
-    leader: Leader
-    limits: HistoryLimits = HistoryLimits()
-    _from: bytes = b""
-    _calls_from: bytes = b""
-    _orphans_from: dict[str, bytes] = field(default_factory=dict)
-    _others_next: float = 0.0
-
-    def round(self) -> float:
-        """Delete the oldest verdicts of the next job, and other old records. Return the seconds to pause.
-
-        There is no pause while there is something to delete, so this keeps pace with any number of workers.
-        """
-        with suppress(LeadershipEnded):
-            has_deleted = self._trim_verdicts()
-            if time.monotonic() >= self._others_next:
-                has_deleted |= self._trim_audit()
-                self._trim_completed_calls()
-                self._trim_orphans("checkpoints")
-                self._trim_orphans("subtasks")
-                self._trim_orphaned_calls()
-                self._forget_failed_subtasks()
-            if has_deleted:
-                return 0.0
-        return min(max(_ALL_S / max(len(self.leader.jobs), 1), _PAUSE_MIN_S), _ROUND_S)
-
-    def _trim_verdicts(self) -> bool:
-        leader, keys = self.leader, self.leader.keys
-        everything = keys.prefix("done")
-        start, end = self._from or everything, prefix_end(everything)
-        first_left = leader.client.range(start, end, limit=1, keys_only=True).kvs
-        if not first_left:
-            was_at_end, self._from = bool(self._from), b""
-            return was_at_end and self._trim_verdicts()
-        job = keys.parts(first_left[0].key)[1]
-        prefix = keys.prefix("done", job)
-        # Each call trims one job, even one that was removed from the schedule. The next job follows.
-        self._from = prefix_end(prefix)
-        oldest = leader.client.range(prefix, self._from, limit=_STEP)
-        gone, surplus = list(oldest.kvs), oldest.count - self.limits.count
-        if surplus < _STEP:
-            gone = [kv for kv in oldest.kvs if self._is_past(kv)]
-            if gone and len(gone) == oldest.count and leader.client.get(keys.schedule(job)):
-                gone.pop()
-        gone = gone and leader.send(needed(keys, job)).unneeded(keys, gone)
-        if gone:
-            ended, forget = [keys.occurrence(kv.key) for kv in gone], len(gone) == oldest.count
-            leader.send(trimming.trim(keys, leader.fence, ended, forget_job=forget))
-            forget_completed_calls(leader.client, keys, ended)
-        # Take the same job again only if more is left, because a look that finds nothing leads to a pause.
-        if len(gone) == _STEP and (surplus >= 2 * _STEP or self._is_past(gone[-1])):
-            self._from = prefix
-        return bool(gone)
-
-    def _is_past(self, kv: KeyValue) -> bool:
-        done = first_readable([kv], Done)
-        return done is not None and done.finished < self.leader.clock() - self.limits.age
-
-    def _trim_audit(self) -> bool:
-        leader, prefix = self.leader, self.leader.keys.prefix("audit")
-        oldest = leader.client.range(prefix, prefix_end(prefix), limit=_STEP, keys_only=True)
-        gone = [kv.key for kv in oldest.kvs]
-        if oldest.count < self.limits.audits + _STEP:
-            past = leader.keys.audit(leader.clock() - self.limits.age, "")
-            gone = [key for key in gone if key < past]
-        if gone:
-            leader.send(trimming.forget(leader.fence, gone))
-        self._others_next = 0.0 if len(gone) == _STEP else time.monotonic() + _ROUND_S
-        return bool(gone)
-
-    def _forget_failed_subtasks(self) -> None:
-        """Let jobs be healthy again whose subtasks had failed, once a later run has wholly succeeded."""
-        leader, keys = self.leader, self.leader.keys
-        for kv in leader.client.prefix(keys.prefix("failed-subtasks")).kvs:
-            with suppress(msgspec.DecodeError):  # written by newer code
-                if leader.send(subtasks.is_cured(keys, kv, leader.clock())):
-                    leader.send(
-                        only_if(
-                            (leader.fence.holds(), compare_mod(kv.key, kv.mod_revision)), delete_op(kv.key)
-                        )
-                    )
-
-    def _trim_orphans(self, part: str) -> None:
-        """Delete these records of runs whose verdicts were trimmed, by this beat or by an older one."""
-        leader, prefix = self.leader, self.leader.keys.prefix(part)
-        start, end = self._orphans_from.get(part) or prefix, prefix_end(prefix)
-        some = leader.client.range(start, end, limit=_STEP, keys_only=True).kvs
-        self._orphans_from[part] = some[-1].key + b"\0" if len(some) == _STEP else b""
-        if runs := [leader.keys.occurrence(kv.key) for kv in some]:
-            leader.send(checkpoints.forget_orphans(leader.keys, leader.fence, runs))
-
-    def _trim_orphaned_calls(self) -> None:
-        """Look at the next run with completed calls. An older beat may have trimmed it, or they came late."""
-        leader, prefix = self.leader, self.leader.keys.prefix(SUBTASKS_ONCE)
-        start = self._orphans_from.pop(SUBTASKS_ONCE, prefix)
-        for kv in leader.client.range(start, prefix_end(prefix), limit=1, keys_only=True).kvs:
-            run = leader.keys.occurrence(kv.key)
-            self._orphans_from[SUBTASKS_ONCE] = prefix_end(leader.keys.completed_within(run))
-            forget_completed_calls(leader.client, leader.keys, [run])
-
-    def _trim_completed_calls(self) -> None:
-        """Delete old records of completed calls that have no lease, because the store granted none."""
-        leader, prefix = self.leader, self.leader.keys.prefix("completed")
-        start, end = self._calls_from or prefix, prefix_end(prefix)
-        part = leader.client.range(start, end, limit=_STEP, keys_only=True).kvs
-        self._calls_from = part[-1].key + b"\0" if len(part) == _STEP else b""
-        for key in [kv.key for kv in part if not kv.lease]:
-            seen = see(leader.client.get(key), Completed)
-            # Workers compare `until` with the store's clock, which they know to a second.
-            if seen and seen.record.until < leader.clock() - timedelta(seconds=CLOCK_LIMIT_S):
-                leader.send(trimming.forget_call(leader.keys, leader.fence, seen))
-
-
-# --- Summarise jobs -----------------------------------------------------------------------------------------
-# Keep the summary of each job while this beat leads. See `history.summarise`.
-# A new leader first reads the verdicts that no summary counts yet, and from then on watches for new ones.
-
 _SUMMARY_ROUND_S = 3.0
-_PAGE = 1000
+_PAGE = 1000  # verdicts that a new leader reads at a time
 
 
 @dataclass
 class Summaries:
-    """Writes the summaries during one term of leadership. The scheduler often calls `round`."""
+    """Keeps the summary of each job during one term of leadership. The loop often calls `round`.
+
+    It first reads the verdicts that no summary counts yet, and from then on watches for new ones.
+    """
 
     leader: Leader
     _counted: Seen[Summarised] | None = None
@@ -246,3 +91,147 @@ class Summaries:
         if not isinstance(outcome, Written):
             raise Stale("the summaries of jobs")
         self._counted = Seen(Summarised(revision=int(newest.mod_revision)), outcome.revision)
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryLimits:
+    """Limits of the history: `count` verdicts of each job, `audits` audit entries, and none older than `age`.
+
+    A verdict records how a run ended. The last one of a planned job stays, however old it is.
+    """
+
+    count: int = 1000
+    age: timedelta = timedelta(days=400)
+    audits: int = 10_000
+
+    @classmethod
+    def of(cls, settings: Settings) -> "HistoryLimits":
+        return cls(settings.history_count, timedelta(days=settings.history_days), settings.audit_count)
+
+
+@dataclass
+class HistoryTrimmer:
+    """Trims the history during one term of leadership, in a thread beside the loop."""
+
+    leader: Leader
+    limits: HistoryLimits = HistoryLimits()
+    _resume_at: dict[str, bytes] = field(default_factory=dict)  # by part of the namespace, the next key
+    _others_next: float = 0.0
+
+    def round(self) -> float:
+        """Delete the oldest verdicts of the next job, and other old records. Return the seconds to pause.
+
+        There is no pause while there is something to delete, so this keeps pace with any number of workers.
+        """
+        with suppress(LeadershipEnded):
+            has_deleted = self._trim_verdicts()
+            if time.monotonic() >= self._others_next:
+                has_deleted |= self._trim_audit()
+                self._trim_completed_calls()
+                self._trim_orphans("checkpoints")
+                self._trim_orphans("subtasks")
+                self._trim_orphaned_calls()
+                self._forget_failed_subtasks()
+            if has_deleted:
+                return 0.0
+        return min(max(_ALL_S / max(len(self.leader.jobs), 1), _PAUSE_MIN_S), _ROUND_S)
+
+    def _next_page(self, part: str, limit: int = _STEP) -> Sequence[KeyValue]:
+        """Return the next keys of a part of the namespace. After the last page, the first one follows."""
+        prefix = self.leader.keys.prefix(part)
+        start = self._resume_at.get(part) or prefix
+        page = self.leader.client.range(start, prefix_end(prefix), limit=limit, keys_only=True).kvs
+        self._resume_at[part] = page[-1].key + b"\0" if len(page) == limit else b""
+        return page
+
+    def _trim_verdicts(self) -> bool:
+        """Trim the next job, even one that was removed from the schedule. Return whether a verdict went."""
+        leader, keys = self.leader, self.leader.keys
+        is_first = not self._resume_at.get("done")
+        if not (page := self._next_page("done", 1)):
+            return not is_first and self._trim_verdicts()
+        job = keys.parts(page[0].key)[1]
+        prefix = keys.prefix("done", job)
+        self._resume_at["done"] = prefix_end(prefix)
+        oldest = leader.client.range(prefix, prefix_end(prefix), limit=_STEP)
+        gone, surplus = list(oldest.kvs), oldest.count - self.limits.count
+        if surplus < _STEP:
+            gone = [kv for kv in oldest.kvs if self._is_past(kv)]
+            if gone and len(gone) == oldest.count and leader.client.get(keys.schedule(job)):
+                gone.pop()
+        gone = gone and leader.send(trimming.needed(keys, job)).unneeded(keys, gone)
+        if gone:
+            ended, forget = [keys.occurrence(kv.key) for kv in gone], len(gone) == oldest.count
+            leader.send(trimming.trim(keys, leader.fence, ended, forget_job=forget))
+            forget_completed_calls(leader.client, keys, ended)
+        # Take the same job again only if more is left, because a look that finds nothing leads to a pause.
+        if len(gone) == _STEP and (surplus >= 2 * _STEP or self._is_past(gone[-1])):
+            self._resume_at["done"] = prefix
+        return bool(gone)
+
+    def _is_past(self, kv: KeyValue) -> bool:
+        done = first_readable([kv], Done)
+        return done is not None and done.finished < self.leader.clock() - self.limits.age
+
+    def _trim_audit(self) -> bool:
+        leader, prefix = self.leader, self.leader.keys.prefix("audit")
+        oldest = leader.client.range(prefix, prefix_end(prefix), limit=_STEP, keys_only=True)
+        gone = [kv.key for kv in oldest.kvs]
+        if oldest.count < self.limits.audits + _STEP:
+            past = leader.keys.audit(leader.clock() - self.limits.age, "")
+            gone = [key for key in gone if key < past]
+        if gone:
+            leader.send(trimming.forget(leader.fence, gone))
+        self._others_next = 0.0 if len(gone) == _STEP else time.monotonic() + _ROUND_S
+        return bool(gone)
+
+    def _forget_failed_subtasks(self) -> None:
+        """Let jobs be healthy again whose subtasks had failed, once a later run has wholly succeeded."""
+        leader, keys = self.leader, self.leader.keys
+        for kv in leader.client.prefix(keys.prefix("failed-subtasks")).kvs:
+            with suppress(msgspec.DecodeError):  # written by newer code
+                if leader.send(subtasks.is_cured(keys, kv, leader.clock())):
+                    unchanged = leader.fence.holds(), compare_mod(kv.key, kv.mod_revision)
+                    leader.send(only_if(unchanged, delete_op(kv.key)))
+
+    def _trim_orphans(self, part: str) -> None:
+        """Delete these records of runs whose verdicts were trimmed, by this beat or by an older one."""
+        leader = self.leader
+        if runs := [leader.keys.occurrence(kv.key) for kv in self._next_page(part)]:
+            leader.send(checkpoints.forget_orphans(leader.keys, leader.fence, runs))
+
+    def _trim_orphaned_calls(self) -> None:
+        """Look at the next run with completed calls. An older beat may have trimmed it, or they came late."""
+        leader = self.leader
+        for kv in self._next_page(SUBTASKS_ONCE, 1):
+            run = leader.keys.occurrence(kv.key)
+            self._resume_at[SUBTASKS_ONCE] = prefix_end(leader.keys.completed_within(run))
+            forget_completed_calls(leader.client, leader.keys, [run])
+
+    def _trim_completed_calls(self) -> None:
+        """Delete old records of completed calls that have no lease, because the store granted none."""
+        leader = self.leader
+        for key in [kv.key for kv in self._next_page("completed") if not kv.lease]:
+            seen = see(leader.client.get(key), Completed)
+            # Workers compare `until` with the store's clock, which they know to a second.
+            if seen and seen.record.until < leader.clock() - timedelta(seconds=CLOCK_LIMIT_S):
+                leader.send(trimming.forget_call(leader.keys, leader.fence, seen))
+
+
+class BudgetKeeper:
+    """Keeps the budget in every beat, and removes finished one-offs. Both may read thousands of keys."""
+
+    def __init__(self, settings: Settings, leads: Callable[[], object]) -> None:
+        self._age, self._leads = timedelta(days=settings.history_days), leads
+        self._client, self._budget = Client.from_settings(settings), Budget()
+        self._one_offs_at = 0.0
+
+    def round(self) -> float:
+        """Delete what is due, and return the seconds until the next round."""
+        self._budget.keep(self._client)
+        if self._leads() and time.monotonic() >= self._one_offs_at:
+            now = self._client.store_time()
+            remove_finished(self._client, now, REMEMBERED, self._age)
+            forget_ended_jobs(self._client, now)
+            self._one_offs_at = time.monotonic() + _ONE_OFFS_EVERY_S
+        return self._budget.pause_s

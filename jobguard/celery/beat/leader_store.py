@@ -20,6 +20,8 @@ T = TypeVar("T")
 
 AFTER_FAILURE = timedelta(seconds=30)
 LONG_AGO = datetime.min.replace(tzinfo=UTC)
+_POLL_S = 30.0
+_AGAIN_S = 1.0
 
 
 class LeadershipEnded(Exception):
@@ -66,17 +68,11 @@ def send_all(client: Client, steps: Sequence[Transaction[T]]) -> list[T]:
     return outcomes
 
 
-# --- Changes ------------------------------------------------------------------------------------------------
-# Watch the stored schedule and the verdicts while this beat leads.
-# Invariant: the watching threads only collect changes. The scheduler's own thread takes them and acts on
-# them.
-
-_POLL_S = 30.0
-_AGAIN_S = 1.0
-
-
 class Changes:
-    """Collects changes in the store, with a thread for each watched key or prefix."""
+    """Collects changes in the store, with a thread for each watched key or prefix.
+
+    Invariant: these threads only collect the changes. The loop's own thread takes them and acts on them.
+    """
 
     def __init__(self, client: Client) -> None:
         self._client = client

@@ -39,7 +39,7 @@ logger = get_logger("jobguard.beat")
 
 _WORKER_LOOKS_S = 0.5
 """A worker that was asked has read its store again after this time."""
-_PATIENCE_S = 3.0
+_BROKER_TIMEOUT_S = 3.0
 """How long to wait for a silent broker. A beat may lead without one, too."""
 _HEAD_START = timedelta(seconds=3)
 """How old a store's identity must be before its beat ignores another store that has none. An identity that is
@@ -60,26 +60,25 @@ class Project:
         return cls("" if app.main in (None, "__main__") else app.main, broker_address(app))
 
     def would_replace(
-        self, owner: Identity, job_names: Collection[str], in_force: Iterable[KeyValue]
+        self, owner: Identity, job_names: Collection[str], schedules: Iterable[KeyValue]
     ) -> bool:
         """Return whether jobs with these names would replace the schedule of another project, the `owner`."""
         if "" in (self.app, owner.app) or self.app == owner.app:
             return False
         # An app that was only renamed still has a job in common with the active schedule.
-        return replaces_all(job_names, in_force)
+        return replaces_all(job_names, schedules)
 
 
 NAMELESS = Project()
 
 
-def replaces_all(job_names: Collection[str], in_force: Iterable[KeyValue]) -> bool:
+def replaces_all(job_names: Collection[str], schedules: Iterable[KeyValue]) -> bool:
     """Return whether the stored schedule has none of these jobs, so it is probably another project's.
 
     Jobs that operators made at run time do not count.
     """
-    theirs = {each.job for each in readable(in_force, StoredSchedule) if not each.made_at_run_time} - {
-        CLEAN_UP
-    }
+    theirs = {each.job for each in readable(schedules, StoredSchedule) if not each.made_at_run_time}
+    theirs.discard(CLEAN_UP)
     return bool(theirs) and theirs.isdisjoint(job_names)
 
 
@@ -163,8 +162,8 @@ class NamespaceOwner:
         ours = self.project
         if ours.app == owner.app:
             return ""
-        in_force = client.prefix(self._keys.prefix("schedules")).kvs
-        if not ours.would_replace(owner, self._jobs(), in_force):
+        schedules = client.prefix(self._keys.prefix("schedules")).kvs
+        if not ours.would_replace(owner, self._jobs(), schedules):
             return ""
         return (
             f"namespace {self._settings.namespace!r} belongs to the app {owner.app!r}, whose jobs this beat "
@@ -266,8 +265,8 @@ class NamespaceOwner:
         }
 
     def _ask_for_stores(self, nodes: Sequence[str]) -> dict[str, Serves]:
-        told = self._ask("registered", nodes, taskinfoitems=[SERVES], builtins=True) or {}
-        return {node: serves for node, tasks in told.items() if (serves := read_serves(tasks))}
+        answers = self._ask("registered", nodes, taskinfoitems=[SERVES], builtins=True) or {}
+        return {node: serves for node, tasks in answers.items() if (serves := read_serves(tasks))}
 
     def _queues_of_jobs(self) -> set[str | None]:
         # Projects often share a queue for Celery's own entry.
@@ -291,5 +290,5 @@ class NamespaceOwner:
 
         self._asking = Thread(target=asking, name="jobguard-namespace-owner", daemon=True)
         self._asking.start()
-        self._asking.join(_PATIENCE_S)
+        self._asking.join(_BROKER_TIMEOUT_S)
         return answers[0] if answers else None

@@ -101,9 +101,7 @@ class StockBeat:
         self._compared: LeadingSchedule | None = None
         self._reported: SharedEntries | None = None
         self._looked = threading.Event()
-        self._namespace_owner = NamespaceOwner(
-            scheduler.app, settings, partial(configured_jobs, scheduler.app)
-        )
+        self._owner = NamespaceOwner(scheduler.app, settings, partial(configured_jobs, scheduler.app))
         self._replaced_by = ""  # the leader whose messages reach our workers
         self._ask_again_at = 0.0
 
@@ -143,13 +141,12 @@ class StockBeat:
             )
             raise SystemExit
         if shared.twice and shared != self._reported:
+            why = f"it alone sends {named(shared.alone)}"
             logger.warning(
                 "jobguard: this beat and %s both send %s. This one keeps running, because %s: "
                 "move its entries to beat_schedule, and stop it",
                 *(leading.leader, named(shared.twice)),
-                f"it alone sends {named(shared.alone)}"
-                if known
-                else f"its scheduler, {kind}, may have others",
+                why if known else f"its scheduler, {kind}, may have others",
             )
         self._reported = shared
 
@@ -163,13 +160,13 @@ class StockBeat:
         found = None
         try:
             leading = leading_schedule(self._client)
-            if leading is not None and self._reaches_our_workers(self._client, leading):
+            if leading is not None and self._reaches_our_workers(leading):
                 found = leading
         finally:
             self._leading = found
             self._looked.set()
 
-    def _reaches_our_workers(self, client: Client, leading: LeadingSchedule) -> bool:
+    def _reaches_our_workers(self, leading: LeadingSchedule) -> bool:
         """Return whether the messages of the leading jobguard beat reach the workers of this beat.
 
         They do not if staging and production share a namespace by mistake, but no broker. Then staging's beat
@@ -178,8 +175,8 @@ class StockBeat:
         if leading.leader != self._replaced_by:
             if time.monotonic() < self._ask_again_at:
                 return False
-            elsewhere = leading.broker not in ("", self._namespace_owner.project.broker)
-            objection = self._namespace_owner.objection(client, ask_workers=elsewhere)
+            elsewhere = leading.broker not in ("", self._owner.project.broker)
+            objection = self._owner.objection(self._client, ask_workers=elsewhere)
             if objection:
                 logger.debug("jobguard: the leading beat belongs to another project: %s", objection)
                 self._ask_again_at = time.monotonic() + _ASK_AGAIN_S
@@ -201,9 +198,8 @@ def leading_schedule(client: Client) -> LeadingSchedule | None:
     if leader is None:
         return None
     tasks = {each.job: each.task for each in readable(schedules, StoredSchedule)}
-    return LeadingSchedule(
-        leader.where, tasks, decode(identity[0].value, Identity).broker if identity else ""
-    )
+    broker = decode(identity[0].value, Identity).broker if identity else ""
+    return LeadingSchedule(leader.where, tasks, broker)
 
 
 def entries_of(scheduler: Any) -> dict[str, str] | None:
@@ -212,10 +208,8 @@ def entries_of(scheduler: Any) -> dict[str, str] | None:
     if any(base.__module__.startswith("django_celery_beat.") for base in kind.__mro__):
         # The `schedule` of django-celery-beat leaves out entries that are not due within hours.
         return {row.name: row.task for row in enabled_django_rows(scheduler.Model)}
-    if getattr(kind, "schedule", None) in (
-        celery.beat.Scheduler.schedule,
-        celery.beat.PersistentScheduler.schedule,
-    ):
+    celerys_own = celery.beat.Scheduler.schedule, celery.beat.PersistentScheduler.schedule
+    if getattr(kind, "schedule", None) in celerys_own:
         return {name: entry.task for name, entry in scheduler.schedule.items()}
     return None
 

@@ -60,7 +60,7 @@ def _cannot_serve(kind: Any, why: str) -> ConfigurationError:
     )
 
 
-class Service(celery.beat.Service):  # type: ignore[misc]
+class GuardedService(celery.beat.Service):  # type: ignore[misc]
     """Celery's beat service, with jobguard in charge of what is due."""
 
     app: Celery
@@ -85,4 +85,4 @@ class Service(celery.beat.Service):  # type: ignore[misc]
 
 def serve_beats() -> None:
     """Make `celery beat` and `celery worker -B` use our service. Celery has no hook that comes in time."""
-    celery.beat.Service = celery.apps.beat.Beat.Service = Service
+    celery.beat.Service = celery.apps.beat.Beat.Service = GuardedService

@@ -204,9 +204,8 @@ class DjangoRows(AnyScheduler):
             uncounted = models.Q(last_run_at=None) | models.Q(last_run_at__lt=moment)
             counts = {"last_run_at": moment, "total_run_count": models.F("total_run_count") + 1}
             if rows.filter(uncounted).update(**counts) and name in self._columns:
-                for _, runs in self._read_columns(
-                    name=name
-                ).values():  # so that an edit can be told from this
+                # Note the new counts, so that the next reading does not take them for an edit.
+                for _, runs in self._read_columns(name=name).values():
                     self._columns[name] = self._columns[name][0], runs
         if once:
             for model in self._models([name]):

@@ -45,89 +45,12 @@ from jobguard.system.boot_clock import boottime
 logger = get_logger("jobguard.beat")
 
 
-# --- Count runs ---------------------------------------------------------------------------------------------
-# Decide when a scheduler counts a run that was sent. It keeps a last run and a count for each job.
-# Tasks often read their own row's `last_run_at`, to learn since when they have to work. django-celery-beat
-# saves it minutes after the message, so they find the run before. Here a run is counted when it has ended.
-# A row counts only runs that are later than its last one. That makes it safe for each new leader to hand in
-# what its predecessor may not have counted. It also means that the runs of a job must be handed in in order.
-
-_SCHEDULED = ("schedule", "catch-up")
-_HOLD_S = 180.0  # for a long run; django-celery-beat itself waits so long at most
-
-
-class RunCounter:
-    """Hands runs to the main thread for counting, during one term of leadership."""
-
-    def __init__(self, main: MainThread) -> None:
-        self._main = main
-        self._sent: deque[Occurrence] = deque()
-        self._held: dict[Occurrence, float] = {}  # until when at the latest
-        self._knows_earlier_runs = False
-
-    def sent(self, record: Open) -> None:
-        """Note that a run's message has left. Any thread may call this."""
-        if (record.n, record.r, record.published) != (1, 0, 0) or record.trigger not in _SCHEDULED:
-            return
-        if self._main.source.reads_table:
-            self._sent.append(record.occurrence)
-        else:  # no successor could make up for it, so it does not wait
-            self._main.note_run(record.job, record.nominal)
-
-    def round(self, leader: Leader, open_runs: Container[Occurrence]) -> None:
-        """Hand in the runs that have ended. `open_runs` was read after the last message was sent."""
-        if not self._knows_earlier_runs and leader.definitions.is_code_current:
-            if self._main.source.reads_table:  # earlier leaders may have sent runs that their rows lack
-                self._sent.extend([each for job in leader.jobs.values() for each in _uncounted(leader, job)])
-            self._knows_earlier_runs = True
-        now, waiting = time.monotonic(), set()
-        while self._sent:
-            self._held.setdefault(self._sent.popleft(), now + _HOLD_S)
-        for run in sorted(self._held) if self._knows_earlier_runs else ():
-            job = leader.jobs.get(run.job)
-            is_one_off = job is not None and job.row is not None and job.row.once
-            if run.job in waiting or (run in open_runs and now < self._held[run] and not is_one_off):
-                waiting.add(run.job)
-            else:
-                self._main.note_run(run.job, run.nominal)
-                del self._held[run]
-
-
-def _uncounted(leader: Leader, job: Job) -> Iterator[Occurrence]:
-    if job.row is None or job.since is None:
-        return
-    keys, counted = leader.keys, max(job.row.last_run or job.row.changed or job.since, job.since)
-    if leader.definitions.cursors[job.name].record.nominal <= counted:
-        return
-    ended = RangeRequest(
-        key=keys.key("done", job.name, _second_of(counted)),
-        range_end=prefix_end(keys.prefix("done", job.name)),
-    )
-    asked = [ended, under(keys.prefix("open", job.name)), under(keys.prefix("running", job.name))]
-    dones, opens, claims = read(leader.client, asked).ranges
-    claimed = {keys.occurrence(kv.key) for kv in claims}
-    sent: list[Open | Done] = [*filter(_was_sent, readable(dones, Done))]
-    for each in readable(opens, Open):
-        if each.published or each.occurrence in claimed:
-            sent.append(each)
-    yield from (each.occurrence for each in sent if each.trigger in _SCHEDULED and each.nominal > counted)
-
-
-def _second_of(moment: datetime) -> str:
-    """Return what the keys of all runs in this second begin with."""
-    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%S}"
-
-
-def _was_sent(done: Done) -> bool:
-    return bool(done.blocked_by) or done.verdict not in (Verdict.MISSED, Verdict.SKIPPED)
-
-
-# --- Kept jobs ----------------------------------------------------------------------------------------------
-
 _FIRST_READING_S = 3.0
 _SENDING_S = 5.0
 _RELOADED_MAX = 100  # if more jobs have changed, the beat reads the whole stored schedule again
 _TIDY_S = 600.0
+_SCHEDULED = ("schedule", "catch-up")
+_HOLD_S = 180.0  # before a long run is counted; django-celery-beat itself waits so long at most
 
 
 class KeptJobs(JobSource):
@@ -223,7 +146,7 @@ class KeptJobs(JobSource):
             return publisher.after_failure(job.name, error)
 
     def _send_through_scheduler(
-        self, record: Open, job: Job, header: dict[str, object], counter: RunCounter
+        self, record: Open, job: Job, header: dict[str, object], counter: "RunCounter"
     ) -> Sent | OwnMessage:
         source = self._main.source
         try:
@@ -241,6 +164,9 @@ class KeptJobs(JobSource):
         sent = send_through(source, entry, timed_options(record, entry.options or {}), header)
         counter.sent(record)
         return sent
+
+
+# --- taking back imported jobs ---
 
 
 def _take_over_copies(leader: Leader, source: str) -> None:
@@ -277,33 +203,110 @@ def _take_over(
     return only_if(seen, *writes)
 
 
-# --- Own messages -------------------------------------------------------------------------------------------
-# Send a run through a scheduler's own `apply_entry` and `apply_async`, and watch which message leaves.
-# Such methods may choose the task id, replace the options, write rows of their own, or send nothing at all.
-# So our header does not travel through them. It is added as the message is published.
-# Only the first message for the entry's task gets the header. Any further ones, such as one for each tenant,
-# run as ordinary calls.
+# --- counting the runs in the scheduler's rows ---
+
+
+class RunCounter:
+    """Hands runs to the main thread for counting, during one term of leadership.
+
+    A scheduler keeps a last run and a count for each job. Tasks often read their own row's `last_run_at`, to
+    learn since when they have to work. django-celery-beat saves it minutes after the message, so they find
+    the run before. Here a run is counted when it has ended.
+
+    A row counts only runs that are later than its last one. So each new leader can safely hand in what its
+    predecessor may not have counted, but the runs of a job must be handed in in order.
+    """
+
+    def __init__(self, main: MainThread) -> None:
+        self._main = main
+        self._sent: deque[Occurrence] = deque()
+        self._held: dict[Occurrence, float] = {}  # until when at the latest
+        self._knows_earlier_runs = False
+
+    def sent(self, record: Open) -> None:
+        """Note that a run's message has left. Any thread may call this."""
+        if (record.n, record.r, record.published) != (1, 0, 0) or record.trigger not in _SCHEDULED:
+            return
+        if self._main.source.reads_table:
+            self._sent.append(record.occurrence)
+        else:  # no successor could make up for it, so it does not wait
+            self._main.note_run(record.job, record.nominal)
+
+    def round(self, leader: Leader, open_runs: Container[Occurrence]) -> None:
+        """Hand in the runs that have ended. `open_runs` was read after the last message was sent."""
+        if not self._knows_earlier_runs and leader.definitions.is_code_current:
+            if self._main.source.reads_table:  # earlier leaders may have sent runs that their rows lack
+                self._sent.extend([each for job in leader.jobs.values() for each in _uncounted(leader, job)])
+            self._knows_earlier_runs = True
+        now, waiting = time.monotonic(), set()
+        while self._sent:
+            self._held.setdefault(self._sent.popleft(), now + _HOLD_S)
+        for run in sorted(self._held) if self._knows_earlier_runs else ():
+            job = leader.jobs.get(run.job)
+            is_one_off = job is not None and job.row is not None and job.row.once
+            if run.job in waiting or (run in open_runs and now < self._held[run] and not is_one_off):
+                waiting.add(run.job)
+            else:
+                self._main.note_run(run.job, run.nominal)
+                del self._held[run]
+
+
+def _uncounted(leader: Leader, job: Job) -> Iterator[Occurrence]:
+    if job.row is None or job.since is None:
+        return
+    keys, counted = leader.keys, max(job.row.last_run or job.row.changed or job.since, job.since)
+    if leader.definitions.cursors[job.name].record.nominal <= counted:
+        return
+    ended = RangeRequest(
+        key=keys.key("done", job.name, _second_of(counted)),
+        range_end=prefix_end(keys.prefix("done", job.name)),
+    )
+    asked = [ended, under(keys.prefix("open", job.name)), under(keys.prefix("running", job.name))]
+    dones, opens, claims = read(leader.client, asked).ranges
+    claimed = {keys.occurrence(kv.key) for kv in claims}
+    sent: list[Open | Done] = [*filter(_was_sent, readable(dones, Done))]
+    for each in readable(opens, Open):
+        if each.published or each.occurrence in claimed:
+            sent.append(each)
+    yield from (each.occurrence for each in sent if each.trigger in _SCHEDULED and each.nominal > counted)
+
+
+def _second_of(moment: datetime) -> str:
+    """Return what the keys of all runs in this second begin with."""
+    return f"{moment.astimezone(UTC):%Y-%m-%dT%H:%M:%S}"
+
+
+def _was_sent(done: Done) -> bool:
+    return bool(done.blocked_by) or done.verdict not in (Verdict.MISSED, Verdict.SKIPPED)
+
+
+# --- sending through the scheduler's own methods ---
 
 
 def send_through(
     source: AnyScheduler, entry: Any, options: dict[str, Any], header: dict[str, Any]
 ) -> OwnMessage:
-    """Have the scheduler send an entry with these options. Raises the error that kept the message back."""
+    """Have the scheduler send an entry with these options. Raises the error that kept the message back.
+
+    Its `apply_entry` and `apply_async` may choose the task id, replace the options, write rows of their own,
+    or send nothing at all. So our header does not travel through them, and is added as the message leaves.
+    Only the first message for the entry's task gets it. Others, such as one for each tenant, are plain calls.
+    """
     scheduler, entry = source.scheduler, copy_of(entry)
     entry.options = options
-    watch = _Watch(entry.task, header)
+    messages = _SentMessages(entry.task, header)
     own_apply_async = scheduler.apply_async
 
     def apply_async(*args: Any, **kwargs: Any) -> Any:
         try:
             return own_apply_async(*args, **kwargs)
         except Exception as error:
-            watch.error = error  # `apply_entry` only logs it
+            messages.error = error  # `apply_entry` only logs it
             raise
 
     scheduler.apply_async = apply_async
-    before_task_publish.connect(watch.before, weak=False)
-    after_task_publish.connect(watch.after, weak=False)
+    before_task_publish.connect(messages.before, weak=False)
+    after_task_publish.connect(messages.after, weak=False)
     broadcast: list[str] = []
     try:
         with (
@@ -313,16 +316,18 @@ def send_through(
         ):
             scheduler.apply_entry(entry, producer=producer)
     except Exception as error:  # noqa: BLE001 - raised below, unless the message has left
-        watch.error = error
+        messages.error = error
     finally:
-        before_task_publish.disconnect(watch.before)
-        after_task_publish.disconnect(watch.after)
+        before_task_publish.disconnect(messages.before)
+        after_task_publish.disconnect(messages.after)
         del scheduler.apply_async
-    return OwnMessage(unguarded=broadcast[0]) if broadcast and watch.has_left else watch.outcome(source.name)
+    if broadcast and messages.has_left:
+        return OwnMessage(unguarded=broadcast[0])
+    return messages.outcome(source.name)
 
 
 @dataclass(eq=False)
-class _Watch:
+class _SentMessages:
     """Notes the messages that this thread publishes, and adds the header to the run's."""
 
     task: str

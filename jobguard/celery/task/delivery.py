@@ -118,12 +118,10 @@ class Delivery:
         return self.header.text(self.r, self.request.id)
 
 
-# --- Notes --------------------------------------------------------------------------------------------------
-# What jobguard notes on Celery's request while a delivery runs, for the layers around the body to share.
-
-
 @dataclass(slots=True)
 class Notes:
+    """What jobguard notes on Celery's request during a delivery, for the layers around the body to share."""
+
     passed: bool = False  # the guard has seen this delivery of a scheduled run
     held_back: tuple[Callable[[], object], ...] = ()  # see worker/wrap_tasks.py
     prerun: Callable[[], object] | None = None  # sends the signal that was held back

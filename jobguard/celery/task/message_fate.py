@@ -1,8 +1,9 @@
 """Decide what happens to a message that did not run, and to the callers who wait for its result.
 
 Find the message's `Event` or `Death`, and then the first row for it that fits. `carry_out` in resend.py does
-what the row says, in a pool process and in the main process alike. Only two kinds of message never get here:
-one with an unreadable header is dropped, and Celery itself revokes one that has expired or was revoked.
+most of what the row says, and its caller then answers Celery. Some messages never get here. One with an
+unreadable header is dropped, Celery itself revokes one that has expired or was revoked, and call_limits.py
+drops a second delivery of a call that waits for a lock.
 
 The leading beat sends an open run again, so a worker can usually just drop a message. But a beat knows only
 the calls in the schedule. It cannot send a retry with other arguments or a replacement (`own_call`), and it

@@ -1,7 +1,12 @@
 """Guard the tasks of libraries that call a body in their own way: celery-batches and celery-aio-pool.
 
-The body gets a list of requests, so several scheduled runs may share one call. Each run is claimed before the
-call, and its outcome is recorded after it. A request whose run cannot be claimed is taken out of the list.
+With celery-batches, the body gets a list of requests, so several scheduled runs may share one call. Each run
+is claimed before the call, and its outcome is recorded after it. A request whose run cannot be claimed is
+taken out of the list.
+
+celery-aio-pool traces a task in one thread and calls its body in another, where the task's stack of requests
+is empty. So we take the request from the task object, where the pool leaves it. That is safe, because the
+pool runs one delivery at a time.
 """
 
 import dataclasses
@@ -31,7 +36,12 @@ from jobguard.runs.records.header import HEADER
 
 logger = get_logger(__name__)
 
-Run = ClaimedRun | UnguardedRun
+AIO_POOL = "celery_aio_pool"
+
+BatchedRun = ClaimedRun | UnguardedRun
+
+
+# --- celery-batches ---
 
 
 def takes_batches(cls: type) -> bool:
@@ -47,7 +57,7 @@ def run_batch(guard: Guard, task: Task, requests: Any, body: Callable[[Any], Any
     process, nonce = guard.own_process(), secrets.token_hex(16)
     process.mark_guarded(task.name)
     stoppable = StoppableBody(nonce)  # one for all, because they have one body
-    runs: dict[int, Run | None] = {}  # by the position of their requests
+    runs: dict[int, BatchedRun | None] = {}  # by the position of their requests
     gone: dict[int, tuple[ClaimedRun, str]] = {}  # with the reason why the claim is gone
     seen = set()
     try:
@@ -81,7 +91,7 @@ def _is_ours(request: Any) -> bool:
 
 def _claim_run(
     process: PoolProcess, task: Task, request: Any, stoppable: StoppableBody, at: int
-) -> Run | None:
+) -> BatchedRun | None:
     context = CeleryContext(request.request_dict, args=request.args, kwargs=request.kwargs)
     try:
         delivery = Delivery.read(task, context, getattr(context, HEADER))
@@ -105,7 +115,7 @@ def _call_batch(body: Callable[[Any], Any], requests: list[Any]) -> Any:
         raise RuntimeError(f"a batch cannot be rejected: {reject.reason}") from reject
 
 
-def _record_all(runs: Sequence[Run], end: BodyEnd) -> None:
+def _record_all(runs: Sequence[BatchedRun], end: BodyEnd) -> None:
     for run in runs:
         try:
             run.record(end)
@@ -113,13 +123,7 @@ def _record_all(runs: Sequence[Run], end: BodyEnd) -> None:
             logger.warning("a run of a batch does not count: %s", lost)
 
 
-# --- Celery aio pool ----------------------------------------------------------------------------------------
-# Find the Celery request of a task that the library celery-aio-pool runs.
-# That pool traces a task in one thread and calls its body in another, where the task's stack of requests is
-# empty. So we take the request from the task object, where the pool leaves it. That is safe, because the pool
-# runs one delivery at a time.
-
-LIBRARY = "celery_aio_pool"
+# --- celery-aio-pool ---
 
 
 def request_left_by_pool(task: Task) -> Context | None:
@@ -131,7 +135,7 @@ def request_left_by_pool(task: Task) -> Context | None:
 
 
 def _delivery_noted(request: Context) -> object:
-    found = delivery.noted(request)
+    found = noted(request)
     return found and found.aio_delivery
 
 
@@ -153,6 +157,6 @@ def awaiting_coroutines(call: Callable[..., Any]) -> Callable[..., Any]:
         if not inspect.isawaitable(result) or _delivery_noted(self.request_stack.top) is None:
             return result
         # Wait here for the coroutine, because jobguard's claim on the run must last until it has ended.
-        return sys.modules[LIBRARY].AsyncIOPool.run_in_pool(result)
+        return sys.modules[AIO_POOL].AsyncIOPool.run_in_pool(result)
 
     return wait

@@ -44,35 +44,6 @@ _PAUSE_S = 0.02
 _ASK_S = 0.2  # a node that leads answers at once
 
 
-class CompletionLeases:
-    """Leases for the records that say when a task with the option `once` last completed.
-
-    Such a record keeps the task from running again for some time, the window. The store deletes it with its
-    lease. Calls that complete within one window share a lease, which lives for two windows.
-    """
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._leases: dict[float, tuple[int, float]] = {}
-
-    def lease(self, window: float) -> int:
-        """Return the id of a lease that lives for another `window` seconds, or 0 if the store grants none."""
-        lease, until = self._leases.get(window, (0, 0.0))
-        if boottime() >= until:
-            until = boottime() + window
-            try:
-                lease = self._client.grant(2 * window).id
-            except JobguardError as error:
-                logger.warning("jobguard: no lease for what completed: %s", error)
-                # The leading beat deletes a record without a lease once its window is over.
-                return 0
-            self._leases[window] = (lease, until)
-        return lease
-
-    def forget(self, window: float) -> None:
-        self._leases.pop(window, None)
-
-
 class PoolProcess:
     """A process that runs task bodies: a child of the prefork pool, or else the worker's main process.
 
@@ -105,7 +76,7 @@ class PoolProcess:
         # Signals to the worker's group no longer reach what our bodies start. If the main process is killed,
         # Celery has the kernel kill this process too, so neither is left to end our group.
         try:
-            arm()
+            arm_group_kill()
         except OSError as error:  # a sandbox that imitates only a part of Linux
             logger.warning("jobguard: programs that a task starts will outlive a killed worker: %s", error)
         signals.worker_process_shutdown.connect(self._before_exit)
@@ -114,7 +85,7 @@ class PoolProcess:
         """Spare programs that finished tasks have left running, unless this process ends during a run."""
         report = self.report_file.read() if self.report_file else None
         if report is not None and not report.nonce:
-            disarm()
+            disarm_group_kill()
 
     @property
     def incarnation(self) -> str:
@@ -127,6 +98,8 @@ class PoolProcess:
         if task not in self._guarded:
             self.directory.mark_guarded(self.pid, task)
             self._guarded.add(task)
+
+    # --- the lease, and the bodies that depend on it ---
 
     def lease(self) -> WorkerLease:
         return self._lease_file.read()
@@ -187,6 +160,8 @@ class PoolProcess:
             self.watchdog.unwatch()
         self.report(Activity.NOTHING, nonce, lease.id)
 
+    # --- reports to the main process ---
+
     def report(
         self, activity: Activity, nonce: str, lease: int, spared: bool = False, has_rerun: bool = False
     ) -> None:
@@ -208,6 +183,8 @@ class PoolProcess:
 
     def reports(self) -> list[ActivityReport]:
         return list(self._reports.copy().values())  # other threads begin and end bodies
+
+    # --- the store ---
 
     def lease_to_claim_on(self, give_up_at: float) -> WorkerLease:
         """Wait for the worker's lease and register this process on it. Raises Unavailable at `give_up_at`."""
@@ -259,14 +236,14 @@ class PoolProcess:
             return None
 
     def send_or_leave(
-        self, nonce: str, step: Transaction[T], lease: WorkerLease, patience_s: float = math.inf
+        self, nonce: str, step: Transaction[T], lease: WorkerLease, timeout_s: float = math.inf
     ) -> T | None:
         """Send a transaction. If that takes over a second, have the worker's main process send it, too.
 
-        Returns None if there is no answer within `patience_s`, or until `lease` has certainly expired. The
+        Returns None if there is no answer within `timeout_s`, or until `lease` has certainly expired. The
         main process then continues alone.
         """
-        latest = time.monotonic() + patience_s
+        latest = time.monotonic() + timeout_s
 
         def give_up_at() -> float:
             now = self.lease()
@@ -300,42 +277,75 @@ class PoolProcess:
         self.directory.leave_unsent(nonce, wire.encode(request))
 
 
+class CompletionLeases:
+    """Leases for the records that say when a task with the option `once` last completed.
+
+    Such a record keeps the task from running again for some time, the window. The store deletes it with its
+    lease. Calls that complete within one window share a lease, which lives for two windows.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._leases: dict[float, tuple[int, float]] = {}
+
+    def lease(self, window: float) -> int:
+        """Return the id of a lease that lives for another `window` seconds, or 0 if the store grants none."""
+        lease, until = self._leases.get(window, (0, 0.0))
+        if boottime() >= until:
+            until = boottime() + window
+            try:
+                lease = self._client.grant(2 * window).id
+            except JobguardError as error:
+                logger.warning("jobguard: no lease for what completed: %s", error)
+                # The leading beat deletes a record without a lease once its window is over.
+                return 0
+            self._leases[window] = (lease, until)
+        return lease
+
+    def forget(self, window: float) -> None:
+        self._leases.pop(window, None)
+
+
 def _left(give_up_at: float) -> float:
     return max(give_up_at - time.monotonic(), 0.1)
 
 
-# --- Group kill ---------------------------------------------------------------------------------------------
-# Have the kernel kill this process's group when this process dies, even by SIGKILL. Needs Linux.
-# A process can ask for a signal when the other end of a pipe is closed, and choose both the signal and the
-# process group that gets it. This process holds both ends of such a pipe. When it dies, the kernel closes one
-# end first, and the other end then sends SIGKILL to the group.
+# --- killing the process group with this process ---
+#
+# A process can ask Linux for a signal when the other end of a pipe is closed, and choose both the signal and
+# the process group that gets it. This process holds both ends of such a pipe. When it dies, even by SIGKILL,
+# the kernel closes one end first, and the other end then sends SIGKILL to the group.
+#
 # So no second process is needed, which would cost memory and could be killed first. command_watchdog.py can
 # do more, but only because it is the parent of what it watches.
+#
 # Invariant: no other process keeps the pipe open, and only a group that this process leads is killed.
 
-_ends: list[int] = []
+_pipe: list[int] = []
 
 
-def arm() -> None:
+def arm_group_kill() -> None:
     """Kill the process group that this process leads, when this process ends in any way."""
-    if sys.platform == "linux" and not _ends and os.getpgrp() == os.getpid():
-        _ends.extend(os.pipe())  # `exec` closes them
-        for end in _ends:
+    if sys.platform == "linux" and not _pipe and os.getpgrp() == os.getpid():
+        _pipe.extend(os.pipe())  # `exec` closes them
+        for end in _pipe:
             fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpgrp())
             fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
 
 
-def disarm() -> None:
+def disarm_group_kill() -> None:
     """Let the group outlive this process."""
-    for end in _ends:
+    for end in _pipe:
         fcntl.fcntl(end, fcntl.F_SETFL, 0)
-    _close()
+    _close_pipe()
 
 
-def _close() -> None:
-    while _ends:
-        os.close(_ends.pop())
+def _close_pipe() -> None:
+    while _pipe:
+        os.close(_pipe.pop())
 
 
-os.register_at_fork(after_in_child=_close)  # not `disarm`, because a child shares the flags with its parent
+os.register_at_fork(
+    after_in_child=_close_pipe
+)  # not `disarm_group_kill`, because a child shares the flags with its parent

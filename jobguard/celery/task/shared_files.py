@@ -22,11 +22,11 @@ from pathlib import Path
 from jobguard.system.boot_clock import boottime
 from jobguard.system.mapped_file import MappedRecord
 
-#: Names the directory for a worker's pool processes, forked or spawned.
 ENVIRONMENT = "JOBGUARD_WORKER_DIRECTORY"
+"""Names the directory for a worker's pool processes, forked or spawned."""
 
-#: How many rejected deliveries wait in files at most, and how many of a worker's last are kept in the store.
 REJECTED_MAX = 16
+"""How many rejected deliveries wait in files at most, and how many of a worker's are kept in the store."""
 
 _PREFIX = "jobguard-"
 _ABANDONED_AFTER_S = 60.0
@@ -148,9 +148,7 @@ class ReportFile:
 
     def read(self) -> ActivityReport | None:
         match self._mapped.unpack():
-            case (bytes(name), int(activity), bytes(nonce), int(lease), spared, has_rerun) if name.strip(
-                b"\0"
-            ):
+            case (bytes(name), int(activity), bytes(nonce), int(lease), spared, has_rerun) if any(name):
                 return ActivityReport(_text(name), Activity(activity), _text(nonce), lease, spared, has_rerun)
         return None
 
@@ -177,6 +175,7 @@ class WorkerDirectory:
     stop-<nonce>           a claim that is gone, so its body shall stop
     subtasks-<digest>      how many subtasks the worker has sent for a run
     leaving                the worker is shutting down, so resumable bodies end at their next checkpoint
+    failed-<name>          a subtask that stored the state FAILURE, and then returned
     refusal-<slot>         a rejected delivery, for operators to see
     """
 
@@ -272,9 +271,12 @@ class WorkerDirectory:
         return os.path.exists(f"{self.path}/guards-{pid}-{_digest(task)}")
 
     def leave_unsent(self, nonce: str, transaction: bytes) -> None:
-        draft = self.path / f"draft-{nonce}"
-        draft.write_bytes(transaction)
-        draft.rename(self.path / f"unsent-{nonce}")
+        self._leave("unsent-", nonce, transaction)
+
+    def _leave(self, prefix: str, name: str, content: bytes) -> None:
+        draft = self.path / f"draft-{name}"  # so that the main process never reads half a file
+        draft.write_bytes(content)
+        draft.rename(self.path / f"{prefix}{name}")
 
     def unsent(self) -> dict[str, bytes]:
         found = {}
@@ -319,9 +321,7 @@ class WorkerDirectory:
         return [f"{self.path}/subtasks-{digest}" for digest in self._with_prefix("subtasks-")]
 
     def leave_failed_subtask(self, record: bytes) -> None:
-        name = secrets.token_hex(8)
-        (draft := self.path / f"draft-{name}").write_bytes(record)
-        draft.rename(self.path / f"failed-{name}")
+        self._leave("failed-", secrets.token_hex(8), record)
 
     def take_failed_subtasks(self) -> list[bytes]:
         return self._take("failed-")

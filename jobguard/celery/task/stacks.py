@@ -38,10 +38,10 @@ def _offer(process: PoolProcess) -> None:
 
 def _only_stack() -> list[Call]:
     """Return the stack of this pool process, which runs one body at a time."""
-    return next(filter(None, map(stack_here, list(_running))), [])
+    return next(filter(None, map(_stack_here, list(_running))), [])
 
 
-def stack_here(nonce: str) -> list[Call] | None:
+def _stack_here(nonce: str) -> list[Call] | None:
     """Return the stack of a body in a thread or greenlet of this process, or None if there is none."""
     if (found := _running.get(nonce)) is None:
         return None
@@ -49,15 +49,14 @@ def stack_here(nonce: str) -> list[Call] | None:
     return calls_from(body.frame, greenlet)
 
 
-# --- Body stacks --------------------------------------------------------------------------------------------
-# Find the stack of a body that runs in this worker, in whichever pool, for an operator who asks.
+# --- in the worker's main process, for an operator who asks ---
 
 
 def stack_of(directory: WorkerDirectory, nonce: str) -> list[Call] | None:
     """Return the calls of a body, or None if this worker has no claim with this nonce."""
     pid = _process_with(directory, nonce)
     if pid is None:
-        return stack_here(nonce)
+        return _stack_here(nonce)
     calls = read_stack(*directory.stack_files(pid))
     return calls if _process_with(directory, nonce) == pid else []  # else they may be those of its next task
 

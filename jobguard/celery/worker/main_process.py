@@ -17,7 +17,7 @@ from jobguard.body.stacks import StackRequests
 from jobguard.celery.task.stacks import stack_of
 from jobguard.celery.worker import lease_keeper, reaper
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
-from jobguard.celery.worker.outbox import REJECTED_S, Outbox
+from jobguard.celery.worker.outbox import REJECTED_S, WorkerOutbox
 from jobguard.celery.worker.reaper import Reaper
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.subtasks import REPORT_S, SubtaskReports
@@ -29,14 +29,16 @@ from jobguard.system.threads import LOOK_S, BackgroundWork
 
 logger = get_logger(__name__)
 
-_STOP_PATIENCE_S = 1.0
+_STOP_TIMEOUT_S = 1.0
 
 
 class MainProcess:
+    """Holds the parts of the main process, and gives their work to its threads."""
+
     def __init__(self, shared: Shared, worker: Worker) -> None:
         self.shared, self._pid = shared, os.getpid()
         shared.has_remote_control = bool(worker.answers)
-        self.outbox, self.unclaimed_runs = Outbox(shared), UnclaimedRuns(shared)
+        self.outbox, self.unclaimed_runs = WorkerOutbox(shared), UnclaimedRuns(shared)
         self.entry = WorkerEntry(shared, worker, self.unclaimed_runs)
         self.keeper = LeaseKeeper(shared, self.entry)
         self.reaper = Reaper(shared, self.outbox, self.unclaimed_runs)
@@ -89,13 +91,13 @@ class MainProcess:
         self.keeper.stopping.set()
         self._stack_requests.stop()
         self.broker_calls.close()
-        self.reaper.finish(_STOP_PATIENCE_S)
-        self.keeper.thread.join(_STOP_PATIENCE_S)
+        self.reaper.finish(_STOP_TIMEOUT_S)
+        self.keeper.thread.join(_STOP_TIMEOUT_S)
         try:
             self.outbox.send_unsent()
         except JobguardError as error:
             logger.error("jobguard: outcomes of this worker could not be recorded: %s", error)
-        self.subtasks.finish(_STOP_PATIENCE_S)
+        self.subtasks.finish(_STOP_TIMEOUT_S)
         if self.shared.session is not None:
-            self.shared.session.close(_STOP_PATIENCE_S)
+            self.shared.session.close(_STOP_TIMEOUT_S)
         self.shared.directory.remove()

@@ -22,7 +22,9 @@ REJECTED_S = 1.0
 _EXHAUSTED = 8  # the gRPC code of a full store, which may have room again later
 
 
-class Outbox:
+class WorkerOutbox:
+    """Its methods run in the background thread, and return the seconds until their next call."""
+
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
         self._kept: set[str] = set()  # nonces of transactions that the store may accept later

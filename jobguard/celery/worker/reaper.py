@@ -26,7 +26,7 @@ from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.task.shared_files import Activity, ActivityReport
 from jobguard.celery.task.stopping import kill_group
 from jobguard.celery.task.without_store import UNGUARDED
-from jobguard.celery.worker.outbox import Outbox
+from jobguard.celery.worker.outbox import WorkerOutbox
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.unguarded import UnclaimedRuns
 from jobguard.errors import JobguardError
@@ -44,25 +44,26 @@ from jobguard.system.threads import AGAIN_S
 
 logger = get_logger(__name__)
 
-_EXIT_PATIENCE_S = 2.0
+_EXIT_TIMEOUT_S = 2.0
 _EXIT_PAUSE_S = 0.01
 _STOP_PAUSE_S = 0.02
 
 Found = tuple[Death, Delivery] | None  # None if the store has not answered, or if the task was not scheduled
-Tell = Callable[[Found], None]
+Callback = Callable[[Found], None]
+Claims = dict[bytes, tuple[int, Active]]  # by key, with their tokens
 
 
 class Reaper:
     """Celery's event loop reports a dead process here, and is called back when the store has answered."""
 
-    def __init__(self, shared: Shared, outbox: Outbox, unclaimed_runs: UnclaimedRuns) -> None:
+    def __init__(self, shared: Shared, outbox: WorkerOutbox, unclaimed_runs: UnclaimedRuns) -> None:
         self._shared, self._outbox, self._unclaimed_runs = shared, outbox, unclaimed_runs
         self.in_loop: Callable[[Callable[[], None]], None] = lambda call: call()
         self._seen_dead: set[int] = set()
         self._loop_went_round = True
         self._reaping: list[int | None] = []  # a process id for each delivery that is not settled yet
-        self._untold: list[Tell] = []  # calls of `then` for these deliveries
-        self._reaped: deque[tuple[Tell, Found]] = deque()  # Celery's part, to be called in the event loop
+        self._pending: list[Callback] = []  # calls of `then` for these deliveries
+        self._reaped: deque[tuple[Callback, Found]] = deque()  # Celery's part, to be called in the event loop
 
     def process_ended(
         self,
@@ -70,8 +71,8 @@ class Reaper:
         delivery: Delivery | None,
         ending: Verdict,
         reason: str,
-        then: Tell | None = None,
-        late: Tell | None = None,
+        then: Callback | None = None,
+        late: Callback | None = None,
     ) -> None:
         """End a pool process, and free its task's key and the claim of its `delivery`, in the background.
 
@@ -85,11 +86,11 @@ class Reaper:
         # If a process dies before it has begun a task that was revoked, Celery names the main process
         # instead. Reaping that would end the worker.
         to_end = pid = None if pid == os.getpid() else pid
-        patience = boottime() + self._shared.settings.claim_timeout
+        give_up_at = boottime() + self._shared.settings.claim_timeout
         self._reaping.append(pid)
-        tell = None if then is None else partial(self._call_in_loop, then)
-        if tell is not None:
-            self._untold.append(tell)
+        callback = None if then is None else partial(self._call_in_loop, then)
+        if callback is not None:
+            self._pending.append(callback)
 
         def work() -> float | None:
             nonlocal to_end
@@ -107,17 +108,17 @@ class Reaper:
                 again = None
             if again is None:
                 self._reaping.remove(pid)
-            if tell is not None and tell in self._untold:
-                if again is None or not self._shared.session or boottime() >= patience:
-                    self._untold.remove(tell)
-                    tell(found)
+            if callback is not None and callback in self._pending:
+                if again is None or not self._shared.session or boottime() >= give_up_at:
+                    self._pending.remove(callback)
+                    callback(found)
             elif again is None and late is not None:
                 self._call_in_loop(late, found)
             return again
 
         self._shared.background.add(work)
 
-    def _call_in_loop(self, then: Tell, found: Found) -> None:
+    def _call_in_loop(self, then: Callback, found: Found) -> None:
         self._reaped.append((then, found))
         self.in_loop(self._call_reaped)
 
@@ -130,14 +131,14 @@ class Reaper:
                 # For example, the result backend may fail. In the event loop that would end the worker.
                 logger.exception("jobguard: Celery could not report how the task of a dead process has ended")
 
-    def finish(self, patience_s: float) -> None:
+    def finish(self, timeout_s: float) -> None:
         """Give the background thread some time to reap, end it, and let Celery notify all callers."""
-        until = boottime() + patience_s
+        until = boottime() + timeout_s
         while self._reaping and boottime() < until:
             time.sleep(_STOP_PAUSE_S)
-        self._shared.background.stop(patience_s)
-        while self._untold:  # the store is unreachable, and callers need not wait for it
-            self._untold.pop()(None)
+        self._shared.background.stop(timeout_s)
+        while self._pending:  # the store is unreachable, and callers need not wait for it
+            self._pending.pop()(None)
         self._call_reaped()  # the event loop, which would call them, may have ended
 
     def _reap(self, pid: int | None, delivery: Delivery | None, ending: Verdict, reason: str) -> Found:
@@ -160,9 +161,9 @@ class Reaper:
         report = None if pid is None else shared.directory.reports().get(pid)
         self._outbox.send_unsent()  # first, because a run whose outcome the process left behind is not lost
         if report is not None and (lease := self._delete_incarnation(report)):
-            for key, nonce in places_among(shared, keys_on(shared, lease)).items():
+            for key, nonce in _places_among(shared, _keys_on(shared, lease)).items():
                 if nonce.removesuffix(KEY_OF_RUN) == report.nonce:
-                    remove_place(shared, key)
+                    _remove_place(shared, key)
         return report or ActivityReport("none", Activity.NOTHING, "", 0)
 
     def _delete_incarnation(self, report: ActivityReport) -> int:
@@ -204,9 +205,9 @@ def end_process_group(pid: int) -> bool:
 
     Returns False if the process does not die, for example because it waits for a disk.
     """
-    until = time.monotonic() + _EXIT_PATIENCE_S
+    until = time.monotonic() + _EXIT_TIMEOUT_S
     while is_running(pid):
-        if time.monotonic() >= until + _EXIT_PATIENCE_S / 2:
+        if time.monotonic() >= until + _EXIT_TIMEOUT_S / 2:
             kill_group(pid)  # in case this process was suspended until now
             return False
         if time.monotonic() >= until:
@@ -229,6 +230,9 @@ def is_running(pid: int) -> bool:
         return True
     except (ChildProcessError, ProcessLookupError):
         return False
+
+
+# --- the claim of a dead process ---
 
 
 def free_claim(
@@ -288,21 +292,20 @@ def lose_unstarted(shared: Shared, header: Header, attempt: Attempt) -> float | 
     return None
 
 
-# --- Claim audit --------------------------------------------------------------------------------------------
-# Compare the claims and lock places on a worker's lease with what its processes report.
-# A claim is left over if its answer was lost, or if its process died between two deliveries. It is freed. A
-# running task's claim is gone if an operator has released it. That task is stopped.
-
-Claims = dict[bytes, tuple[int, Active]]  # by key, with their tokens
+# --- comparing the claims on the worker's lease with what its processes report ---
 
 
 def compare_claims(shared: Shared, lease: int) -> list[ActivityReport]:
-    """Free claims that no process reports. Return the bodies that were asked to stop, as theirs are gone."""
+    """Free claims that no process reports. Return the bodies that were asked to stop, as theirs are gone.
+
+    A claim is left over if its answer was lost, or if its process died between two deliveries. The claim of a
+    running body is gone if an operator has released it. Places in the queues of locks count as claims.
+    """
     # Claims begin and end meanwhile. So a body is stopped only if its process had reported it before we read
     # the claims. A claim is freed only if no process reports it after that.
     before = shared.reports()
-    keys = keys_on(shared, lease)
-    places, claims = places_among(shared, keys), _claims_among(shared, keys, lease)
+    keys = _keys_on(shared, lease)
+    places, claims = _places_among(shared, keys), _claims_among(shared, keys, lease)
     claimed = {active.nonce for _, active in claims.values()} | set(places.values())
     stopped = _stop_bodies_without_claim(shared, before, claimed, lease)
     if claims or places:
@@ -310,11 +313,11 @@ def compare_claims(shared: Shared, lease: int) -> list[ActivityReport]:
     return stopped
 
 
-def keys_on(shared: Shared, lease: int) -> tuple[bytes, ...]:
+def _keys_on(shared: Shared, lease: int) -> tuple[bytes, ...]:
     return shared.client.time_to_live(lease, keys=True).keys
 
 
-def places_among(shared: Shared, keys: Iterable[bytes]) -> dict[bytes, str]:
+def _places_among(shared: Shared, keys: Iterable[bytes]) -> dict[bytes, str]:
     """Return those `keys` that are places in the queue of a lock, each with the nonce of its call."""
     return {key: parts[3] for key in keys if (parts := shared.keys.parts(key))[0] == "locks"}
 
@@ -366,10 +369,10 @@ def _free_abandoned(shared: Shared, claims: Claims, places: dict[bytes, str]) ->
                 logger.warning("jobguard: gave back %s: %s", key.decode(), reason)
     for key, nonce in places.items():
         if not {nonce, nonce.removesuffix(KEY_OF_RUN)} & known:
-            remove_place(shared, key)
+            _remove_place(shared, key)
 
 
-def remove_place(shared: Shared, key: bytes) -> None:
+def _remove_place(shared: Shared, key: bytes) -> None:
     """Remove a call that no process runs any more from its lock's queue. A later call has another key."""
     if shared.client.txn_until_known((compare_present(key),), (delete_op(key),)).succeeded:
         logger.warning("jobguard: freed %s: no process of its worker runs it", key.decode())

@@ -87,7 +87,7 @@ def _has_ended(request: Request) -> bool:
     return (request.acknowledged or compat.has_timer(request)) and request.id not in worker_state.requests
 
 
-# --- which store this worker uses -----------------------------------------------------------------
+# --- which store this worker uses ---
 
 SERVES = "jobguard_serves"
 """An attribute of a task, which Celery's own command `registered` shows on request.
@@ -95,7 +95,7 @@ SERVES = "jobguard_serves"
 Beats use it to ask workers that their store does not list. Such a worker may be another project's, and know
 no command of ours.
 """
-_TELLS = "celery.backend_cleanup"  # every worker has this task
+_CARRIER = "celery.backend_cleanup"  # every worker has this task
 _LOGIN = re.compile(r"(?<=//)[^/@]*@")
 
 
@@ -128,9 +128,9 @@ class _ServesAttribute:
         return "" if serves is None else msgspec.json.encode(serves).decode()
 
 
-def tell_serves(app: Celery, serves: Callable[[], Serves | None]) -> None:
+def report_serves(app: Celery, serves: Callable[[], Serves | None]) -> None:
     """Let beats ask which store this worker uses. The event loop calls `serves`, so it must not wait."""
-    setattr(app.tasks[_TELLS], SERVES, _ServesAttribute(serves))
+    setattr(app.tasks[_CARRIER], SERVES, _ServesAttribute(serves))
 
 
 def read_serves(tasks: Iterable[str]) -> Serves | None:
@@ -160,13 +160,13 @@ def broker_address(app: Celery) -> str:
     return _LOGIN.sub("", app.connection_for_write().as_uri())
 
 
-# --- that this worker guards its tasks ------------------------------------------------------------
+# --- that this worker guards its tasks ---
 
 _active_queues = Panel.data["active_queues"]
 
 
 def _marked_queues(state: Any) -> list[dict[str, Any]]:
-    mark = {GUARDED: True} if hasattr(state.app.tasks[_TELLS], SERVES) else {}
+    mark = {GUARDED: True} if hasattr(state.app.tasks[_CARRIER], SERVES) else {}
     return [queue | mark for queue in _active_queues(state)]
 
 

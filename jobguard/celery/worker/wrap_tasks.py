@@ -61,8 +61,8 @@ def wrap_tasks(app: celery.Celery, guard: Guard, main: MainProcess | None = None
     for name, task in app.tasks.items():
         try:
             _wrap_class(type(task), guard, main)
-            if other_libraries.LIBRARY not in sys.modules:  # its hooks and its body see different requests
-                hold_back(task)
+            if other_libraries.AIO_POOL not in sys.modules:  # its hooks and its body see different requests
+                _hold_back(task)
             task._jobguard_option = read_option(task)  # on the task, because a class may have several
         except (TypeError, AttributeError, ImportError, ConfigurationError) as error:
             raise CannotGuard(f"task {name} cannot be guarded: {error}") from error
@@ -89,12 +89,25 @@ def _wrap_class(cls: Any, guard: Guard, main: MainProcess | None) -> None:
         raise TypeError(f"{cls.__qualname__} does not keep a __call__ that is set on it")
 
 
+def _previous_method(cls: type, name: str) -> Method:
+    own = cls.__dict__.get(name)
+    if own is not None:
+        return own  # type: ignore[no-any-return]
+
+    # Looked up at each call, because it may be replaced later. Celery replaces `Task.__call__` when a worker
+    # starts, and tests put the original back.
+    def inherited(self: Task, *args: Any, **kwargs: Any) -> Any:
+        return getattr(super(cls, self), name)(*args, **kwargs)
+
+    return inherited
+
+
 def _wrapped_call(cls: type) -> Method:
     """Make a `__call__` that claims a scheduled run, and takes the lock that a `jobguard` option asks for."""
     previous = _previous_method(cls, "__call__")
     if other_libraries.takes_batches(cls):
         return lambda self, *args, **kwargs: _guard_batch(self, previous, *args, **kwargs)
-    if other_libraries.LIBRARY in sys.modules:
+    if other_libraries.AIO_POOL in sys.modules:
         previous = other_libraries.awaiting_coroutines(previous)
 
     # Several calls may come for one delivery: a class and its base may both be tasks of the app, and a body
@@ -115,9 +128,9 @@ def _wrapped_call(cls: type) -> Method:
         guard: Guard = self._jobguard_guard
         notes = notes_of(request)
 
-        def in_turn() -> Any:
+        def call_body() -> Any:
             nonlocal args, kwargs
-            if catch_up(notes):
+            if _catch_up(notes):
                 args, kwargs = tuple(request.args or ()), dict(request.kwargs or {})  # a hook may change them
             if option is None or notes.in_turn:
                 return previous(self, *args, **kwargs)
@@ -127,10 +140,10 @@ def _wrapped_call(cls: type) -> Method:
 
         try:
             if header is None or notes.passed:
-                return in_turn()
+                return call_body()
             notes.passed = True
             hide_from_subtasks(request)
-            return _with_paired_hooks(notes, partial(guard.run, self, request, header, in_turn))
+            return _with_paired_hooks(notes, partial(guard.run, self, request, header, call_body))
         except Exception as error:
             error.__traceback__ = _traceback_of_body(error)
             subtasks.explain(error, request)
@@ -146,9 +159,9 @@ def _with_paired_hooks(notes: Notes, run: Callable[[], Any]) -> Any:
     except (Ignore, Reject):
         raise
     except Exception:
-        catch_up(notes)
+        _catch_up(notes)
         raise
-    catch_up(notes)
+    _catch_up(notes)
     return result
 
 
@@ -169,6 +182,9 @@ def _traceback_of_body(error: Exception) -> TracebackType | None:
     while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith(_NOT_THE_BODY):
         trace = trace.tb_next
     return trace if trace is not None or isinstance(error, Ignore) else whole
+
+
+# --- the methods of a task by which a body continues or ends its run ---
 
 
 def on_replace(self: Task, previous: Method, sig: Any) -> Any:
@@ -277,28 +293,16 @@ def _guarded(request: Context) -> Notes | None:
     return notes if notes and (notes.passed or notes.in_turn) else None
 
 
-def _previous_method(cls: type, name: str) -> Method:
-    own = cls.__dict__.get(name)
-    if own is not None:
-        return own  # type: ignore[no-any-return]
-
-    # Looked up at each call, because it may be replaced later. Celery replaces `Task.__call__` when a worker
-    # starts, and tests put the original back.
-    def inherited(self: Task, *args: Any, **kwargs: Any) -> Any:
-        return getattr(super(cls, self), name)(*args, **kwargs)
-
-    return inherited
-
-
-# --- Before body --------------------------------------------------------------------------------------------
-# Hold back what Celery does before the body of a scheduled run, until the run is claimed.
+# --- holding back what Celery does before the body, until the run is claimed ---
+#
 # Celery sends `task_prerun`, stores the state STARTED and calls `before_start` before it calls the task, and
 # so before the claim. All copies of a message have one task id. So a copy that we drop would overwrite the
 # run's result with STARTED, and the application's own record of the task, too.
+#
 # Invariant: a delivery sends both `task_prerun` and `task_postrun`, or neither.
 
 
-def hold_back(task: Any) -> None:
+def _hold_back(task: Any) -> None:
     """Wrap the signals, the task's `before_start` and its result backend. A second call does nothing."""
     compat.wrap_run_signals(_held_prerun, _paired_postrun)
     if type(task).before_start is not celery.Task.before_start and not hasattr(task.before_start, _MARK):
@@ -308,7 +312,7 @@ def hold_back(task: Any) -> None:
         backend.store_result = _held_state(backend.store_result)
 
 
-def catch_up(notes: Notes) -> bool:
+def _catch_up(notes: Notes) -> bool:
     """Do what was held back, in Celery's order, and return whether there was anything."""
     steps = (notes.prerun, *notes.held_back) if notes.prerun else notes.held_back
     notes.prerun, notes.held_back, notes.began = None, (), True

@@ -54,16 +54,11 @@ class RefusedConfig(Record, frozen=True, kw_only=True):
     since: datetime
 
 
-build_decoders(*structs_in(globals()))
-
-
-# --- Stack --------------------------------------------------------------------------------------------------
-# Define the records by which an operator asks for the stack of a running body, and gets it.
-# Both are attached to a short lease of the operator's, so neither stays in the store.
-
-
 class StackRequest(Record, frozen=True, kw_only=True):
-    """A request to the process that has a claim, stored under stack-requests/<id>."""
+    """An operator's request for the stack of a running body, stored under stack-requests/<id>.
+
+    The request and its answer are attached to a short lease of the operator's, so neither stays in the store.
+    """
 
     nonce: str  # of the claim
 

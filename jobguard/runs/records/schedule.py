@@ -9,8 +9,7 @@ from typing import Any
 import msgspec
 
 from jobguard.jobs.policy import NOTHING, READERS, About
-from jobguard.jobs.times import Times, times_of
-from jobguard.jobs.window import delay_of
+from jobguard.jobs.times import Times, delay_of, times_of
 from jobguard.runs.records.encoding import Record
 from jobguard.system.struct_types import build_decoders, structs_in
 

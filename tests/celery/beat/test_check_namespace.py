@@ -14,7 +14,7 @@ from celery import Celery
 from jobguard.celery.beat import namespace
 from jobguard.celery.beat.entries import PlainMessage
 from jobguard.celery.beat.namespace import NamespaceOwner, Project
-from jobguard.celery.worker.remote_control import SERVES, Serves, asked_at, read_serves, tell_serves
+from jobguard.celery.worker.remote_control import SERVES, Serves, asked_at, read_serves, report_serves
 from jobguard.client import Client
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys, cluster_name
@@ -120,7 +120,7 @@ class Workers:
     def _answer(self, command: str, queues: set[str], serves: Serves | None) -> Any:
         app = Celery()
         if serves is not None:
-            tell_serves(app, lambda: serves)
+            report_serves(app, lambda: serves)
         return {
             "ping": {"ok": "pong"},
             "active_queues": [{"name": queue} for queue in queues],

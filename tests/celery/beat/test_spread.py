@@ -13,8 +13,7 @@ from jobguard.celery.beat.entries import Job, PlainMessage
 from jobguard.celery.beat.without_store import OfflineSender
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import policy_of
-from jobguard.jobs.times import At, within
-from jobguard.jobs.window import delay_of
+from jobguard.jobs.times import At, delay_of, within
 from jobguard.observe.health.overdue import Lateness
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import Control, Cursor, Identity, StoredSchedule

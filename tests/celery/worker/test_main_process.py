@@ -168,7 +168,7 @@ def test_a_retry_that_another_worker_has_just_begun_is_not_given_back(
     step = claims.claim(bench.keys, occurrence, attempt, lease=theirs)
     assert isinstance(step.read(bench.client.txn(step.compare, step.success, step.failure)), Claimed)
     active = bench.keys.active(occurrence)
-    monkeypatch.setattr(reaper, "keys_on", lambda _, lease: (active,) if lease == ours else ())
+    monkeypatch.setattr(reaper, "_keys_on", lambda _, lease: (active,) if lease == ours else ())
     main._audit()
     assert bench.client.get(active)
 
@@ -542,7 +542,7 @@ def test_an_unguarded_body_that_reaches_its_time_limit_has_failed_and_is_not_sen
 
 
 def test_a_key_that_was_given_up_meanwhile_is_not_said_to_be_freed(main: MainProcess, caplog: Any) -> None:
-    reaper.remove_place(main.shared, main.shared.keys.turn("invoice()", 1, "gone"))
+    reaper._remove_place(main.shared, main.shared.keys.turn("invoice()", 1, "gone"))
     assert "freed" not in caplog.text
 
 
@@ -745,7 +745,7 @@ def test_a_process_that_cannot_be_killed_does_not_hold_up_the_thread_that_gets_l
 ) -> None:
     monkeypatch.setattr(reaper, "is_running", lambda _: True)
     monkeypatch.setattr(reaper, "kill_group", lambda _: None)
-    monkeypatch.setattr(reaper, "_EXIT_PATIENCE_S", 0.01)
+    monkeypatch.setattr(reaper, "_EXIT_TIMEOUT_S", 0.01)
     assert not reaper.end_process_group(2**22 + 1)
 
 

@@ -15,7 +15,7 @@ from jobguard.celery.task import rejected, resend
 from jobguard.celery.task.delivery import Delivery
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import REJECTED_MAX, WorkerDirectory
-from jobguard.celery.worker.outbox import Outbox
+from jobguard.celery.worker.outbox import WorkerOutbox
 from jobguard.observe import Refusal
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.keys import Keys, Occurrence
@@ -217,7 +217,7 @@ def test_a_ring_never_outgrows_its_slots(directory: WorkerDirectory, store: Node
     keys = Keys("a ring of refusals")
     with Client([store.url], namespace=keys.namespace, timeout=30) as client:
         lease = client.grant(600).id
-        ring = Outbox(shared_of(client, keys, lease, directory))
+        ring = WorkerOutbox(shared_of(client, keys, lease, directory))
         for number in range(3 * 9):
             directory.leave_rejected(f"nonce{number}", record(str(number)))
             if number % 9 == 8:
@@ -229,13 +229,13 @@ def test_a_ring_never_outgrows_its_slots(directory: WorkerDirectory, store: Node
         directory.leave_rejected("nonce", record("the lease has ended"))
         ring.write_rejected()
         directory.leave_rejected("nonce", record("there is no lease"))
-        Outbox(shared_of(client, keys, 0, directory)).write_rejected()
+        WorkerOutbox(shared_of(client, keys, 0, directory)).write_rejected()
         assert client.prefix(keys.prefix("refusals")).kvs == ()
 
 
 def test_a_store_that_is_away_costs_one_call_and_the_record(directory: WorkerDirectory) -> None:
     with Client([f"http://127.0.0.1:{refusing_port()}"], timeout=0.5) as nowhere:
-        ring = Outbox(shared_of(nowhere, Keys(), 7, directory))
+        ring = WorkerOutbox(shared_of(nowhere, Keys(), 7, directory))
         directory.leave_rejected("nonce", record("nobody hears"))
         with patch.object(nowhere.endpoints, "ask", wraps=nowhere.endpoints.ask) as ask:
             ring.write_rejected()

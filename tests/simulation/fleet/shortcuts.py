@@ -34,7 +34,7 @@ def install() -> None:
     # Operators list the jobs to choose one, and look neither at its next time nor at its words.
     schedules._due_next, schedules._words = (lambda *_: None), (lambda *_: "")
     # It would act on a real process group, and simulated bodies start no programs.
-    pool_process.arm = lambda: None
+    pool_process.arm_group_kill = lambda: None
     # No operator asks for a stack here, and a simulated thread cannot sleep on a real pipe.
     StackRequests.start = stacks._offer = lambda *_: None
     # Otherwise, each line looks for its place in the code, its thread and its process. We log none of them.
