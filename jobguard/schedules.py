@@ -25,10 +25,9 @@ from jobguard.observe.consistent_reads import run_id
 from jobguard.observe.facts.runs import occurrence_of
 from jobguard.observe.facts.schedules import defined, no_such_job
 from jobguard.observe.facts.schedules import schedule as read_schedule
-from jobguard.operate.audited import Actor, Once, commit, store_time
+from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
 from jobguard.operate.definition import Definition
-from jobguard.operate.manual_runs import NotConfirmed, Window, backfill, started_by_hand
-from jobguard.operate.manual_runs import preview as preview_backfill
+from jobguard.operate.manual_runs import NotConfirmed, Window, backfill, preview_backfill, started_by_hand
 from jobguard.operate.schedules import (
     OlderSchedule,
     PauseChanged,
@@ -147,9 +146,9 @@ def trigger(client: "Client", job: str, *, actor: Actor, key: str = "") -> Occur
     The leading beat sends the run under the job's policies. A caller that sends the same request again, with
     the same `key`, gets the same run.
     """
-    keys, once = Keys(client.namespace), Once(client, key, f"trigger {job} {actor.reason}")
+    keys, request = Keys(client.namespace), IdempotentRequest(client, key, f"trigger {job} {actor.reason}")
     while True:
-        if known := once.runs():
+        if known := request.runs():
             return occurrence_of(known[0])
         schedule, now = defined(client, job), store_time(client)
         # With a fraction of a second, this run cannot be taken for a planned one or its repeat. A whole
@@ -163,6 +162,6 @@ def trigger(client: "Client", job: str, *, actor: Actor, key: str = "") -> Occur
             compare_mod(keys.schedule(job), schedule.mod_revision),
         ]
         audit = actor.audit("trigger", f"schedule {job}", after=occurrence.stamp)
-        new, remembered = once.remember([run_id(occurrence)])
+        new, remembered = request.remember([run_id(occurrence)])
         if commit(client, audit, [*seen, *new], [put_op(keys.open(occurrence), encode(opened)), *remembered]):
             return occurrence

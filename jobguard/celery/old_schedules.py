@@ -24,11 +24,11 @@ from jobguard.celery.beat.crontab_zones import named_zone
 from jobguard.celery.beat.entries import times_said
 from jobguard.celery.scheduler_tables import RedbeatKeys, django_rows
 from jobguard.client import Client
-from jobguard.doctor.store import named
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import Policy
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron
+from jobguard.observe.duration_text import named
 from jobguard.observe.facts.beats import OtherBeat, other_beats
 from jobguard.operate.definition import Definition
 from jobguard.operate.import_schedules import OldSchedule

@@ -36,7 +36,7 @@ COMMANDS = {
     "store": (None, "Run a node of the store."),
     "trigger": ("jobguard.cli.schedules", "Start one more run of a job now: short for schedules trigger."),
     "web": (None, "Serve the web UI and the REST API."),
-    "workers": ("jobguard.cli.workers", "List the workers, and what each is running."),
+    "workers": ("jobguard.cli.status", "List the workers, and what each is running."),
 }
 
 _NOT_ESCAPED = ("demo", "run", "store", "web")  # their output is that of other programs, or a log

@@ -9,18 +9,122 @@ import click
 
 from jobguard import observe
 from jobguard.cli import provision
-from jobguard.cli.command import Invocation, command, is_interactive, print_table
+from jobguard.cli.command import (
+    YES,
+    Invocation,
+    command,
+    confirm,
+    print_table,
+)
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd import wire
 from jobguard.operate import members, users
 from jobguard.operate.make_room import make_room
 from jobguard.provision.files import create_file, explained
 
-# --- Members ------------------------------------------------------------------------------------------------
-# `jobguard cluster member`: add, replace, promote, move and remove members of the store while it serves.
+WHICH = click.argument("which", metavar="MEMBER")
+PEER_URLS = click.option(
+    "--peer-urls", required=True, metavar="URLS", help="Where its peers reach it, such as http://host:2380."
+)
+NEW_PASSWORD = click.option(
+    "--new-password-file",
+    "file",
+    required=True,
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="The file with the user's new password. If it does not exist, a random password is written to it.",
+)
 
 
 @click.group()
+def cluster() -> None:
+    """Set up the store, check it, and change members and users."""
+
+
+for each in (provision.init, provision.add_host, provision.renew):
+    cluster.add_command(each)
+
+
+@command(cluster, reads=False, epilog="Example: jobguard cluster status || alert")
+def status(call: Invocation) -> None:
+    """Show the store's health and its members.
+
+    The exit code is 6 if the store accepts no writes.
+    """
+    seen = observe.cluster(call.client)
+    call.answer(seen, lambda: _print_cluster(seen))
+    if seen.health == "down":
+        sys.exit(6)
+
+
+def _print_cluster(seen: observe.Cluster) -> None:
+    click.echo(f"{seen.health}: {seen.summary}")
+    rows = [
+        (
+            each.name or "(not started)",
+            each.state,
+            ",".join(each.client_urls),
+            each.build,
+            each.term,
+            each.applied_index,
+            each.lag,
+            "" if each.db_size_bytes is None else f"{each.db_size_bytes / (1 << 20):.1f} MiB",
+            each.trouble,
+        )
+        for each in seen.members
+    ]
+    heads = ("MEMBER", "STATE", "ADDRESS", "VERSION", "TERM", "APPLIED", "LAG", "FILE", "PROBLEM")
+    print_table(heads, rows, "No members.")
+    if seen.health != "well":
+        for step in seen.advice:
+            click.echo(f"fix: {step}")
+    for each in seen.notices:
+        click.echo(f"warning: {each.text}\nfix: {each.fix}")
+
+
+@command(
+    cluster,
+    name="transfer-leadership",
+    reads=False,
+    epilog="Example: jobguard cluster transfer-leadership s2",
+)
+@WHICH
+def transfer_leadership(call: Invocation, which: str) -> None:
+    """Make MEMBER the store's leader.
+
+    MEMBER is a name or an id. The command waits until that member leads.
+    """
+    heir = members.find(call.client, which)
+    members.transfer_leadership(call.client, heir)
+    call.answer({"leader": f"{int(heir.ID):x}"}, f"{heir.name} leads.")
+
+
+@command(
+    cluster, name="make-room", reads=False, epilog="Example: jobguard cluster make-room --namespace shop"
+)
+@click.option(
+    "--include-uncounted",
+    is_flag=True,
+    help="As a last resort, also delete successes that the statistics have not counted yet.",
+)
+def make_room_command(call: Invocation, include_uncounted: bool) -> None:
+    """Make a full store accept writes again.
+
+    It deletes the namespace's history beyond its budget, old successes first. It also compacts and
+    defragments a full etcd and clears its alarm, which needs root.
+    """
+    room = make_room(call.client, include_uncounted=include_uncounted)
+    uncounted = (
+        f" {room.unsummarised} were successes that no summary counted yet." if room.unsummarised else ""
+    )
+    used = f"{room.used_bytes / (1 << 20):.1f} MiB are in use"
+    text = f"Deleted {room.deleted} old verdicts.{uncounted} The store accepts writes; {used}."
+    call.answer(room, text)
+
+
+# --- jobguard cluster member ----------------------------------------------------------------------
+
+
+@cluster.group()
 def member() -> None:
     """List and change the nodes of the store."""
 
@@ -54,12 +158,6 @@ def _print_members(found: tuple[wire.Member, ...]) -> None:
         for each in found
     ]
     print_table(("ID", "NAME", "VOTE", "PEER URLS", "CLIENT URLS"), rows, "No members.")
-
-
-PEER_URLS = click.option(
-    "--peer-urls", required=True, metavar="URLS", help="Where its peers reach it, such as http://host:2380."
-)
-WHICH = click.argument("which", metavar="MEMBER")
 
 
 @command(
@@ -107,14 +205,14 @@ def promote(call: Invocation, which: str) -> None:
 
 @command(member, reads=False, epilog="Example: jobguard cluster member remove s3")
 @WHICH
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@YES
 def remove(call: Invocation, which: str, yes: bool) -> None:
     """Remove a member permanently. Its node stops, and can come back only as a new member."""
     found = members.find(call.client, which)
     if warning := _cost_of_removing(call, found):
         click.echo(f"Warning: {warning}.", err=True)
     if not yes:
-        _confirm(f"Remove {_called(found)} for good?")
+        confirm(f"Remove {_called(found)} for good?")
     members.remove(call.client, found)
     _answer_with_members(call, f"{_called(found)} was removed.")
 
@@ -133,7 +231,7 @@ def replace(call: Invocation, which: str, yes: bool) -> None:
         for each in seen.members
     ):
         click.echo(f"Warning: {found.name} is running, and has its data. Replacing it stops it.", err=True)
-        _confirm(f"Replace {_called(found)}?")
+        confirm(f"Replace {_called(found)}?")
     added = members.replace(call.client, found).member or wire.Member(peerURLs=found.peerURLs)
     how = (
         "an empty data directory and --initial-cluster-state existing"
@@ -141,13 +239,7 @@ def replace(call: Invocation, which: str, yes: bool) -> None:
         else "its usual flags; its --initial-cluster must name another member, too"
     )
     sentence = f"{_called(found)} was replaced by member {int(added.ID):x}. Start it with {how}."
-    call.answer({"member": _as_json(added)}, lambda: click.echo(sentence))
-
-
-def _confirm(question: str) -> None:
-    if not is_interactive():
-        raise click.UsageError("there is no terminal to prompt on: confirm with --yes")
-    click.confirm(question, abort=True, err=True)
+    call.answer({"member": _as_json(added)}, sentence)
 
 
 def _cost_of_removing(call: Invocation, found: wire.Member) -> str:
@@ -170,7 +262,7 @@ def update(call: Invocation, which: str, peer_urls: str) -> None:
 
 
 def _answer_with_members(call: Invocation, sentence: str) -> None:
-    call.answer(lambda: {"members": list(map(_as_json, call.client.members()))}, lambda: click.echo(sentence))
+    call.answer(lambda: {"members": list(map(_as_json, call.client.members()))}, sentence)
 
 
 def _called(found: wire.Member) -> str:
@@ -181,19 +273,10 @@ def _split(urls: str) -> tuple[str, ...]:
     return tuple(url.strip() for url in urls.split(",") if url.strip())
 
 
-# --- Users --------------------------------------------------------------------------------------------------
-# `jobguard cluster user` and `auth`: manage who may use the store.
-
-NEW_PASSWORD = click.option(
-    "--new-password-file",
-    "file",
-    required=True,
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="The file with the user's new password. If it does not exist, a random password is written to it.",
-)
+# --- jobguard cluster user, and auth --------------------------------------------------------------
 
 
-@click.group()
+@cluster.group()
 def user() -> None:
     """Manage the users that programs log in to the store with. For the web UI, see `jobguard people`."""
 
@@ -218,7 +301,7 @@ def list_users(call: Invocation) -> None:
 def add_user(call: Invocation, name: str, file: Path, only: str | None) -> None:
     """Add a user who may use jobguard's keys. The user root may do everything."""
     users.add(call.client, name, _password_in(file), only)
-    call.answer({"name": name}, lambda: click.echo(f"{name} was added, with the password in {file}."))
+    call.answer({"name": name}, f"{name} was added, with the password in {file}.")
 
 
 @command(user, reads=False, epilog="Example: jobguard cluster user password app --new-password-file new")
@@ -227,7 +310,7 @@ def add_user(call: Invocation, name: str, file: Path, only: str | None) -> None:
 def password(call: Invocation, name: str, file: Path) -> None:
     """Change a user's password. Programs are rejected until their password file has the new one."""
     users.change_password(call.client, name, _password_in(file))
-    call.answer({"name": name}, lambda: click.echo(f"{name} now has the password in {file}."))
+    call.answer({"name": name}, f"{name} now has the password in {file}.")
 
 
 @command(user, name="remove", reads=False, epilog="Example: jobguard cluster user remove shop")
@@ -235,10 +318,10 @@ def password(call: Invocation, name: str, file: Path) -> None:
 def remove_user(call: Invocation, name: str) -> None:
     """Remove a user. Programs that log in with it are rejected at once."""
     users.remove(call.client, name)
-    call.answer({"name": name}, lambda: click.echo(f"{name} was removed."))
+    call.answer({"name": name}, f"{name} was removed.")
 
 
-@click.group()
+@cluster.group()
 def auth() -> None:
     """Turn the store's authentication on or off."""
 
@@ -247,7 +330,7 @@ def auth() -> None:
 def enable(call: Invocation) -> None:
     """Reject every call without a user. First give all beats and workers their user."""
     users.set_authentication(call.client, on=True)
-    call.answer({"enabled": True}, lambda: click.echo("Authentication is on."))
+    call.answer({"enabled": True}, "Authentication is on.")
 
 
 @command(auth, reads=False, epilog="Example: jobguard cluster auth disable --username root")
@@ -255,7 +338,7 @@ def disable(call: Invocation) -> None:
     """Let every client do everything. A node with a config folder undoes this when it next starts."""
     users.set_authentication(call.client, on=False)
     said = "Authentication is off: anyone who reaches the store can run any task on your workers."
-    call.answer({"enabled": False}, lambda: click.echo(said))
+    call.answer({"enabled": False}, said)
 
 
 def _password_in(file: Path) -> str:
@@ -271,94 +354,3 @@ def _password_in(file: Path) -> str:
     if not found.strip():
         raise ConfigurationError(f"{file} holds no password: write one into it as UTF-8, or name a new file")
     return found
-
-
-# --- Cluster ------------------------------------------------------------------------------------------------
-# `jobguard cluster`: show whether the store is healthy, and choose its leader.
-
-
-@click.group()
-def cluster() -> None:
-    """Set up the store, check it, and change members and users."""
-
-
-cluster.add_command(member)
-for each in (provision.init, provision.add_host, provision.renew, user, auth):
-    cluster.add_command(each)
-
-
-@command(cluster, reads=False, epilog="Example: jobguard cluster status || alert")
-def status(call: Invocation) -> None:
-    """Show the store's health and its members.
-
-    The exit code is 6 if the store accepts no writes.
-    """
-    seen = observe.cluster(call.client)
-    call.answer(seen, lambda: _print_cluster(seen))
-    if seen.health == "down":
-        sys.exit(6)
-
-
-def _print_cluster(seen: observe.Cluster) -> None:
-    click.echo(f"{seen.health}: {seen.summary}")
-    rows = [
-        (
-            each.name or "(not started)",
-            each.state,
-            ",".join(each.client_urls),
-            each.build,
-            each.term,
-            each.applied_index,
-            each.lag,
-            "" if each.db_size_bytes is None else f"{each.db_size_bytes / (1 << 20):.1f} MiB",
-            each.trouble,
-        )
-        for each in seen.members
-    ]
-    heads = ("MEMBER", "STATE", "ADDRESS", "VERSION", "TERM", "APPLIED", "LAG", "FILE", "PROBLEM")
-    print_table(heads, rows, "No members.")
-    if seen.health != "well":
-        for step in seen.advice:
-            click.echo(f"fix: {step}")
-    for each in seen.notices:
-        click.echo(f"warning: {each.text}\nfix: {each.fix}")
-
-
-@command(
-    cluster,
-    name="transfer-leadership",
-    reads=False,
-    epilog="Example: jobguard cluster transfer-leadership s2",
-)
-@click.argument("which", metavar="MEMBER")
-def transfer_leadership(call: Invocation, which: str) -> None:
-    """Make MEMBER the store's leader.
-
-    MEMBER is a name or an id. The command waits until that member leads.
-    """
-    heir = members.find(call.client, which)
-    members.transfer_leadership(call.client, heir)
-    call.answer({"leader": f"{int(heir.ID):x}"}, lambda: click.echo(f"{heir.name} leads."))
-
-
-@command(
-    cluster, name="make-room", reads=False, epilog="Example: jobguard cluster make-room --namespace shop"
-)
-@click.option(
-    "--include-uncounted",
-    is_flag=True,
-    help="As a last resort, also delete successes that the statistics have not counted yet.",
-)
-def make_room_command(call: Invocation, include_uncounted: bool) -> None:
-    """Make a full store accept writes again.
-
-    It deletes the namespace's history beyond its budget, old successes first. It also compacts and
-    defragments a full etcd and clears its alarm, which needs root.
-    """
-    room = make_room(call.client, include_uncounted=include_uncounted)
-    uncounted = (
-        f" {room.unsummarised} were successes that no summary counted yet." if room.unsummarised else ""
-    )
-    used = f"{room.used_bytes / (1 << 20):.1f} MiB are in use"
-    text = f"Deleted {room.deleted} old verdicts.{uncounted} The store accepts writes; {used}."
-    call.answer(room, lambda: click.echo(text))

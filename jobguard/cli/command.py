@@ -29,6 +29,22 @@ if TYPE_CHECKING:
 _COLUMN_MAX = 80  # a longer cell shifts only its own line
 
 
+OUTPUT = click.option(
+    "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True
+)
+STALE = click.option(
+    "--stale", is_flag=True, help="Allow stale data from one node. This works without a leader."
+)
+REASON = click.option("--reason", default="", help="The reason, for the audit log.")
+ASKED_REASON = click.option(
+    "--reason", help="The reason, for the audit log. On a terminal, you are prompted for it."
+)
+YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+
+PROJECT = "jobguard.project"
+"""The key of the CeleryProject in a click context."""
+
+
 @dataclass(frozen=True, slots=True)
 class Invocation:
     """One invocation of a command: its connection to the store, its settings and its output format."""
@@ -38,12 +54,14 @@ class Invocation:
     output: str
     stale: bool = False
 
-    def answer(self, value: object, print_text: Callable[[], None]) -> None:
-        """With `-o json`, print `value`, or its result if it is a function. Otherwise call `print_text`."""
+    def answer(self, value: object, text: str | Callable[[], None]) -> None:
+        """Print `value` with `-o json`, and otherwise `text`. Either may be a function, which is called."""
         if self.output == "json":
             print_json(value() if callable(value) else value)
+        elif callable(text):
+            text()
         else:
-            print_text()
+            click.echo(text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +72,6 @@ class CeleryProject:
     knows: Callable[[str], bool]
     old_schedules: Callable[[str], "list[OldSchedule]"]  # of a scheduler that was used before jobguard
     old_beat: Callable[[Client, str, "list[OldSchedule]"], str]  # which beat of that scheduler may still run
-
-
-PROJECT = "jobguard.project"
-"""The key of the CeleryProject in a click context."""
 
 
 def current_project() -> CeleryProject | None:
@@ -96,30 +110,20 @@ def command(
     return make
 
 
-OUTPUT = click.option(
-    "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True
-)
-STALE = click.option(
-    "--stale", is_flag=True, help="Allow stale data from one node. This works without a leader."
-)
-REASON = click.option("--reason", default="", help="The reason, for the audit log.")
-
-
 def page_options(limit: int) -> Callable[[Any], Any]:
     def add(function: Any) -> Any:
-        function = click.option("--cursor", help="Continue where the last list ended.")(function)
-        return click.option("--limit", type=click.IntRange(1, 500), default=limit, show_default=True)(
-            function
-        )
+        cursor = click.option("--cursor", help="Continue where the last list ended.")
+        most = click.option("--limit", type=click.IntRange(1, 500), default=limit, show_default=True)
+        return most(cursor(function))
 
     return add
 
 
 def print_error_and_exit(error: JobguardError, output: str, *, changes: bool) -> NoReturn:
     # Slow to import, and most commands end without an error.
-    from jobguard.operate.error_codes import body, current, kind_of, whole_truth
+    from jobguard.operate.error_codes import body, current, error_to_report, kind_of
 
-    error = whole_truth(error)
+    error = error_to_report(error)
     kind = kind_of(error)
     if output == "json":
         click.echo(msgspec.json.encode(body(kind, str(error), current=current(error))), err=True)
@@ -134,6 +138,9 @@ def print_error_and_exit(error: JobguardError, output: str, *, changes: bool) ->
     sys.exit(kind.exit_code)
 
 
+# --- the operator ---------------------------------------------------------------------------------
+
+
 def by_cli(reason: str) -> Actor:
     try:
         name = getpass.getuser()
@@ -144,6 +151,26 @@ def by_cli(reason: str) -> Actor:
 
 def is_interactive() -> bool:
     return sys.stdin.isatty()
+
+
+def ask_reason() -> str:
+    if not is_interactive():
+        raise click.UsageError("--reason is needed")
+    return str(click.prompt("Reason", err=True))
+
+
+def require_terminal() -> None:
+    if not is_interactive():
+        raise click.UsageError("there is no terminal to prompt on: confirm with --yes")
+
+
+def confirm(question: str) -> None:
+    """Ask the operator, and abort the command unless the answer is yes."""
+    require_terminal()
+    click.confirm(question, abort=True, err=True)
+
+
+# --- output ---------------------------------------------------------------------------------------
 
 
 def print_json(value: object) -> None:

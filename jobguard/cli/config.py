@@ -57,7 +57,7 @@ def _print_entries(entries: list[ConfigEntry]) -> None:
 def put(call: Invocation, key: str, value: str, reason: str) -> None:
     """Set KEY to VALUE. If VALUE is not JSON, it is plain text."""
     audit = put_config(call.client, key, typed_value(value), actor=by_cli(reason))
-    call.answer(lambda: observe.config_value(call.client, key), lambda: click.echo(f"{key} = {audit.after}"))
+    call.answer(lambda: observe.config_value(call.client, key), f"{key} = {audit.after}")
 
 
 config.add_command(put, "set")
@@ -69,7 +69,7 @@ config.add_command(put, "set")
 def delete(call: Invocation, key: str, reason: str) -> None:
     """Delete the value of KEY. Programs that read it get their default."""
     delete_config(call.client, key, actor=by_cli(reason))
-    call.answer({"key": key, "deleted": True}, lambda: click.echo(f"{key} is no longer set."))
+    call.answer({"key": key, "deleted": True}, f"{key} is no longer set.")
 
 
 @command(config, epilog="Example: jobguard config history db")

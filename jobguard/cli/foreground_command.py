@@ -25,16 +25,11 @@ CUT_SHORT = (
     "with `setsid`"
 )
 
-_PASSED_ON = (
-    *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2),
-    signal.SIGWINCH,
-)
-
-
 _END = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
+_PASSED_ON = (*_END, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
 
 
-class Interrupted(BaseException):
+class EndedBySignal(BaseException):
     """A signal that ends processes came while no command ran."""
 
     def __init__(self, number: int) -> None:
@@ -43,7 +38,7 @@ class Interrupted(BaseException):
 
 
 class Foreground:
-    """Runs commands, one after the other. From its creation on, signals go to them, or raise Interrupted.
+    """Runs commands one after the other. From its creation on, signals go to them or raise EndedBySignal.
 
     A command that takes more than `timeout` seconds is stopped.
     """
@@ -54,24 +49,23 @@ class Foreground:
         self._command: LeasedCommand | None = None
         self._starting = False
         self._early: list[int] = []  # signals that came while the command was started
-        self.told_to_end: set[int] = set()  # by these signals
+        self.ending_signals: set[int] = set()  # those that this process has got
         for number in _PASSED_ON:
-            if (
-                signal.getsignal(number) is not signal.SIG_IGN
-            ):  # `nohup` ignores SIGHUP, for us and the command
+            # `nohup` ignores SIGHUP, for us and the command.
+            if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, self._on_signal)
         # Ctrl-Z would suspend this process, whose lease would end. A handler is not inherited by the command.
         signal.signal(signal.SIGTSTP, lambda *_: None)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if number in _END:
-            self.told_to_end.add(number)
+            self.ending_signals.add(number)
         if self._command is not None:
             self._command.signal(number)
         elif self._starting:
             self._early.append(number)
         elif number != signal.SIGWINCH:
-            raise Interrupted(number)
+            raise EndedBySignal(number)
 
     def run(
         self,

@@ -3,7 +3,6 @@
 import sys
 from typing import Literal
 
-import click
 import msgspec
 
 from jobguard.cli.command import Invocation, command
@@ -55,7 +54,7 @@ def health(call: Invocation) -> None:
     another project has its namespace.
     """
     found = _health_of_local_beats(call.client)
-    call.answer(found, lambda: click.echo(found.summary))
+    call.answer(found, found.summary)
     sys.exit(found.exit_code)
 
 

@@ -4,13 +4,16 @@ import click
 
 from jobguard import observe
 from jobguard.cli.command import (
+    ASKED_REASON,
+    YES,
     Invocation,
+    ask_reason,
     by_cli,
     command,
-    is_interactive,
     lease_left,
     page_options,
     print_table,
+    require_terminal,
     utc,
 )
 from jobguard.operate import release_holders
@@ -58,7 +61,7 @@ def _print_locks(page: observe.Page[observe.Lock]) -> None:
 )
 @click.option("--lock-id", required=True, help="The LOCK ID in `jobguard locks list`.")
 @click.option("--revision", required=True, type=click.IntRange(1), help="The TOKEN in that list.")
-@click.option("--reason", help="The reason, for the audit log. On a terminal, you are prompted for it.")
+@ASKED_REASON
 @click.option(
     "--then",
     type=click.Choice([each.value for each in release_holders.Then]),
@@ -66,7 +69,7 @@ def _print_locks(page: observe.Page[observe.Lock]) -> None:
     show_default=True,
     help="For a run: end it with the verdict released, or run it again.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@YES
 def release(call: Invocation, lock_id: str, revision: int, reason: str | None, then: str, yes: bool) -> None:
     """Take a lock from its holder.
 
@@ -85,19 +88,8 @@ def release(call: Invocation, lock_id: str, revision: int, reason: str | None, t
     )
     call.answer(
         {"released": released.lock, "audit": released.audit},
-        lambda: click.echo(f"{released.lock.name} was taken from {released.lock.where}."),
+        f"{released.lock.name} was taken from {released.lock.where}.",
     )
-
-
-def ask_reason() -> str:
-    if not is_interactive():
-        raise click.UsageError("--reason is needed")
-    return str(click.prompt("Reason", err=True))
-
-
-def require_terminal() -> None:
-    if not is_interactive():
-        raise click.UsageError("there is no terminal to prompt on: confirm with --yes")
 
 
 def _confirm_release(lock: observe.Lock, then: str) -> None:

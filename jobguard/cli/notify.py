@@ -27,6 +27,13 @@ from jobguard.settings import Settings
 _NO_SENDER = "No beat and no web UI sends alarms: start them with JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK."
 
 
+class Trial(msgspec.Struct, frozen=True, kw_only=True):
+    """What became of a test message. `error` is empty if the receiver has accepted it."""
+
+    receiver: str
+    error: str = ""
+
+
 @click.group()
 def notify() -> None:
     """Check that alarms reach a person."""
@@ -51,6 +58,37 @@ def test(call: Invocation) -> None:
                 f"No real alarms go to {missing} yet: give the beats or the web UI this setting.", err=True
             )
     sys.exit(any(each.error for each in trials))
+
+
+def send_test(settings: Settings, client: Client, by: str) -> list[Trial]:
+    """Send a test message to each receiver in `settings`. Raises ConfigurationError if there is none.
+
+    This needs no outbox and no election, so it also works while the store is down.
+    """
+    now = datetime.now(UTC)
+    message = Writer(settings.namespace, settings.ui_url).test(by, now)
+    sends: dict[str, Callable[[], None]] = {
+        each.name: partial(each.deliver, message) for each in services(settings.notify)
+    }
+    if settings.webhook:
+        event = JobEvent(id=secrets.token_hex(16), at=now, event="test", job="", why=f"A test by {by}.")
+        sends["webhook"] = partial(Webhook(settings, client).post, event)
+    if not sends:
+        raise ConfigurationError("set JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK here, as for the beats")
+    with ThreadPoolExecutor(len(sends)) as threads:
+        trials = list(threads.map(_try, sends, sends.values()))
+    keys = Keys(client.namespace)
+    with suppress(JobguardError):  # the time is only for the web UI
+        client.txn(success=[op for each in trials if not each.error for op in delivered(keys, each.receiver)])
+    return trials
+
+
+def _try(receiver: str, send: Callable[[], None]) -> Trial:
+    try:
+        send()
+    except NotTaken as error:
+        return Trial(receiver=receiver, error=str(error))
+    return Trial(receiver=receiver)
 
 
 @command(notify, epilog="Example: jobguard notify status")
@@ -80,43 +118,4 @@ def acknowledge(call: Invocation, problem: str, undo: bool, reason: str) -> None
     change = operations.unacknowledge if undo else operations.acknowledge
     concern = change(call.client, problem, actor=by_cli(reason))
     said = "Not acknowledged any more" if undo else "Acknowledged"
-    call.answer(concern, lambda: click.echo(f"{said}: {one_line(concern.headline)}."))
-
-
-# --- Trial --------------------------------------------------------------------------------------------------
-# Send a test message to each receiver in this process's own settings, without an outbox or an election.
-
-
-class Trial(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of a test message. `error` is empty if the receiver has accepted it."""
-
-    receiver: str
-    error: str = ""
-
-
-def send_test(settings: Settings, client: Client, by: str) -> list[Trial]:
-    """Raises ConfigurationError if there is no receiver. Works while the store is down, too."""
-    now = datetime.now(UTC)
-    message = Writer(settings.namespace, settings.ui_url).test(by, now)
-    sends: dict[str, Callable[[], None]] = {
-        each.name: partial(each.deliver, message) for each in services(settings.notify)
-    }
-    if settings.webhook:
-        event = JobEvent(id=secrets.token_hex(16), at=now, event="test", job="", why=f"A test by {by}.")
-        sends["webhook"] = partial(Webhook(settings, client).post, event)
-    if not sends:
-        raise ConfigurationError("set JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK here, as for the beats")
-    with ThreadPoolExecutor(len(sends)) as threads:
-        trials = list(threads.map(_try, sends, sends.values()))
-    keys = Keys(client.namespace)
-    with suppress(JobguardError):  # the time is only for the web UI
-        client.txn(success=[op for each in trials if not each.error for op in delivered(keys, each.receiver)])
-    return trials
-
-
-def _try(receiver: str, send: Callable[[], None]) -> Trial:
-    try:
-        send()
-    except NotTaken as error:
-        return Trial(receiver=receiver, error=str(error))
-    return Trial(receiver=receiver)
+    call.answer(concern, f"{said}: {one_line(concern.headline)}.")

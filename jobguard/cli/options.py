@@ -36,6 +36,16 @@ SETTINGS = (
     _setting_option("password_file", "FILE", "The file with the user's password."),
 )
 
+ABOUT = (
+    click.option("--description", help="What the job does. Its page and its alarms show this."),
+    click.option("--owner", help="Who is responsible for the job."),
+    click.option("--runbook", metavar="URL", help="A link to the runbook for this job."),
+    click.option(
+        "--alert-after", type=int, metavar="N", help="Send an alarm after N bad runs in a row. [default: 1]"
+    ),
+    click.option("--alert-if-waiting", metavar="TIME", help="Send an alarm if a run waits so long to start."),
+)
+
 
 def store_options(function: Any) -> Any:
     """Add the options that say where the store is. The names of their parameters begin with SETTING."""
@@ -51,38 +61,26 @@ def connect(options: Mapping[str, str | None]) -> Client:
 
 def read_settings(options: Mapping[str, str | None]) -> Settings:
     """Return the settings of the command line, and the app's or the environment's for the others."""
-    said: dict[str, Any] = {name.removeprefix(SETTING): value for name, value in options.items() if value}
-    if endpoints := said.get("endpoints"):
-        said["endpoints"] = endpoint_urls(endpoints)
-        if endpoints_and_login(endpoints).password is not None and "username" not in said:
-            said = {"username": None, "password": None, "password_file": None} | said
-    if said.get("password_file"):
-        said["password"] = None
-    settings = replace(Settings.current(folder=said.get("config_dir")), **said)
-    return settings if "namespace" in said else with_namespace_in_use(settings)  # in the store that they name
-
-
-# --- About options ------------------------------------------------------------------------------------------
-# The options that describe a job for its alarms, such as `--owner`.
-
-ABOUT = (
-    click.option("--description", help="What the job does. Its page and its alarms show this."),
-    click.option("--owner", help="Who is responsible for the job."),
-    click.option("--runbook", metavar="URL", help="A link to the runbook for this job."),
-    click.option(
-        "--alert-after", type=int, metavar="N", help="Send an alarm after N bad runs in a row. [default: 1]"
-    ),
-    click.option("--alert-if-waiting", metavar="TIME", help="Send an alarm if a run waits so long to start."),
-)
+    chosen: dict[str, Any] = {name.removeprefix(SETTING): value for name, value in options.items() if value}
+    if endpoints := chosen.get("endpoints"):
+        chosen["endpoints"] = endpoint_urls(endpoints)
+        if endpoints_and_login(endpoints).password is not None and "username" not in chosen:
+            chosen = {"username": None, "password": None, "password_file": None} | chosen
+    if chosen.get("password_file"):
+        chosen["password"] = None
+    settings = replace(Settings.current(folder=chosen.get("config_dir")), **chosen)
+    return (
+        settings if "namespace" in chosen else with_namespace_in_use(settings)
+    )  # in the store that they name
 
 
 def about_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Add these options. The function gets them as one parameter `about`, which is not checked yet."""
+    """Add the options in ABOUT. The function gets them as one parameter `about`, not checked yet."""
 
     @functools.wraps(function)
     def run(**given: Any) -> None:
-        said = {name: value for name in READERS if (value := given.pop(name)) is not None}
-        function(about=About(**said), **given)
+        chosen = {name: value for name in READERS if (value := given.pop(name)) is not None}
+        function(about=About(**chosen), **given)
 
     for option in reversed(ABOUT):
         run = option(run)

@@ -4,7 +4,6 @@ from typing import get_args
 
 import click
 
-from jobguard import observe
 from jobguard.cli.command import REASON, Invocation, by_cli, command, print_table, utc
 from jobguard.operate import people as directory
 from jobguard.runs.records.operator import Role
@@ -21,7 +20,7 @@ def people() -> None:
 @command(people, name="list", epilog="Example: jobguard people list")
 def list_people(call: Invocation) -> None:
     """List people and programs with their roles."""
-    page = observe.people(call.client, stale=call.stale)
+    page = directory.list_people(call.client, stale=call.stale)
     rows = [
         (each.name, each.role, "token" if each.has_token else "proxy", utc(each.since), each.by)
         for each in page.items
@@ -38,9 +37,7 @@ def list_people(call: Invocation) -> None:
 def add(call: Invocation, name: str, role: Role, no_token: bool, reason: str) -> None:
     """Add a person or a program, and print its token. The token is shown only once."""
     token = directory.add(call.client, name, role, actor=by_cli(reason), with_token=not no_token)
-    call.answer(
-        {"name": name, "role": role, "token": token}, lambda: click.echo(token or f"{name} is {role}.")
-    )
+    call.answer({"name": name, "role": role, "token": token}, token or f"{name} is {role}.")
 
 
 @command(people, reads=False, epilog="Example: jobguard people remove ann --reason 'has left'")
@@ -49,4 +46,4 @@ def add(call: Invocation, name: str, role: Role, no_token: bool, reason: str) ->
 def remove(call: Invocation, name: str, reason: str) -> None:
     """Remove a person or a program. Its token and its sessions end within a minute."""
     directory.remove(call.client, name, actor=by_cli(reason))
-    call.answer({"name": name}, lambda: click.echo(f"{name} was removed."))
+    call.answer({"name": name}, f"{name} was removed.")

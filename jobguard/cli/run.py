@@ -19,8 +19,8 @@ from jobguard.cli import checkpoint
 from jobguard.cli.foreground_command import (
     CUT_SHORT,
     OUR_FAILURE,
+    EndedBySignal,
     Foreground,
-    Interrupted,
     end_by,
     environment,
     exit_like,
@@ -42,23 +42,28 @@ _REVOKE_S = 2.0
 _OUTPUT_KEPT = 4096
 _BY_KEYBOARD = frozenset((signal.SIGINT, signal.SIGQUIT))
 _SILENT_S = 5.0
-_PATIENCE_AT_THE_END_S = 1.0  # with a store that no longer renews the lock
+_LAST_TIMEOUT_S = 1.0  # with a store that no longer renews the lock
 
 
 class _RunCommand(click.Command):
+    """Exits with OUR_FAILURE after a usage error, because click's code 2 could be the command's own."""
+
     def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
-        try:
+        with _usage_errors():
             return super().make_context(*args, **kwargs)
-        except click.UsageError as error:
-            error.show()
-            sys.exit(OUR_FAILURE)
 
     def invoke(self, ctx: click.Context) -> Any:
-        try:
+        with _usage_errors():
             return super().invoke(ctx)
-        except click.UsageError as error:
-            error.show()
-            sys.exit(OUR_FAILURE)
+
+
+@contextmanager
+def _usage_errors() -> Iterator[None]:
+    try:
+        yield
+    except click.UsageError as error:
+        error.show()
+        sys.exit(OUR_FAILURE)
 
 
 def _read_wait(ctx: click.Context, parameter: click.Parameter, text: str | None) -> float:
@@ -186,7 +191,7 @@ def run(
     except JobguardError as error:
         say(why(error))
         sys.exit(OUR_FAILURE)
-    except Interrupted as interrupted:
+    except EndedBySignal as interrupted:
         _let_leases_go()
         end_by(interrupted.number)
     if ended.error:
@@ -243,7 +248,7 @@ def _run_once(
             failed, again = _finish(foreground, command, found, ended)
             if not again:
                 return failed
-        if foreground.told_to_end:
+        if foreground.ending_signals:
             return failed
         found = job.take()
         if ended.stopped and isinstance(found, Turn):
@@ -261,8 +266,8 @@ def _run_once(
 
 def _is_interrupted(foreground: Foreground, ended: CommandEnded) -> bool:
     """Whether the command failed because its host or pod is shutting down."""
-    told = foreground.told_to_end
-    return signal.SIGTERM in told and not told & _BY_KEYBOARD and ended.exit_code != 0 and not ended.timed_out
+    got = foreground.ending_signals
+    return signal.SIGTERM in got and not got & _BY_KEYBOARD and ended.exit_code != 0 and not ended.timed_out
 
 
 def _finish(
@@ -270,14 +275,14 @@ def _finish(
 ) -> tuple[CommandEnded, bool]:
     """Write how a try has ended. Returns how this process would end, and whether another try follows."""
     # A command that has the terminal gets Ctrl-C alone.
-    cancelled = bool(foreground.told_to_end & _BY_KEYBOARD) or ended.exit_code == 128 + signal.SIGINT
+    cancelled = bool(foreground.ending_signals & _BY_KEYBOARD) or ended.exit_code == 128 + signal.SIGINT
     final = cancelled or ended.timed_out or ended.cut_short
     failure = _failure(command, ended)
     if ended.cut_short and not (cancelled and failure):
         failure = "; ".join(filter(None, (failure, CUT_SHORT)))
         ended = replace(ended, exit_code=OUR_FAILURE, signal=0)
-    output, stays = ended.output.decode(errors="replace"), not foreground.told_to_end
-    with _patience():
+    output, stays = ended.output.decode(errors="replace"), not foreground.ending_signals
+    with _recording_the_end():
         return ended, turn.finish(error=failure, output=output, stays=stays, final=final)
 
 
@@ -303,14 +308,14 @@ def _failure(command: Sequence[str], ended: CommandEnded) -> str:
 
 
 @contextmanager
-def _patience() -> Iterator[None]:
+def _recording_the_end() -> Iterator[None]:
     """Say what this process waits for, if the store is unreachable when the command has ended."""
     notice = threading.Timer(_SILENT_S, say, ["the command has ended; waiting for the store to record that"])
     notice.daemon = True
     notice.start()
     try:
         yield
-    except Interrupted:
+    except EndedBySignal:
         say("the command has ended, but this could not be recorded in time, so it may be started again")
         raise
     except Unavailable as error:
@@ -357,8 +362,8 @@ def _run_with_lock(
 
         ended = foreground.run(command, env, until=until, ttl=ttl)
     if ended.stopped:
-        client.timeout = min(client.timeout, _PATIENCE_AT_THE_END_S)
-    _release(lock, tell=not ended.stopped)
+        client.timeout = min(client.timeout, _LAST_TIMEOUT_S)
+    _release(lock, report_loss=not ended.stopped)
     if ended.stopped:
         cause = f"an operator has taken its lock {name!r}" if taken.is_set() else ended.stopped
         raise LockLost(f"the command was stopped: {cause}")
@@ -394,11 +399,11 @@ def _holder(client: Client, name: str) -> str:
     return ""
 
 
-def _release(lock: Lock, *, tell: bool) -> None:
+def _release(lock: Lock, *, report_loss: bool) -> None:
     try:
         lock.release()
     except (Unavailable, OutcomeUnknown):
         pass  # it is free within its TTL
     except LockLost as error:
-        if tell:
+        if report_loss:
             say(str(error))

@@ -8,19 +8,22 @@ import click
 
 from jobguard import observe
 from jobguard.cli.command import (
+    ASKED_REASON,
     REASON,
+    YES,
     Invocation,
+    ask_reason,
     by_cli,
     command,
     one_line,
     page_options,
     print_table,
+    require_terminal,
     utc,
 )
-from jobguard.cli.locks import ask_reason, require_terminal
 from jobguard.cli.schedule_options import read_moment, read_start
 from jobguard.inputs.masking import arguments_text
-from jobguard.observe.consistent_reads import run_id
+from jobguard.observe import run_id
 from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.runs import clock
 from jobguard.observe.facts.schedules import defined
@@ -31,74 +34,13 @@ from jobguard.operate.manual_runs import BadRuns, Wanted, bad_runs, next_repeat,
 from jobguard.operate.release_holders import Then, effect_on_process, run_to_stop, stop_run
 from jobguard.runs.keys import Occurrence, stamp
 
-# --- Run details --------------------------------------------------------------------------------------------
-# Print what a run was sent with, what came of it, and where it is now: for `runs show` and `runs stack`.
-
-
-@command(reads=False, epilog="Example: jobguard runs stack digest")
-@click.argument("job")
-@click.argument("due", required=False, callback=read_moment)
-def stack(call: Invocation, job: str, due: datetime | None) -> None:
-    """Show the current Python stack of a running job, without disturbing it.
-
-    DUE is the planned time of the run. Without it, show the run of JOB that has been running longest.
-    """
-    due = due or _longest_running(call, job)
-    found = stacks.stack(call.client, observe.run_id(Occurrence(job, due)))
-    if not found.frames and call.output != "json":
-        raise click.ClickException(one_line(found.why_none))
-    call.answer(
-        found, lambda: _print_block(f"Stack of {job} {stamp(due)}, most recent call last", found.text)
-    )
-    if not found.frames:
-        raise SystemExit(1)
-
-
-def _longest_running(call: Invocation, job: str) -> datetime:
-    running = [
-        run for run in observe.runs(call.client, job=job, verdict="running").items if not run.waits_for
-    ]
-    if not running:
-        observe.schedule(call.client, job)  # raises NotFound if the name is misspelt
-        raise observe.NotFound(f"{job} is not running now")
-    return min(running, key=lambda run: run.started_at or run.nominal_time).nominal_time
-
-
-def print_details(run: observe.Run) -> None:
-    because = f": {run.started_because}" if run.started_because else ""
-    where = "" if run.waits_for else " `jobguard runs stack` shows where."
-    facts = {
-        "Hanging": run.hanging and f"{run.hanging}{where}",
-        "Started by": run.started_by and f"{run.started_by}{because}",
-        "Repeated": run.repeated,
-        "Arguments": " ".join(each for each in (run.arguments, run.arguments_note) if each),
-        "Result": run.result,
-    }
-    lines = [one_line(f"{name}: {text}") for name, text in facts.items() if text]
-    if lines:
-        click.echo("\n".join(lines) + "\n")
-    if run.log:
-        _print_block("Last log lines", run.log)
-        click.echo()
-
-
-def print_subtasks(found: RunSubtasks) -> None:
-    last = f" The last one ended at {clock(found.last_ended_at)}." if found.last_ended_at else ""
-    lines = [f"Subtasks: {found.sent:,} sent, {found.counts}.{last}"]
-    if found.incomplete:
-        lines.append("More tasks were sent than a run follows, so these counts are incomplete.")
-    for each in found.errors:
-        lines += f"  {each.count:,} of {each.task}: {each.error}", *(f"    {id}" for id in each.task_ids)
-    if found.other_failures:
-        lines.append(f"  {found.other_failures:,} with other errors")
-    click.echo("\n".join(map(one_line, lines)) + "\n")
-
-
-def _print_block(title: str, text: str) -> None:
-    click.echo("\n".join(map(one_line, (f"{title}:", *text.splitlines()))))
-
-
-# --- Runs ---------------------------------------------------------------------------------------------------
+DUE = click.argument("due", required=False, callback=read_moment)
+SINCE = click.option(
+    "--since",
+    callback=read_start,
+    help="Only runs due at or after this time: 1h, 2d, or a time with its offset.",
+)
+UNTIL = click.option("--until", callback=read_start, help="Only runs due before this time.")
 
 
 @click.group()
@@ -119,12 +61,8 @@ def runs() -> None:
     multiple=True,
     help="Only runs with this verdict or state. Can be repeated.",
 )
-@click.option(
-    "--since",
-    callback=read_start,
-    help="Only runs due at or after this time: 1h, 2d, or a time with its offset.",
-)
-@click.option("--until", callback=read_start, help="Only runs due before this time.")
+@SINCE
+@UNTIL
 @page_options(50)
 def list_runs(call: Invocation, job: str | None, **asked: Any) -> None:
     """List runs. The runs that have not ended come first."""
@@ -134,9 +72,15 @@ def list_runs(call: Invocation, job: str | None, **asked: Any) -> None:
     call.answer(page, lambda: _print_runs(page))
 
 
+def _require_known_job(call: Invocation, job: str) -> None:
+    """Raise NotFound if the job has no runs and no schedule, because its name is probably misspelt."""
+    if not observe.runs(call.client, job=job, limit=1, stale=call.stale).items:
+        observe.schedule(call.client, job, stale=call.stale)
+
+
 @command(runs, epilog="Example: jobguard runs show digest 2026-11-24T02:00:00Z")
 @click.argument("job")
-@click.argument("due", required=False, callback=read_moment)
+@DUE
 def show(call: Invocation, job: str, due: datetime | None) -> None:
     """Show one run, with its attempts, its traceback and its rejected deliveries.
 
@@ -146,22 +90,6 @@ def show(call: Invocation, job: str, due: datetime | None) -> None:
     which = run_id(Occurrence(job, due)) if due else _run_that_matters(call, job)
     run = observe.run_in_full(call.client, which, output=True, stale=call.stale)
     call.answer(run, lambda: _print_run(run))
-
-
-runs.add_command(stack)
-
-
-@command(runs, epilog="Example: jobguard runs refusals --job digest")
-@click.option("--job", help="Only deliveries for this job.")
-@click.option("--run", help="Only deliveries for the run with this id, which -o json shows.")
-@page_options(50)
-def refusals(call: Invocation, job: str | None, run: str | None, limit: int, cursor: str | None) -> None:
-    """List the deliveries that workers rejected.
-
-    Each worker remembers its latest ones until it stops.
-    """
-    page = observe.refusals(call.client, job=job, run=run, limit=limit, cursor=cursor, stale=call.stale)
-    call.answer(page, lambda: _print_rejected(page))
 
 
 def _run_that_matters(call: Invocation, job: str) -> str:
@@ -177,10 +105,52 @@ def _run_that_matters(call: Invocation, job: str) -> str:
     return max(found, key=lambda run: (run.verdict != "skipped", run.nominal_time)).id
 
 
+@command(runs, reads=False, epilog="Example: jobguard runs stack digest")
+@click.argument("job")
+@DUE
+def stack(call: Invocation, job: str, due: datetime | None) -> None:
+    """Show the current Python stack of a running job, without disturbing it.
+
+    DUE is the planned time of the run. Without it, show the run of JOB that has been running longest.
+    """
+    due = due or _longest_running(call, job)
+    found = stacks.stack(call.client, run_id(Occurrence(job, due)))
+    if not found.frames and call.output != "json":
+        raise click.ClickException(one_line(found.why_none))
+    call.answer(
+        found, lambda: _print_block(f"Stack of {job} {stamp(due)}, most recent call last", found.text)
+    )
+    if not found.frames:
+        raise SystemExit(1)
+
+
+def _longest_running(call: Invocation, job: str) -> datetime:
+    running = [
+        run for run in observe.runs(call.client, job=job, verdict="running").items if not run.waits_for
+    ]
+    if not running:
+        observe.schedule(call.client, job)  # raises NotFound if the name is misspelt
+        raise observe.NotFound(f"{job} is not running now")
+    return min(running, key=lambda run: run.started_at or run.nominal_time).nominal_time
+
+
+@command(runs, epilog="Example: jobguard runs refusals --job digest")
+@click.option("--job", help="Only deliveries for this job.")
+@click.option("--run", help="Only deliveries for the run with this id, which -o json shows.")
+@page_options(50)
+def refusals(call: Invocation, job: str | None, run: str | None, limit: int, cursor: str | None) -> None:
+    """List the deliveries that workers rejected.
+
+    Each worker remembers its latest ones until it stops.
+    """
+    page = observe.refusals(call.client, job=job, run=run, limit=limit, cursor=cursor, stale=call.stale)
+    call.answer(page, lambda: _print_rejected(page))
+
+
 @command(runs, reads=False, epilog="Example: jobguard runs stop digest --reason 'waits for a dead server'")
 @click.argument("job")
-@click.argument("due", required=False, callback=read_moment)
-@click.option("--reason", help="The reason, for the audit log. On a terminal, you are prompted for it.")
+@DUE
+@ASKED_REASON
 @click.option(
     "--then",
     type=click.Choice([each.value for each in Then]),
@@ -188,7 +158,7 @@ def _run_that_matters(call: Invocation, job: str) -> str:
     show_default=True,
     help="End the run with the verdict released, or start its next attempt.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@YES
 def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, then: str, yes: bool) -> None:
     """Stop a run that hangs, or end one that is still waiting.
 
@@ -208,7 +178,7 @@ def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, t
         click.confirm(one_line(f"{name}: {run.why} {effect} Stop it?"), abort=True, err=True)
     audit = stop_run(call.client, run, actor=actor, then=Then(then))
     outcome = "is released, and its next attempt follows" if then == Then.RERUN else "has ended as released"
-    call.answer({"stopped": run, "audit": audit}, lambda: click.echo(f"{name} {outcome}. {effect}".strip()))
+    call.answer({"stopped": run, "audit": audit}, f"{name} {outcome}. {effect}".strip())
 
 
 @command(
@@ -217,7 +187,7 @@ def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, t
     epilog="Example: jobguard runs again --verdict failed --error 'no route to host'",
 )
 @click.argument("job", required=False)
-@click.argument("due", required=False, callback=read_moment)
+@DUE
 @click.option("--containing", default="", help="Only jobs with this in their name.")
 @click.option(
     "--verdict",
@@ -227,12 +197,8 @@ def stop(call: Invocation, job: str, due: datetime | None, reason: str | None, t
 )
 @click.option("--error", default="", help="Only runs with this in their error.")
 @click.option("--problem", default="", metavar="ID", help="Only runs of this problem, as status prints it.")
-@click.option(
-    "--since",
-    callback=read_start,
-    help="Only runs due at or after this time: 1h, 2d, or a time with its offset.",
-)
-@click.option("--until", callback=read_start, help="Only runs due before this time.")
+@SINCE
+@UNTIL
 @click.option(
     "--confirm", type=click.IntRange(1), metavar="COUNT", help="Start them, if there are still this many."
 )
@@ -263,7 +229,6 @@ def again(
             raise click.UsageError("the filter options cannot be combined with JOB")
         which = run_id(Occurrence(job, due)) if due else _latest_bad_run(call, job)
         started = next_repeat(call.client, which, actor=by_cli(reason), start_over=start_over)
-        answer = {"job": job, "nominal_time": started.nominal, "run_id": run_id(started)}
         last = observe.run(call.client, run_id(started)).progress
         resumes = f" It resumes where it stopped, {last.text}." if last and last.resumable else ""
         now = defined(call.client, job).record
@@ -271,12 +236,11 @@ def again(
         uses = f" It uses the job's current arguments: {arguments}" if arguments else ""
         uses = uses if now.portable else " It uses the job's current arguments."
         said = f"{job} runs again, as the run of {started.stamp}.{resumes}{uses}"
-        call.answer(answer, lambda: click.echo(said))
+        call.answer(_as_json(started), said)
     elif confirm:
         runs = run_all_again(call.client, wanted, count=confirm, actor=by_cli(reason), start_over=start_over)
-        new = [{"job": each.job, "nominal_time": each.nominal, "run_id": run_id(each)} for each in runs]
         said = f"{len(runs)} runs start again now, with their jobs' current arguments."
-        call.answer({"started": new}, lambda: click.echo(said))
+        call.answer({"started": list(map(_as_json, runs))}, said)
         if left := confirm - len(runs):
             raise click.ClickException(
                 f"{left} did not start, because their jobs were removed, or have other arguments than their "
@@ -291,6 +255,10 @@ def again(
             )
 
 
+def _as_json(run: Occurrence) -> dict[str, object]:
+    return {"job": run.job, "nominal_time": run.nominal, "run_id": run_id(run)}
+
+
 def _latest_bad_run(call: Invocation, job: str) -> str:
     defined(call.client, job)  # raises NotFound, which suggests another name
     found = bad_runs(call.client, Wanted(job=job))
@@ -302,10 +270,7 @@ def _latest_bad_run(call: Invocation, job: str) -> str:
     raise observe.NotFound(f"{why}; to start a run again anyway, say when it was due")
 
 
-def _require_known_job(call: Invocation, job: str) -> None:
-    """Raise NotFound if the job has no runs and no schedule, because its name is probably misspelt."""
-    if not observe.runs(call.client, job=job, limit=1, stale=call.stale).items:
-        observe.schedule(call.client, job, stale=call.stale)
+# --- output ---------------------------------------------------------------------------------------
 
 
 def _print_runs(page: observe.Page[observe.Run]) -> None:
@@ -327,12 +292,11 @@ def _print_run(run: observe.Run) -> None:
         age = duration((datetime.now(UTC) - run.progress.at).total_seconds())
         click.echo(f"Progress: {one_line(run.progress.text)}. Its last checkpoint is {age} old.\n")
     if run.subtasks:
-        print_subtasks(run.subtasks)
+        _print_subtasks(run.subtasks)
     if run.trigger == "host":
-        print_details(run)
+        _print_details(run)
         if run.output:  # its only attempt stands in the sentence above
-            lines = "\n".join(map(one_line, run.output.splitlines()))
-            click.echo(f"Its last lines of output:\n{lines}")
+            _print_block("Its last lines of output", run.output)
         return
     attempts = run.history or []
     # The last attempt may have no outcome of its own: then the run's verdict says how it ended.
@@ -353,9 +317,43 @@ def _print_run(run: observe.Run) -> None:
     for refusal in run.refusals or []:
         click.echo(f"{utc(refusal.refused_at)}  {refusal.why}")
     click.echo()
-    print_details(run)
+    _print_details(run)
     if traceback := next((each.traceback for each in reversed(attempts) if each.traceback), ""):
         click.echo("\n".join(map(one_line, traceback.splitlines())))
+
+
+def _print_details(run: observe.Run) -> None:
+    because = f": {run.started_because}" if run.started_because else ""
+    where = "" if run.waits_for else " `jobguard runs stack` shows where."
+    facts = {
+        "Hanging": run.hanging and f"{run.hanging}{where}",
+        "Started by": run.started_by and f"{run.started_by}{because}",
+        "Repeated": run.repeated,
+        "Arguments": " ".join(each for each in (run.arguments, run.arguments_note) if each),
+        "Result": run.result,
+    }
+    lines = [one_line(f"{name}: {text}") for name, text in facts.items() if text]
+    if lines:
+        click.echo("\n".join(lines) + "\n")
+    if run.log:
+        _print_block("Last log lines", run.log)
+        click.echo()
+
+
+def _print_subtasks(found: RunSubtasks) -> None:
+    last = f" The last one ended at {clock(found.last_ended_at)}." if found.last_ended_at else ""
+    lines = [f"Subtasks: {found.sent:,} sent, {found.counts}.{last}"]
+    if found.incomplete:
+        lines.append("More tasks were sent than a run follows, so these counts are incomplete.")
+    for each in found.errors:
+        lines += f"  {each.count:,} of {each.task}: {each.error}", *(f"    {id}" for id in each.task_ids)
+    if found.other_failures:
+        lines.append(f"  {found.other_failures:,} with other errors")
+    click.echo("\n".join(map(one_line, lines)) + "\n")
+
+
+def _print_block(title: str, text: str) -> None:
+    click.echo("\n".join(map(one_line, (f"{title}:", *text.splitlines()))))
 
 
 def _print_bad_runs(found: BadRuns) -> None:

@@ -40,6 +40,9 @@ from jobguard.operate.schedules import sent_back, with_masks
 from jobguard.runs.keys import Keys
 from jobguard.system.local_zone import host_zone
 
+_CRONTAB_BYTES_MAX = 2**20
+_DAEMONS = (Path("/usr/sbin/crond"), Path("/usr/sbin/cron"), Path("/usr/bin/crond"))
+
 
 @click.group()
 def schedules() -> None:
@@ -63,6 +66,11 @@ def preview(call: Invocation, job: str, count: int) -> None:
         click.echo(f"It starts {delay}.", err=True)
 
 
+def _print_fires(fires: list[Fire]) -> None:
+    rows = [(utc(fire.nominal), fire.local.isoformat(), fire.note) for fire in fires]
+    print_table(("UTC", "LOCAL TIME", "NOTE"), rows, "The job is never due again.")
+
+
 @command(schedules, epilog="Example: jobguard schedules late")
 def late(call: Invocation) -> None:
     """List overdue runs.
@@ -73,6 +81,13 @@ def late(call: Invocation) -> None:
     call.answer(page, lambda: _print_late(page))
 
 
+def _print_late(page: observe.Page[observe.Late]) -> None:
+    rows = [
+        (each.job, utc(each.nominal_time), each.state, f"{each.seconds} s", each.why) for each in page.items
+    ]
+    print_table(("JOB", "DUE", "STATE", "OVERDUE", "WHY"), rows, "No runs are overdue.")
+
+
 @command(schedules, epilog="Example: jobguard schedules changes digest")
 @click.argument("job", required=False)
 @page_options(50)
@@ -80,6 +95,15 @@ def changes(call: Invocation, job: str | None, limit: int, cursor: str | None) -
     """List the changes of schedules by deploys and operators, the latest first."""
     page = observe.schedule_changes(call.client, job=job, limit=limit, cursor=cursor, stale=call.stale)
     call.answer(page, lambda: _print_changes(page))
+
+
+def _print_changes(page: observe.Page[observe.Change]) -> None:
+    rows = [(utc(each.at), each.job, each.action, each.by, each.reason, each.what) for each in page.items]
+    heads = ("AT", "JOB", "ACTION", "BY", "WHY", "WHAT")
+    print_table(heads, rows, "No changes.", page.next_cursor)
+
+
+# --- change the schedule --------------------------------------------------------------------------
 
 
 @definition_command(
@@ -122,7 +146,7 @@ def _answer_with_schedule(call: Invocation, schedule: observe.Schedule, wanted: 
         text += f" It starts {delay}."
     if schedule.ended:
         text = f"{schedule.job} has ended: no run is due before its end date {utc(schedule.until)}."
-    call.answer(schedule, lambda: click.echo(text))
+    call.answer(schedule, text)
     for warning in likely_slips(wanted):
         click.echo(f"Warning: {warning}", err=True)
     if not call.client.prefix(Keys(call.client.namespace).prefix("elections", "beat"), keys_only=True).kvs:
@@ -148,7 +172,7 @@ def remove(call: Invocation, job: str, reason: str) -> None:
     A job that hosts start themselves is removed until one of them starts it again.
     """
     removed = with_masks(operations.remove(call.client, job, actor=by_cli(reason)))
-    call.answer({"job": job, "removed": removed}, lambda: click.echo(f"{job} is no longer planned."))
+    call.answer({"job": job, "removed": removed}, f"{job} is no longer planned.")
     _warn_of_open_runs(call, job)
 
 
@@ -160,59 +184,6 @@ def _warn_of_open_runs(call: Invocation, job: str) -> None:
             f"Warning: {runs} still waiting or running. To stop {which}: jobguard runs stop {quote(job)}",
             err=True,
         )
-
-
-@command(
-    schedules,
-    name="import",
-    reads=False,
-    epilog="Example: celery -A proj jobguard schedules import django-celery-beat --yes",
-)
-@click.argument("scheduler", type=click.Choice(["django-celery-beat", "redbeat", "crontab"]))
-@click.argument("file", type=click.File("rb"), required=False)
-@click.option("--yes", is_flag=True, help="Add the schedules. Without this flag, it is a dry run.")
-@click.option(
-    "--users/--no-users",
-    default=None,
-    help="Whether each line of the crontab names a user, as in /etc/cron.d.  [default: detected]",
-)
-@REASON
-def import_(
-    call: Invocation, scheduler: str, file: BinaryIO | None, yes: bool, users: bool | None, reason: str
-) -> None:
-    """Import the schedules of another scheduler.
-
-    Stop its beat first. The command can be repeated: it then imports what is new or changed there, and keeps
-    what was changed here.
-
-    With `crontab FILE`, print that file with `jobguard run --once` before each command, for all hosts.
-    """
-    if (scheduler == "crontab") != (file is not None):
-        raise click.UsageError("only crontab takes a FILE, as in: crontab -l | … import crontab -")
-    if file is not None:
-        print_converted(file, users)
-        return
-    project = current_project()
-    if project is None:
-        raise click.UsageError("this needs your project: celery -A proj jobguard schedules import …")
-    found = project.old_schedules(scheduler)
-    moves = import_schedules(call.client, scheduler, found, actor=by_cli(reason), write=yes)
-    call.answer(moves, lambda: _print_moves(moves, yes))
-    if running := project.old_beat(call.client, scheduler, found):
-        click.echo(f"Warning: the old beat may still run: {running}. Stop it, and repeat this.", err=True)
-
-
-def _print_moves(moves: Sequence[Move], written: bool) -> None:
-    words = {
-        "add": "added" if written else "would be added",
-        "change": "changed" if written else "would be changed",
-        "there": "is there",
-        "cannot": "cannot be added",
-    }
-    rows = [(each.job, words.get(each.step, each.step), each.text) for each in moves]
-    print_table(("JOB", "", "TIMES"), rows, "There are no schedules to import.")
-    if not written and any(each.step in ("add", "change") for each in moves):
-        click.echo("Nothing was written. Stop the old beat, and repeat this with --yes.", err=True)
 
 
 @command(
@@ -235,7 +206,7 @@ def install(call: Invocation, version: int | None, force: bool, reason: str) -> 
         over = " Nothing had to be replaced. If a newer version's beat still leads, repeat this command."
     call.answer(
         lambda: {"version": wanted, "deploy": observe.find_deploy(call.client)},
-        lambda: click.echo(f"The next beat of version {wanted} that leads activates its schedule.{over}"),
+        f"The next beat of version {wanted} that leads activates its schedule.{over}",
     )
 
 
@@ -255,8 +226,11 @@ def take_over(call: Invocation, app: str, reason: str) -> None:
     identity = operations.take_over(call.client, app, actor=by_cli(reason))
     call.answer(
         {"namespace": call.client.namespace, "app": identity.app},
-        lambda: click.echo(f"The next beat of {app} that leads activates its schedule."),
+        f"The next beat of {app} that leads activates its schedule.",
     )
+
+
+# --- pause, resume and start jobs -----------------------------------------------------------------
 
 
 @command(
@@ -276,7 +250,7 @@ def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> No
     before = observe.schedule(call.client, job)
     operations.pause(call.client, job, actor=by_cli(reason), until=until)
     ends = f"until {utc(until)}" if until else "until it is resumed"
-    call.answer(lambda: observe.schedule(call.client, job), lambda: click.echo(f"{job} is paused {ends}."))
+    call.answer(lambda: observe.schedule(call.client, job), f"{job} is paused {ends}.")
     if before.paused:
         click.echo(f"This replaces the pause {pause_text(before)}", err=True)
     _warn_of_open_runs(call, job)
@@ -288,7 +262,7 @@ def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> No
 def resume(call: Invocation, job: str, reason: str) -> None:
     """Resume a paused job with its next planned time."""
     operations.resume(call.client, job, actor=by_cli(reason))
-    call.answer(lambda: observe.schedule(call.client, job), lambda: click.echo(f"{job} is planned again."))
+    call.answer(lambda: observe.schedule(call.client, job), f"{job} is planned again.")
 
 
 @command(schedules, reads=False, epilog="Example: jobguard schedules trigger digest --reason 'was edited'")
@@ -308,7 +282,7 @@ def trigger(call: Invocation, job: str, reason: str) -> None:
             "run_id": observe.run_id(occurrence),
             "warning": warning,
         },
-        lambda: click.echo(f"{job} starts as the run of {occurrence.stamp}."),
+        f"{job} starts as the run of {occurrence.stamp}.",
     )
     if warning:
         click.echo(f"Warning: {warning} To stop that one: jobguard runs stop {quote(job)}", err=True)
@@ -340,7 +314,7 @@ def backfill(
     planned = operations.backfill(call.client, job, start, end, count=confirm, actor=by_cli(reason))
     call.answer(
         {"job": job, "planned": [each.nominal for each in planned]},
-        lambda: click.echo(f"{len(planned)} runs of {job} are planned."),
+        f"{len(planned)} runs of {job} are planned.",
     )
 
 
@@ -353,32 +327,63 @@ def _print_window(window: operations.Window) -> None:
     click.echo(f"Nothing is planned yet: add --confirm {window.count}", err=True)
 
 
-def _print_late(page: observe.Page[observe.Late]) -> None:
-    rows = [
-        (each.job, utc(each.nominal_time), each.state, f"{each.seconds} s", each.why) for each in page.items
-    ]
-    print_table(("JOB", "DUE", "STATE", "OVERDUE", "WHY"), rows, "No runs are overdue.")
+# --- import the jobs of another scheduler ---------------------------------------------------------
 
 
-def _print_changes(page: observe.Page[observe.Change]) -> None:
-    rows = [(utc(each.at), each.job, each.action, each.by, each.reason, each.what) for each in page.items]
-    heads = ("AT", "JOB", "ACTION", "BY", "WHY", "WHAT")
-    print_table(heads, rows, "No changes.", page.next_cursor)
+@command(
+    schedules,
+    name="import",
+    reads=False,
+    epilog="Example: celery -A proj jobguard schedules import django-celery-beat --yes",
+)
+@click.argument("scheduler", type=click.Choice(["django-celery-beat", "redbeat", "crontab"]))
+@click.argument("file", type=click.File("rb"), required=False)
+@click.option("--yes", is_flag=True, help="Add the schedules. Without this flag, it is a dry run.")
+@click.option(
+    "--users/--no-users",
+    default=None,
+    help="Whether each line of the crontab names a user, as in /etc/cron.d.  [default: detected]",
+)
+@REASON
+def import_(
+    call: Invocation, scheduler: str, file: BinaryIO | None, yes: bool, users: bool | None, reason: str
+) -> None:
+    """Import the schedules of another scheduler.
+
+    Stop its beat first. The command can be repeated: it then imports what is new or changed there, and keeps
+    what was changed here.
+
+    With `crontab FILE`, print that file with `jobguard run --once` before each command, for all hosts.
+    """
+    if (scheduler == "crontab") != (file is not None):
+        raise click.UsageError("only crontab takes a FILE, as in: crontab -l | … import crontab -")
+    if file is not None:
+        _print_converted(file, users)
+        return
+    project = current_project()
+    if project is None:
+        raise click.UsageError("this needs your project: celery -A proj jobguard schedules import …")
+    found = project.old_schedules(scheduler)
+    moves = import_schedules(call.client, scheduler, found, actor=by_cli(reason), write=yes)
+    call.answer(moves, lambda: _print_moves(moves, yes))
+    if running := project.old_beat(call.client, scheduler, found):
+        click.echo(f"Warning: the old beat may still run: {running}. Stop it, and repeat this.", err=True)
 
 
-def _print_fires(fires: list[Fire]) -> None:
-    rows = [(utc(fire.nominal), fire.local.isoformat(), fire.note) for fire in fires]
-    print_table(("UTC", "LOCAL TIME", "NOTE"), rows, "The job is never due again.")
+def _print_moves(moves: Sequence[Move], written: bool) -> None:
+    words = {
+        "add": "added" if written else "would be added",
+        "change": "changed" if written else "would be changed",
+        "there": "is there",
+        "cannot": "cannot be added",
+    }
+    rows = [(each.job, words.get(each.step, each.step), each.text) for each in moves]
+    print_table(("JOB", "", "TIMES"), rows, "There are no schedules to import.")
+    if not written and any(each.step in ("add", "change") for each in moves):
+        click.echo("Nothing was written. Stop the old beat, and repeat this with --yes.", err=True)
 
 
-# --- Import crontab -----------------------------------------------------------------------------------------
-# `jobguard schedules import crontab`: read the file, look at this host's cron, and print the result.
-
-_SIZE_MAX = 2**20
-_DAEMONS = (Path("/usr/sbin/crond"), Path("/usr/sbin/cron"), Path("/usr/bin/crond"))
-
-
-def print_converted(file: BinaryIO, users: bool | None) -> None:
+def _print_converted(file: BinaryIO, users: bool | None) -> None:
     crontab = _read(file)
     if users is None:
         known = {each.pw_name for each in pwd.getpwall()}
@@ -397,8 +402,8 @@ def print_converted(file: BinaryIO, users: bool | None) -> None:
 
 
 def _read(file: BinaryIO) -> str:
-    data = file.read(_SIZE_MAX + 1)
-    if len(data) > _SIZE_MAX:
+    data = file.read(_CRONTAB_BYTES_MAX + 1)
+    if len(data) > _CRONTAB_BYTES_MAX:
         raise ConfigurationError("a crontab may have 1 MiB at most: check the file, or convert it in parts")
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16", errors="replace")

@@ -1,14 +1,15 @@
-"""`jobguard status`: say whether all is well, to people and to scripts."""
+"""`jobguard status` and `jobguard workers`: say whether all is well, and what each worker is doing."""
 
 import sys
 
 import click
 
 from jobguard import observe
-from jobguard.cli.command import Invocation, command, one_line, utc
+from jobguard.cli.command import Invocation, command, one_line, print_table, utc
 from jobguard.observe.duration_text import named
 
 _EXIT_CODES = {"well": 0, "trouble": 1, "down": 6}
+_QUEUES_MAX = 4
 
 
 @command(epilog="Example: jobguard status || jobguard status | mail -s 'jobs' ops@example.org")
@@ -35,3 +36,32 @@ def _print_status(found: observe.Status) -> None:
             click.echo(one_line(f"  acknowledged by {said.by} at {utc(said.at)}{note}"))
         if each.fix:
             click.echo(f"  fix: {one_line(each.fix)}")
+
+
+@command(epilog="Example: jobguard workers -o json")
+def workers(call: Invocation) -> None:
+    """List the guarded workers, and what each is running.
+
+    Workers without jobguard are not listed. `-o json` has all the queues of each worker.
+    """
+    page = observe.workers(call.client, stale=call.stale)
+    rows = [
+        (
+            each.worker,
+            f"{each.host} pid {each.pid}",
+            utc(each.since),
+            "none, shutting down" if each.shutting_down else _queues(each.queues),
+            f"{each.concurrency or 'any'}{', all busy' * each.full}",
+            ", ".join(lock.name for lock in each.holds) or "none",
+        )
+        for each in page.items
+    ]
+    heads = ("WORKER", "PROCESS", "CONNECTED SINCE", "QUEUES", "CAPACITY", "GUARDED TASKS")
+    call.answer(page, lambda: print_table(heads, rows, "No worker with jobguard is connected."))
+
+
+def _queues(names: list[str] | None) -> str:
+    if names is None:
+        return "unknown"
+    more = f" and {len(names) - _QUEUES_MAX} more" if len(names) > _QUEUES_MAX else ""
+    return ",".join(names[:_QUEUES_MAX]) + more or "none"

@@ -12,7 +12,8 @@ from celery.exceptions import ImproperlyConfigured
 from jobguard.celery.ask_workers import WorkerNode, route_of, task_names
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.task.call_limit_option import OPTION
-from jobguard.doctor.store import Finding, failed, named, passed, warned
+from jobguard.doctor.store import Finding, failed, passed, warned
+from jobguard.observe.duration_text import named
 from jobguard.runs.records.schedule import CLEAN_UP
 
 _VISIBILITY_S = 3600.0  # kombu's default for Redis
@@ -63,7 +64,12 @@ def messages(app: Celery, planned: Mapping[str, str], longest: Mapping[str, floa
         yield from _countdown(app)
 
 
-# --- redelivery ---------------------------------------------------------------------------------
+def _acks_late(app: Celery, task: str) -> bool:
+    known = app.tasks.get(task)
+    return bool(app.conf.task_acks_late if known is None else known.acks_late)
+
+
+# --- messages that may be delivered twice ---------------------------------------------------------
 
 
 def redelivered_after(app: Celery, transport: str) -> tuple[float, str]:
@@ -130,16 +136,16 @@ def _unscheduled(app: Celery, transport: str, scheduled: set[str]) -> Iterator[F
             f"give the task a shorter time_limit, or the option {OPTION}; otherwise jobguard guards only "
             "scheduled tasks",
         )
-    for_ever = {task.name for task in others if task.acks_late and task.reject_on_worker_lost}
-    if for_ever:
+    endless = {task.name for task in others if task.acks_late and task.reject_on_worker_lost}
+    if endless:
         yield warned(
             "unguarded",
-            f"{named(for_ever)}: reject_on_worker_lost redelivers a task that kills its process forever",
+            f"{named(endless)}: reject_on_worker_lost redelivers a task that kills its process forever",
             "schedule it (on_lost counts), or turn off reject_on_worker_lost",
         )
 
 
-# --- lost ---------------------------------------------------------------------------------------
+# --- messages that may be lost --------------------------------------------------------------------
 
 
 def _loss(app: Celery, late: Iterable[str]) -> Iterator[Finding]:
@@ -186,21 +192,16 @@ def _countdown(app: Celery) -> Iterator[Finding]:
         )
 
 
-def _acks_late(app: Celery, task: str) -> bool:
-    known = app.tasks.get(task)
-    return bool(app.conf.task_acks_late if known is None else known.acks_late)
-
-
-# --- Workers of other projects ------------------------------------------------------------------------------
-# Examine which workers consume our queues, including workers of other projects on the same broker.
-# Celery's remote control reaches them, too. They need no guard, but must not take messages from our queues.
+# --- who consumes our queues ----------------------------------------------------------------------
+# Remote control also reaches the workers of other projects on the same broker. They need no guard, but must
+# not take messages from our queues.
 
 
 def strangers(app: Celery, tasks_by_worker: Mapping[str, Iterable[str]], planned: Iterable[Job]) -> set[str]:
     """Return the names of the workers that know no task of this app or its schedule."""
     ours = {job.task for job in planned} | set(app.tasks)
     ours = {name for name in ours if not name.startswith("celery.")}
-    return {node for node, told in tasks_by_worker.items() if ours and not task_names(told) & ours}
+    return {node for node, tasks in tasks_by_worker.items() if ours and not task_names(tasks) & ours}
 
 
 def unconsumed_queues(app: Celery, queues: Mapping[str, str | None], consumed: set[str]) -> Iterator[Finding]:
@@ -228,11 +229,11 @@ def unserved_queues(
     consumed = {queue for node in nodes for queue in node.queues}
     yield from unconsumed_queues(app, {name: route.queue for name, route in routes.items()}, consumed)
     for route in sorted(set(routes.values()), key=str):
-        throwing = {node.name for node in nodes if node.throws_away(route)}
-        if throwing and not route.task.startswith("celery."):
+        discarding = {node.name for node in nodes if node.throws_away(route)}
+        if discarding and not route.task.startswith("celery."):
             yield failed(
                 "queues",
-                f"task {route.task} is unknown to {named(throwing)}, which takes messages from queue "
+                f"task {route.task} is unknown to {named(discarding)}, which takes messages from queue "
                 f"{route.queue} and discards them",
                 "deploy the task there, or give each project queues of its own",
             )

@@ -35,7 +35,7 @@ from jobguard.client import Client
 from jobguard.doctor.broker import broker, explained, messages, remedy, strangers, unserved_queues
 from jobguard.doctor.schedulers import (
     Facts,
-    in_force,
+    active_schedule,
     jobs_of_scheduler,
     kept_scheduler,
     of_scheduler,
@@ -51,16 +51,15 @@ from jobguard.doctor.store import (
     guarding_workers,
     latest_verdicts,
     longest_runs,
-    named,
     passed,
     run_check,
-    tasks_of_made,
     warned,
 )
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.inputs.variables import variable
 from jobguard.jobs.policy import DEFAULTS
 from jobguard.observe import confirm
+from jobguard.observe.duration_text import named
 from jobguard.observe.facts.beats import Schedulers, schedulers
 from jobguard.operate.import_schedules import imported
 from jobguard.runs.records.schedule import RUN_TIME
@@ -130,8 +129,8 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
     yield from_broker
     broker_answers = from_broker.status != "fail"
     workers = _ask_workers(app, client, store_answers, broker_answers)
-    tasks = {name: job.task for name, job in planned.items()}
-    tasks |= tasks_of_made(client) if store_answers else {}
+    jobs = planned | (jobs_of_scheduler(client, RUN_TIME) if store_answers else {})
+    tasks = {name: job.task for name, job in jobs.items()}
     workers = workers.with_entries({*tasks.values(), *app.tasks}).without_strangers(app, planned.values())
     yield from _install(app, workers)
     if broker_answers:
@@ -140,13 +139,12 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
     yield from _worker_versions(workers)
     yield from _pools(workers)
     yield from _shutdown(workers)
-    yield from past_the_guard(workers.guarding)
+    yield from unguarded_tasks(workers.guarding)
     if store_answers:
-        yield from turns(app, workers)
+        yield from call_limits(app, workers)
     yield from _tasks(tasks, workers)
     if broker_answers:
-        made = jobs_of_scheduler(client, RUN_TIME) if store_answers else {}
-        yield from unserved_queues(app, workers.nodes, (planned | made).values())
+        yield from unserved_queues(app, workers.nodes, jobs.values())
     facts = Facts(
         workers=workers.answered,
         tasks=tasks,
@@ -157,35 +155,6 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
     yield from _safely("schedulers", lambda: other_schedulers(app, facts, one_was_found=another_sends))
     longest = longest_runs(client) if store_answers else {}
     yield from _safely("redelivery", lambda: messages(app, tasks, longest))
-
-
-def _check_schedule(
-    app: Celery, client: Client, store_answers: bool, kept: str
-) -> Generator[Finding, None, dict[str, Job]]:
-    """Yield the findings about the schedule, and return its jobs by name; none if it cannot be planned."""
-    if kept:  # only a beat may create that scheduler, because it writes to its tables
-        planned = jobs_of_scheduler(client, kept) if store_answers else {}
-        if store_answers:
-            yield from of_scheduler(kept, planned, Settings.from_app(app).jobs, latest_verdicts(client))
-            yield from run_check("overlap", lambda: often_skipped(latest_verdicts(client)))
-        return planned
-    try:
-        planned = configured_jobs(app)
-    except ConfigurationError as error:
-        yield failed("schedule", str(error), "correct the entry or its policy")
-        return {}
-    except Exception as error:  # noqa: BLE001 - Celery asks the result backend, which may lack a package
-        yield _cannot_look("schedule", error)
-        return {}
-    yield from (passed("beat settings", text) for text in without_effect(app))
-    yield from _clock_changes(app, planned)
-    if store_answers:
-        version = Settings.from_app(app).schedule_version
-        yield from run_check("schedule", lambda: in_force(client, planned, version))
-        yield from run_check("overlap", lambda: often_skipped(latest_verdicts(client)))
-        yield from run_check("namespace", lambda: _namespace(app, client, planned))
-        yield from run_check("import", lambda: changed_since_import(app, client))
-    return planned
 
 
 def _safely(check: str, look: Callable[[], Iterable[Finding]]) -> Iterator[Finding]:
@@ -211,7 +180,7 @@ def _quorum_answers(client: Client) -> bool:
     return True
 
 
-# --- the settings -------------------------------------------------------------------------------
+# --- the app and its settings ---------------------------------------------------------------------
 
 
 def _unset(app: Celery) -> Iterator[Finding]:
@@ -233,9 +202,6 @@ def _unset(app: Celery) -> Iterator[Finding]:
             f"{default if isinstance(default, str) else ', '.join(default)}",
             "set the variable here, or leave the setting out",
         )
-
-
-# --- the app ------------------------------------------------------------------------------------
 
 
 def _versions() -> Iterator[Finding]:
@@ -296,6 +262,35 @@ def _protocol(app: Celery) -> Iterator[Finding]:
 # --- the schedule -------------------------------------------------------------------------------
 
 
+def _check_schedule(
+    app: Celery, client: Client, store_answers: bool, kept: str
+) -> Generator[Finding, None, dict[str, Job]]:
+    """Yield the findings about the schedule, and return its jobs by name; none if it cannot be planned."""
+    if kept:  # only a beat may create that scheduler, because it writes to its tables
+        planned = jobs_of_scheduler(client, kept) if store_answers else {}
+        if store_answers:
+            yield from of_scheduler(kept, planned, Settings.from_app(app).jobs, latest_verdicts(client))
+            yield from run_check("overlap", lambda: often_skipped(latest_verdicts(client)))
+        return planned
+    try:
+        planned = configured_jobs(app)
+    except ConfigurationError as error:
+        yield failed("schedule", str(error), "correct the entry or its policy")
+        return {}
+    except Exception as error:  # noqa: BLE001 - Celery asks the result backend, which may lack a package
+        yield _cannot_look("schedule", error)
+        return {}
+    yield from (passed("beat settings", text) for text in without_effect(app))
+    yield from _clock_changes(app, planned)
+    if store_answers:
+        version = Settings.from_app(app).schedule_version
+        yield from run_check("schedule", lambda: active_schedule(client, planned, version))
+        yield from run_check("overlap", lambda: often_skipped(latest_verdicts(client)))
+        yield from run_check("namespace", lambda: _namespace(app, client, planned))
+        yield from run_check("import", lambda: changed_since_import(app, client))
+    return planned
+
+
 def _namespace(app: Celery, client: Client, planned: Mapping[str, Job]) -> Iterator[Finding]:
     objection = NamespaceOwner(app, Settings.from_app(app), lambda: planned).objection(client)
     if objection:
@@ -338,6 +333,16 @@ def _clock_changes(app: Celery, planned: Mapping[str, Job]) -> Iterator[Finding]
         yield passed("dst", "no schedule in the code is ambiguous when the clocks change")
 
 
+def policy_line(app: Celery, job: str, **policy: object) -> str:
+    """Show how to set a policy. As a variable, the line keeps the policies that the variable has now."""
+    uses_variables = os.environ.get("JOBGUARD_ENABLED") or os.environ.get("JOBGUARD_JOBS")
+    if app.conf.get("jobguard_jobs") or not uses_variables:
+        return f"jobguard_jobs = {json.dumps({job: policy}, ensure_ascii=False)}"
+    jobs = dict(Settings.from_environment().jobs)
+    jobs[job] = {**jobs.get(job, {}), **policy}
+    return f"JOBGUARD_JOBS={shlex.quote(json.dumps(jobs, ensure_ascii=False))}"
+
+
 # --- the workers --------------------------------------------------------------------------------
 
 
@@ -358,13 +363,13 @@ def _ask_workers(app: Celery, client: Client, store_answers: bool, broker_answer
         answered=answered,
         tasks=tasks,
         guarding=guarding,
-        cut_off=frozenset(node for node, told in serves.items() if has_no_lease(told)),
+        cut_off=frozenset(node for node, answer in serves.items() if has_no_lease(answer)),
         elsewhere={
             node: f"{node} uses the namespace {theirs.namespace!r}, and this app {client.namespace!r}"
-            for node, told in serves.items()
-            if (theirs := read_serves(told)) and theirs.namespace != client.namespace
+            for node, answer in serves.items()
+            if (theirs := read_serves(answer)) and theirs.namespace != client.namespace
         },
-        queues={node: queue_names(told) for node, told in queues.items()},
+        queues={node: queue_names(answer) for node, answer in queues.items()},
     )
 
 
@@ -462,7 +467,7 @@ def _shutdown(workers: WorkerReports) -> Iterator[Finding]:
         )
 
 
-def past_the_guard(guarding: Mapping[str, Worker]) -> Iterator[Finding]:
+def unguarded_tasks(guarding: Mapping[str, Worker]) -> Iterator[Finding]:
     """Warn of tasks that ran unguarded on workers that have jobguard. `guarding` has these workers."""
     tasks = {task for worker in guarding.values() for task in worker.escaping}
     if tasks:
@@ -475,7 +480,7 @@ def past_the_guard(guarding: Mapping[str, Worker]) -> Iterator[Finding]:
         )
 
 
-def turns(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
+def call_limits(app: Celery, workers: WorkerReports) -> Iterator[Finding]:
     """Report workers that know a task with the option `jobguard`, but would ignore that option.
 
     There, jobguard is not installed, or is older than the option.
@@ -513,13 +518,3 @@ def _tasks(task_by_job: Mapping[str, str], workers: WorkerReports) -> Iterator[F
         )
     if not unknown:
         yield passed("tasks", "every job's task is known to a worker")
-
-
-def policy_line(app: Celery, job: str, **policy: object) -> str:
-    """Show how to set a policy. As a variable, the line keeps the policies that the variable has now."""
-    uses_variables = os.environ.get("JOBGUARD_ENABLED") or os.environ.get("JOBGUARD_JOBS")
-    if app.conf.get("jobguard_jobs") or not uses_variables:
-        return f"jobguard_jobs = {json.dumps({job: policy}, ensure_ascii=False)}"
-    jobs = dict(Settings.from_environment().jobs)
-    jobs[job] = {**jobs.get(job, {}), **policy}
-    return f"JOBGUARD_JOBS={shlex.quote(json.dumps(jobs, ensure_ascii=False))}"

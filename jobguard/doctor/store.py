@@ -27,8 +27,7 @@ from jobguard.inputs.urls import is_loopback
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times
 from jobguard.observe.consistent_reads import last_written, read, read_records
-from jobguard.observe.duration_text import duration
-from jobguard.observe.duration_text import named as named
+from jobguard.observe.duration_text import duration, named
 from jobguard.observe.facts.alarms import alarms
 from jobguard.observe.facts.cluster import PATIENCE_S, make_room
 from jobguard.observe.health.attention import store_concerns
@@ -43,7 +42,7 @@ from jobguard.runs.records.worker import Worker
 
 CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is meant"
 
-_PATIENCE_S = 2.0
+_TIMEOUT_S = 2.0
 _RUNS_MAX = 2000
 _PROBLEMS_MAX = 20  # of jobs
 _BALANCED_ASKS = 6
@@ -109,18 +108,12 @@ def run_check(check: str, look: Check) -> Iterator[Finding]:
         yield failed(check, f"cannot be checked: {error}", fix)
 
 
-def _finding(concern: observe.Concern) -> Finding:
-    names = f" ({named(concern.jobs)})" if len(concern.jobs) > 1 else ""
-    text = f"{concern.headline}{names}. {' '.join(concern.text.split())}"
-    return (failed if concern.is_trouble else warned)(concern.kind.row.check, text, concern.fix)
-
-
-# --- the store ----------------------------------------------------------------------------------
+# --- its nodes, and the way to them ---------------------------------------------------------------
 
 
 def check_store(client: Client) -> Iterator[Finding]:
     """Check the store from this host. If no endpoint answers, that is the only finding."""
-    nodes = [client.at([url], timeout=_PATIENCE_S) for url in client.urls]
+    nodes = [client.at([url], timeout=_TIMEOUT_S) for url in client.urls]
     with ThreadPoolExecutor(len(nodes)) as pool:
         errors = dict(zip(client.urls, pool.map(_connection_error, nodes), strict=True))
     silent = {url: error for url, error in errors.items() if error}
@@ -160,7 +153,7 @@ def _connection_error(node: Client) -> str:
     """Return why a node does not answer; empty if it does."""
     try:
         # If a node refuses connections, this fails at once. `ping` would keep trying until its timeout.
-        node.endpoints.nodes[0].dial(time.monotonic() + _PATIENCE_S).close()
+        node.endpoints.nodes[0].dial(time.monotonic() + _TIMEOUT_S).close()
     except NotConnected as error:
         return str(error)
     try:
@@ -194,7 +187,7 @@ def missing_urls(urls: Sequence[str], voters: Sequence[Member]) -> list[str]:
 
 def _is_balanced(client: Client) -> bool:
     """Whether one of the client's URLs leads to several nodes, as the URL of a Kubernetes service does."""
-    asked = (client.at([url], timeout=_PATIENCE_S) for url in client.urls for _ in range(_BALANCED_ASKS))
+    asked = (client.at([url], timeout=_TIMEOUT_S) for url in client.urls for _ in range(_BALANCED_ASKS))
     look = client.key("")
     return len({each.range(look, serializable=True).member_id for each in asked}) > len(client.urls)
 
@@ -333,6 +326,15 @@ def _check_clock(client: Client) -> Iterator[Finding]:
         yield passed("clock", "this host's clock agrees with the store's")
 
 
+# --- its jobs, and who is notified of their problems ----------------------------------------------
+
+
+def _finding(concern: observe.Concern) -> Finding:
+    names = f" ({named(concern.jobs)})" if len(concern.jobs) > 1 else ""
+    text = f"{concern.headline}{names}. {' '.join(concern.text.split())}"
+    return (failed if concern.is_trouble else warned)(concern.kind.row.check, text, concern.fix)
+
+
 def _check_problems(client: Client) -> Iterator[Finding]:
     """Report what `jobguard status` does. The check `quorum` has reported what the nodes themselves say."""
     view = observe.overview(client)
@@ -396,7 +398,7 @@ def _check_notify(client: Client) -> Iterator[Finding]:
 
 def _check_clock_changes(client: Client) -> Iterator[Finding]:
     """Warn of jobs made at run time that a change of the clocks would skip or repeat."""
-    made = list(_made_at_run_time(client))
+    made = [each for each in read_records(client, "schedules", StoredSchedule) if each.made_at_run_time]
     ambiguous = {
         each.job: f"{each.job} ({each.text}): {note}"
         for each in made
@@ -417,7 +419,7 @@ def clock_change(times: Times) -> str:
     return next(at_clock_changes(times, datetime.now(UTC)), "")
 
 
-# --- what is kept in it -------------------------------------------------------------------------
+# --- what the checks of an app read from the store ------------------------------------------------
 
 
 def longest_runs(client: Client) -> dict[str, float]:
@@ -440,15 +442,6 @@ def longest_runs(client: Client) -> dict[str, float]:
 def latest_verdicts(client: Client) -> Iterator[Done]:
     (found,) = read(client, [last_written(Keys(client.namespace).prefix("done"), _RUNS_MAX)]).ranges
     return readable(found, Done)
-
-
-def tasks_of_made(client: Client) -> dict[str, str]:
-    """Map each job that was made at run time, and not in the app's code, to its task."""
-    return {each.job: each.task for each in _made_at_run_time(client)}
-
-
-def _made_at_run_time(client: Client) -> Iterator[StoredSchedule]:
-    return (each for each in read_records(client, "schedules", StoredSchedule) if each.made_at_run_time)
 
 
 def guarding_workers(client: Client) -> dict[str, Worker]:

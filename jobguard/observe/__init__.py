@@ -17,7 +17,6 @@ from jobguard.observe.facts.config import (
 )
 from jobguard.observe.facts.due_runs import job_names
 from jobguard.observe.facts.locks import Holder, Leader, Lock, leaders, lock, locks
-from jobguard.observe.facts.people import people
 from jobguard.observe.facts.rejected_deliveries import Refusal, refusals
 from jobguard.observe.facts.runs import (
     FILTERS,
@@ -105,7 +104,6 @@ __all__ = [
     "locks",
     "overlap",
     "overview",
-    "people",
     "refusals",
     "run",
     "run_id",

@@ -31,15 +31,15 @@ def acknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concer
     concerns, keys = observe.overview(client).attention, Keys(client.namespace)
     concern, now = _find(concerns, problem), client.store_time()
     jobs = concern.jobs[:JOBS_KEPT] if concern.is_about_jobs else []
-    said = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=jobs)
-    writes = [put_op(keys.acknowledged(concern.cause), encode(said)), *_sweep(client, concerns, now)]
+    record = Acknowledgement(by=actor.by, at=now, note=actor.reason, jobs=jobs)
+    writes = [put_op(keys.acknowledged(concern.cause), encode(record)), *_sweep(client, concerns, now)]
     if concern.kind is Kind.ENDED_WITHOUT_JOB:  # so that a later run's problem leaves these runs out
-        writes.append(put_op(keys.acknowledged(concern.kind), encode(replace(said, at=concern.since))))
+        writes.append(put_op(keys.acknowledged(concern.kind), encode(replace(record, at=concern.since))))
     if concern.kind is Kind.EMPTIED:  # nothing else would end it
         writes = [delete_op(keys.emptied())]
     # `before` and `after` stay empty, because released builds read them as schedules for an unknown action.
     commit(client, actor.audit("acknowledge", concern.headline), (), writes)
-    return replace(concern, acknowledged=Acknowledged(by=said.by, at=said.at, note=said.note))
+    return replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
 
 
 def unacknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
@@ -69,6 +69,6 @@ def _sweep(client: Client, concerns: Sequence[observe.Concern], now: datetime) -
     return [
         nested((compare_mod(kv.key, kv.mod_revision),), (delete_op(kv.key),))
         for kv in client.prefix(keys.prefix("acknowledged")).kvs
-        for said in readable([kv], Acknowledgement)
-        if kv.key not in current and now - said.at > LASTS
+        for record in readable([kv], Acknowledgement)
+        if kv.key not in current and now - record.at > LASTS
     ][:TOGETHER]

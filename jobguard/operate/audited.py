@@ -16,8 +16,10 @@ from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.operator import Asked, Audit
 from jobguard.runs.transaction_parts import audited_change
 
-PATIENCE_S = 5.0
+COMMIT_TIMEOUT_S = 5.0
 """How long a change is sent again until its outcome is known. A person waits for it."""
+
+REMEMBERED_S = 24 * 3600
 
 _made: ContextVar[int] = ContextVar("changes made", default=0)
 
@@ -76,18 +78,10 @@ def commit_all(
 ) -> bool:
     """Write several changes and the audit entry of each, as `commit` does."""
     step = audited_change(Keys(client.namespace), audits, secrets.token_hex(8), seen, writes)
-    made = step.send(client, PATIENCE_S) > 0
+    made = step.send(client, COMMIT_TIMEOUT_S) > 0
     if made:
         _made.set(_made.get() + len(audits))
     return made
-
-
-# --- Requests once ------------------------------------------------------------------------------------------
-# Let a caller send a request again, if its answer was lost, without starting anything twice.
-# The caller chooses a key for each request. For a day, the store remembers which runs the first request with
-# that key was about, and the same request with the same key means these runs.
-
-REMEMBERED_S = 24 * 3600
 
 
 class KeyReused(JobguardError):
@@ -95,8 +89,12 @@ class KeyReused(JobguardError):
 
 
 @dataclass(frozen=True, slots=True)
-class Once:
-    """One request. `about` says what is asked for. Without a `key`, each request is a new one."""
+class IdempotentRequest:
+    """A request that its caller may send again, if the answer was lost, without starting anything twice.
+
+    The caller chooses a `key` for each request, and `about` says what it asks for. For a day, the store
+    remembers which runs the first request with that key was about. Without a key, each request is a new one.
+    """
 
     client: Client
     key: str
@@ -104,7 +102,7 @@ class Once:
 
     def runs(self) -> list[str] | None:
         """Return the ids of the runs that this request was about before, or None if it is new."""
-        kv = self.client.get(self._place()) if self.key else None
+        kv = self.client.get(self._store_key()) if self.key else None
         if kv is None:
             return None
         first = decode(kv.value, Asked)
@@ -118,7 +116,7 @@ class Once:
             return [], []
         asked = Asked(request=_digest(self.about), runs=list(runs))
         lease = self.client.grant(REMEMBERED_S).id
-        return [compare_absent(self._place())], [put_op(self._place(), encode(asked), lease)]
+        return [compare_absent(self._store_key())], [put_op(self._store_key(), encode(asked), lease)]
 
     def same_runs(self, find: Callable[[], list[str]]) -> list[str]:
         """Return the runs of the first request with this key. If this is the first, `find` returns them."""
@@ -134,7 +132,7 @@ class Once:
         seen, writes = self.remember([])
         return not self.key or self.client.txn(seen, writes).succeeded
 
-    def _place(self) -> bytes:
+    def _store_key(self) -> bytes:
         return Keys(self.client.namespace).asked(_digest(self.key))
 
 

@@ -80,11 +80,8 @@ def roll_back_config(
     if found:
         audits = [actor.audit("config", each.key, before=each.now, after=each.then) for each in found]
         seen = [compare_mod(config_key(keys, each.key), each.revision) for each in found]
-        writes = [
-            put_op(full, each.then) if each.then else delete_op(full)
-            for each in found
-            for full in [config_key(keys, each.key)]
-        ]
+        earlier = {config_key(keys, each.key): each.then for each in found}
+        writes = [put_op(full, value) if value else delete_op(full) for full, value in earlier.items()]
         if not commit_all(client, audits, seen, writes):
             raise _first_changed(client, found)
     return found

@@ -30,7 +30,7 @@ from jobguard.operate.schedules import DeployChanged, OlderSchedule, ScheduleCha
 
 
 @dataclass(frozen=True, slots=True)
-class ProblemKind:
+class ErrorKind:
     """How the REST API and the CLI report one kind of error."""
 
     name: str
@@ -44,7 +44,7 @@ class PartlyDone(OutcomeUnknown):
     """The store stopped answering after it had made some of the changes that the caller wanted, or all."""
 
 
-_FAILED = ProblemKind("failed", 500, "This did not work")
+_FAILED = ErrorKind("failed", 500, "This did not work")
 _LOOK_FIRST = "Check the current state before you try again."
 _FIND_THE_STORE = (
     "Check that a majority of its nodes is running, "
@@ -56,43 +56,43 @@ _LOG_IN = (
 )
 
 # The first class that matches an error decides.
-KINDS: tuple[tuple[type[JobguardError], ProblemKind], ...] = tuple(
+KINDS: tuple[tuple[type[JobguardError], ErrorKind], ...] = tuple(
     {
-        NotFound: ProblemKind("not-found", 404, "Not found", 3),
-        HolderChanged: ProblemKind("holder-changed", 412, "The holder has changed", 4, _LOOK_FIRST),
-        ScheduleChanged: ProblemKind("schedule-changed", 412, "The schedule has changed", 4, _LOOK_FIRST),
-        DeployChanged: ProblemKind("schedule-changed", 412, "The schedule has changed", 4, _LOOK_FIRST),
-        ValueChanged: ProblemKind("value-changed", 412, "The value has changed", 4, _LOOK_FIRST),
-        ScheduleExists: ProblemKind("schedule-exists", 409, "The name is taken", 4),
-        OlderSchedule: ProblemKind("older-schedule", 409, "A newer schedule is active", 4),
-        NotConfirmed: ProblemKind("not-confirmed", 409, "The count differs from the confirmed one", 4),
-        KeyReused: ProblemKind("key-reused", 422, "The key was used for another request", 4),
-        BadCursor: ProblemKind("bad-cursor", 400, "Bad cursor", 2),
-        ConfigurationError: ProblemKind("bad-request", 400, "Bad request", 2),
-        NotAcquired: ProblemKind("timed-out", 409, "Not acquired in time", 8),
-        SourceUnavailable: ProblemKind(
+        NotFound: ErrorKind("not-found", 404, "Not found", 3),
+        HolderChanged: ErrorKind("holder-changed", 412, "The holder has changed", 4, _LOOK_FIRST),
+        ScheduleChanged: ErrorKind("schedule-changed", 412, "The schedule has changed", 4, _LOOK_FIRST),
+        DeployChanged: ErrorKind("schedule-changed", 412, "The schedule has changed", 4, _LOOK_FIRST),
+        ValueChanged: ErrorKind("value-changed", 412, "The value has changed", 4, _LOOK_FIRST),
+        ScheduleExists: ErrorKind("schedule-exists", 409, "The name is taken", 4),
+        OlderSchedule: ErrorKind("older-schedule", 409, "A newer schedule is active", 4),
+        NotConfirmed: ErrorKind("not-confirmed", 409, "The count differs from the confirmed one", 4),
+        KeyReused: ErrorKind("key-reused", 422, "The key was used for another request", 4),
+        BadCursor: ErrorKind("bad-cursor", 400, "Bad cursor", 2),
+        ConfigurationError: ErrorKind("bad-request", 400, "Bad request", 2),
+        NotAcquired: ErrorKind("timed-out", 409, "Not acquired in time", 8),
+        SourceUnavailable: ErrorKind(
             "unavailable",
             503,
             "The store to copy from does not answer",
             6,
             "Check that --from names its nodes.",
         ),
-        Unavailable: ProblemKind("unavailable", 503, "The store does not answer", 6, _FIND_THE_STORE),
+        Unavailable: ErrorKind("unavailable", 503, "The store does not answer", 6, _FIND_THE_STORE),
         WrongCluster: _FAILED,
-        PartlyDone: ProblemKind(
+        PartlyDone: ErrorKind(
             "unknown-outcome", 504, "This may be only partly done", 7, "The audit log has what was done."
         ),
-        OutcomeUnknown: ProblemKind(
+        OutcomeUnknown: ErrorKind(
             "unknown-outcome", 504, "It is not known whether this was done", 7, _LOOK_FIRST
         ),
-        NotPermitted: ProblemKind("not-permitted", 502, "The store does not permit this", 5, _LOG_IN),
-        ServerError: ProblemKind("refused-by-store", 502, "The store refused"),
+        NotPermitted: ErrorKind("not-permitted", 502, "The store does not permit this", 5, _LOG_IN),
+        ServerError: ErrorKind("refused-by-store", 502, "The store refused"),
         JobguardError: _FAILED,
     }.items()
 )
 
 
-def whole_truth(error: JobguardError) -> JobguardError:
+def error_to_report(error: JobguardError) -> JobguardError:
     """Return the error to report. After Unavailable the last step was not done, but earlier ones may be."""
     made = changes_made()
     if not made or not isinstance(error, Unavailable | OutcomeUnknown):
@@ -101,12 +101,12 @@ def whole_truth(error: JobguardError) -> JobguardError:
     return PartlyDone(f"{changes} made, and then the store did not answer: {error}")
 
 
-def kind_of(error: JobguardError) -> ProblemKind:
+def kind_of(error: JobguardError) -> ErrorKind:
     kind = kind_of_family(type(error))
     return replace(kind, next_step=f"The store is full: {MAKE_ROOM}.") if is_full(error) else kind
 
 
-def kind_of_family(family: type[JobguardError]) -> ProblemKind:
+def kind_of_family(family: type[JobguardError]) -> ErrorKind:
     return next(kind for known, kind in KINDS if issubclass(family, known))
 
 
@@ -134,7 +134,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     current: Any = None
 
 
-def body(kind: ProblemKind, detail: str, *, instance: str = "", current: object = None) -> Problem:
+def body(kind: ErrorKind, detail: str, *, instance: str = "", current: object = None) -> Problem:
     """Return what the REST API answers, or `--json` prints, for an error."""
     return Problem(
         type=f"urn:jobguard:problem:{kind.name}",

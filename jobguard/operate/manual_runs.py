@@ -1,10 +1,13 @@
-"""Start runs by hand: one more now, those of a past window, or ones that have ended.
+"""Start runs by hand: repeat runs that have ended, or backfill a past window of time.
 
-The new run has the planned time of the old one, plus a microsecond. So a task that works on its planned time
-does the same work, and if two operators start the same run again, it starts once. It gets a copy of the old
-run's checkpoint, unless the operator chooses to start over.
+A run is identified by its job and its planned time. So a new run has the planned time of the old one plus a
+microsecond, and the old one stays as it is. A task that works on its planned time then does the same work,
+and if two operators repeat the same run, it starts once. No cron and no interval of whole seconds has such
+times, so the regular planning is not affected.
 
-Invariant: the new run has the job's present arguments, so it gets no checkpoint that was made with others.
+A repeat gets a copy of the old run's checkpoint, unless the operator chooses to start over.
+
+Invariant: a repeat has the job's present arguments, so it gets no checkpoint that was made with others.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,23 +25,27 @@ from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, pref
 from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.message_times import timing_of
 from jobguard.jobs.times import DAY, times_of
-from jobguard.observe.consistent_reads import NotFound, read
+from jobguard.observe.consistent_reads import NotFound, read, read_each
 from jobguard.observe.facts.runs import WENT_WRONG, RunProgress, occurrence_of
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.health.attention import cause_of
 from jobguard.observe.health.job_health import HealthCheck, JobHealth
 from jobguard.observe.problems import Kind
 from jobguard.observe.views.run_in_full import latest_repeat
-from jobguard.operate.audited import Actor, Once, commit, store_time
+from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
 from jobguard.operate.schedules import record_at
 from jobguard.runs.keys import Keys, Occurrence, cluster_name, stamp
-from jobguard.runs.records.encoding import encode, readable
+from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.run import Checkpoint, Done, Open, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
-from jobguard.runs.transaction_parts import TOGETHER, Seen
+from jobguard.runs.transaction_parts import Seen
 
 AT_ONCE = 200
 """How many runs one request starts at most, because each takes a transaction."""
+BACKFILL_MAX = 1000
+"""The most runs in one backfill."""
+
+_BACKFILL_STEP = 50  # runs in one transaction, with two compares each
 
 Moment = Annotated[datetime, msgspec.Meta(tz=True)]
 
@@ -47,6 +54,132 @@ _MICROSECOND = timedelta(microseconds=1)
 
 class CannotResume(ConfigurationError):
     """A run's checkpoint belongs to other arguments than its job has now, so nothing was started."""
+
+
+class NotConfirmed(JobguardError):
+    """The window's number of runs differs from the confirmed one, or the job has changed since."""
+
+
+def started_by_hand(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
+    """Return the record of a run that an operator starts by hand, with the policies of its job."""
+    # The field `planner` stays empty, which tells the leading beat that no beat has published the run yet.
+    policy = schedule.policy
+    overlap, on_lost, seconds = policy.get("overlap"), policy.get("on_lost"), policy.get("start_deadline")
+    timing = timing_of(schedule.options)
+    return Open(
+        n=1,
+        r=0,
+        job=schedule.job,
+        nominal=nominal,
+        task=schedule.task,
+        trigger="manual",
+        overlap={"queue-one": "wait", "allow": "allow"}.get(str(overlap), "skip"),
+        reruns=on_lost["rerun"] if isinstance(on_lost, dict) else 0,
+        deadline=now + (timedelta(seconds=seconds) if seconds else DAY) + timing.delay(nominal),
+        cluster=cluster_name(cluster_id),
+        eta=timing.start(nominal),
+        requested_at=now,
+    )
+
+
+# --- repeat one run -------------------------------------------------------------------------------
+
+
+def next_repeat(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:
+    """Start a run again, also if its repeats have gone wrong too. Return a repeat that has not ended.
+
+    Raises NotFound if the run is not known, or if its last repeat has succeeded.
+    """
+    last = latest_repeat(client, occurrence_of(run_id))
+    if last and not last.ended:
+        return occurrence_of(last.id)
+    if last and last.verdict == Verdict.RAN and not (last.subtasks and last.subtasks.failed):
+        how = f"but {last.subtasks.text}" if last.subtasks and last.subtasks.outstanding else "and succeeded"
+        again = f"jobguard runs again {quote(last.job)} {stamp(last.nominal_time)}"
+        raise NotFound(f"this run was already repeated, {how}; `{again}` starts it once more")
+    return repeat_of(client, last.id if last else run_id, actor=actor, start_over=start_over)
+
+
+def repeat_of(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:
+    """Start a run again, or return the run that repeats it already. Raises NotFound if it is not known."""
+    if started := run_again(client, run_id, actor=actor, start_over=start_over):
+        return started
+    keys, repeat = Keys(client.namespace), _repeat(occurrence_of(run_id))
+    if client.get(keys.open(repeat)) or client.get(keys.done(repeat)):
+        return repeat
+    raise NotFound("this run has not ended yet, or is not known any more")
+
+
+def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence | None:
+    """Plan an ended run once more, with the present schedule of its job, even if the job is paused.
+
+    A resumable run continues at its last checkpoint, unless it is to `start_over`. Return None if the run was
+    started again before, or is not known any more. Raises NotFound if the job is gone, and CannotResume.
+    """
+    keys, before = Keys(client.namespace), occurrence_of(run_id)
+    while True:
+        schedule, now = defined(client, before.job), store_time(client)
+        opened = started_by_hand(schedule.record, _repeat(before).nominal, now, client.cluster_id())
+        # The run is not late, although it was due long ago.
+        opened = msgspec.structs.replace(opened, not_before=now.replace(microsecond=0))
+        after = opened.occurrence
+        unchanged = compare_mod(keys.schedule(before.job), schedule.mod_revision)
+        seen = [
+            compare_present(keys.done(before)),
+            compare_absent(keys.open(after)),
+            compare_absent(keys.done(after)),
+        ]
+        writes, how = [put_op(keys.open(after), encode(opened))], ""
+        if not start_over and (last := next(_checkpoints(client, [before]))):
+            if client.txn(seen).succeeded:
+                _check_same_call(client, before, last, schedule.record)
+            copy = msgspec.structs.replace(last, lost=0, opened=0)
+            writes.append(put_op(keys.checkpoint(after), encode(copy)))
+            how = ", from its last checkpoint"
+        audit = actor.audit(
+            "run again", f"schedule {before.job}", before=before.stamp, after=after.stamp + how
+        )
+        if commit(client, audit, [unchanged, *seen], writes):
+            return after
+        if not client.txn(seen).succeeded:  # otherwise only the schedule was changed meanwhile
+            return None
+
+
+def _check_same_call(client: Client, run: Occurrence, last: Checkpoint, present: StoredSchedule) -> None:
+    keys = Keys(client.namespace)
+    # A copy was made as its run was opened. For a checkpoint of release 0.2.0, this is the best guess.
+    opened = last.opened or (kv.create_revision if (kv := client.get(keys.checkpoint(run))) else 0)
+    original = record_at(client, keys, run.job, opened)
+    if original is None or not original.calls_the_same(present):
+        raise CannotResume(
+            f"{run.job} cannot resume, because its task or arguments {'have' if original else 'may have'} "
+            "changed since this run began: start it over (--start-over), or change them back"
+        )
+
+
+def resumable(client: Client, run_ids: Sequence[str], *, stale: bool = False) -> dict[str, RunProgress]:
+    """Return where those of these runs would continue that can be resumed, by their ids."""
+    found = _checkpoints(client, [occurrence_of(each) for each in run_ids], stale)
+    return {id: RunProgress.of(last) for id, last in zip(run_ids, found, strict=True) if last}
+
+
+def _checkpoints(
+    client: Client, runs: Sequence[Occurrence], stale: bool = False
+) -> Iterator[Checkpoint | None]:
+    """Yield for each run its checkpoint, if it is resumable and has ended without success."""
+    keys = Keys(client.namespace)
+    asked = [RangeRequest(key=of(run)) for run in runs for of in (keys.done, keys.checkpoint)]
+    found = list(read_each(client, asked, stale=stale))
+    for verdicts, checkpoints in zip(found[::2], found[1::2], strict=True):
+        done, last = first_readable(verdicts, Done), first_readable(checkpoints, Checkpoint)
+        yield last if done and done.verdict is not Verdict.RAN and last and last.resumable else None
+
+
+def _repeat(run: Occurrence) -> Occurrence:
+    return Occurrence(run.job, run.nominal + _MICROSECOND)
+
+
+# --- repeat the latest run of each job that went wrong --------------------------------------------
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
@@ -132,8 +265,8 @@ def run_all_again(
 ) -> list[Occurrence]:
     """Start the runs again that `bad_runs` finds, and return the new ones.
 
-    `count` is the number of runs that the caller has seen there. Raises NotConfirmed if it has been
-    replaced. A caller that sends the same request again, with the same `key`, gets the same answer. Runs
+    `count` is the number of runs that the caller has seen there. Raises NotConfirmed if there are more or
+    fewer now. A caller that sends the same request again, with the same `key`, gets the same answer. Runs
     that could resume only with other arguments are left out.
     """
 
@@ -143,127 +276,17 @@ def run_all_again(
             raise NotConfirmed(f"{found.count} runs can start again now, and {count} were confirmed")
         return [each.run_id for each in found.runs]
 
-    once = Once(client, key, f"run again {wanted} {actor.reason}{' from scratch' * start_over}")
+    request = IdempotentRequest(
+        client, key, f"run again {wanted} {actor.reason}{' from scratch' * start_over}"
+    )
     started = []
-    for run_id in once.same_runs(find):
+    for run_id in request.same_runs(find):
         with suppress(NotFound, CannotResume):  # the job was removed meanwhile, or changed
             started.append(repeat_of(client, run_id, actor=actor, start_over=start_over))
     return started
 
 
-def next_repeat(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:
-    """Start a run again, also if its repeats have gone wrong too. Return a repeat that has not ended.
-
-    Raises NotFound if the run is not known, or if its last repeat has succeeded.
-    """
-    last = latest_repeat(client, occurrence_of(run_id))
-    if last and not last.ended:
-        return occurrence_of(last.id)
-    if last and last.verdict == Verdict.RAN and not (last.subtasks and last.subtasks.failed):
-        how = f"but {last.subtasks.text}" if last.subtasks and last.subtasks.outstanding else "and succeeded"
-        again = f"jobguard runs again {quote(last.job)} {stamp(last.nominal_time)}"
-        raise NotFound(f"this run was already repeated, {how}; `{again}` starts it once more")
-    return repeat_of(client, last.id if last else run_id, actor=actor, start_over=start_over)
-
-
-def repeat_of(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence:
-    """Start a run again, or return the run that repeats it already. Raises NotFound if it is not known."""
-    if started := run_again(client, run_id, actor=actor, start_over=start_over):
-        return started
-    keys, repeat = Keys(client.namespace), _repeat(occurrence_of(run_id))
-    if client.get(keys.open(repeat)) or client.get(keys.done(repeat)):
-        return repeat
-    raise NotFound("this run has not ended yet, or is not known any more")
-
-
-def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = False) -> Occurrence | None:
-    """Plan an ended run once more, with the present schedule of its job, even if the job is paused.
-
-    A resumable run continues at its last checkpoint, unless it is to `start_over`. Return None if the run was
-    started again before, or is not known any more. Raises NotFound if the job is gone, and CannotResume.
-    """
-    keys, before = Keys(client.namespace), occurrence_of(run_id)
-    while True:
-        schedule, now = defined(client, before.job), store_time(client)
-        opened = started_by_hand(schedule.record, _repeat(before).nominal, now, client.cluster_id())
-        # The run is not late, although it was due long ago.
-        opened = msgspec.structs.replace(opened, not_before=now.replace(microsecond=0))
-        after = opened.occurrence
-        unchanged = compare_mod(keys.schedule(before.job), schedule.mod_revision)
-        seen = [
-            compare_present(keys.done(before)),
-            compare_absent(keys.open(after)),
-            compare_absent(keys.done(after)),
-        ]
-        writes, how = [put_op(keys.open(after), encode(opened))], ""
-        if not start_over and (last := next(_checkpoints(client, [before]))):
-            if client.txn(seen).succeeded:
-                _check_same_call(client, before, last, schedule.record)
-            copy = msgspec.structs.replace(last, lost=0, opened=0)
-            writes.append(put_op(keys.checkpoint(after), encode(copy)))
-            how = ", from its last checkpoint"
-        audit = actor.audit(
-            "run again", f"schedule {before.job}", before=before.stamp, after=after.stamp + how
-        )
-        if commit(client, audit, [unchanged, *seen], writes):
-            return after
-        if client.txn(seen).succeeded:
-            continue  # the schedule was changed meanwhile
-        return None
-
-
-def _check_same_call(client: Client, run: Occurrence, last: Checkpoint, present: StoredSchedule) -> None:
-    keys = Keys(client.namespace)
-    # A copy was made as its run was opened. For a checkpoint of release 0.2.0, this is the best guess.
-    opened = last.opened or (kv.create_revision if (kv := client.get(keys.checkpoint(run))) else 0)
-    original = record_at(client, keys, run.job, opened)
-    if original is None or not original.calls_the_same(present):
-        raise CannotResume(
-            f"{run.job} cannot resume, because its task or arguments {'have' if original else 'may have'} "
-            "changed since this run began: start it over (--start-over), or change them back"
-        )
-
-
-def resumable(client: Client, run_ids: Sequence[str], *, stale: bool = False) -> dict[str, RunProgress]:
-    """Return where those of these runs would continue that can be resumed, by their ids."""
-    found = _checkpoints(client, [occurrence_of(each) for each in run_ids], stale)
-    return {id: RunProgress.of(last) for id, last in zip(run_ids, found, strict=True) if last}
-
-
-def _checkpoints(
-    client: Client, runs: Sequence[Occurrence], stale: bool = False
-) -> Iterator[Checkpoint | None]:
-    """Yield for each run its checkpoint, if it is resumable and has ended without success."""
-    keys = Keys(client.namespace)
-    for position in range(0, len(runs), TOGETHER):
-        part = runs[position : position + TOGETHER]
-        asked = [RangeRequest(key=of(run)) for run in part for of in (keys.done, keys.checkpoint)]
-        values = read(client, asked, stale=stale).ranges
-        for verdicts, checkpoints in zip(values[::2], values[1::2], strict=True):
-            undone = any(done.verdict is not Verdict.RAN for done in readable(verdicts, Done))
-            yield next(
-                (last for last in readable(checkpoints, Checkpoint) if undone and last.resumable), None
-            )
-
-
-def _repeat(run: Occurrence) -> Occurrence:
-    return Occurrence(run.job, run.nominal + _MICROSECOND)
-
-
-# --- Backfill -----------------------------------------------------------------------------------------------
-# Run a job again for a past window of time, after the caller has confirmed the number of runs.
-# A run is identified by its job and the time at which it was due. So each new run is due a microsecond after
-# the former one, which stays as it is. A second backfill of the same window adds another microsecond. No cron
-# and no interval of whole seconds has such times, so the regular planning is not affected.
-
-LIMIT = 1000
-"""The most runs in one backfill."""
-
-_STEP = 50  # runs in one transaction, with two compares each
-
-
-class NotConfirmed(JobguardError):
-    """The window's number of runs differs from the confirmed one, or the job has changed since."""
+# --- backfill a window, once the caller has confirmed its number of runs --------------------------
 
 
 class Window(msgspec.Struct, frozen=True, kw_only=True):
@@ -276,12 +299,12 @@ class Window(msgspec.Struct, frozen=True, kw_only=True):
     overlap: str = ""  # wait: one after the other; allow: side by side
 
 
-def preview(client: Client, job: str, start: datetime, end: datetime) -> Window:
+def preview_backfill(client: Client, job: str, start: datetime, end: datetime) -> Window:
     """Return which runs a backfill from `start` until just before `end` would start.
 
     Raises NotFound if the job is not planned, and ConfigurationError if the window cannot be backfilled.
     """
-    schedule, nominals = _look(client, job, start, end)
+    schedule, nominals = _planned_times(client, job, start, end)
     return Window(
         job=job,
         count=len(nominals),
@@ -303,18 +326,18 @@ def backfill(
     Raises NotFound, ConfigurationError and NotConfirmed. Each 50 runs are planned in one transaction, the
     oldest first, so after an error some of them may be planned.
     """
-    schedule, nominals = _look(client, job, start, end)
+    schedule, nominals = _planned_times(client, job, start, end)
     if len(nominals) != count:
         raise NotConfirmed(f"the window holds {len(nominals)} runs, and {count} were confirmed")
     now, shift = store_time(client), _shift(client, job, nominals)
-    opens = [_open(schedule.record, nominal + shift, now, client.cluster_id()) for nominal in nominals]
-    for position in range(0, len(opens), _STEP):
-        part = opens[position : position + _STEP]
+    opens = [_backfilled(schedule.record, nominal + shift, now, client.cluster_id()) for nominal in nominals]
+    for position in range(0, len(opens), _BACKFILL_STEP):
+        part = opens[position : position + _BACKFILL_STEP]
         _plan(client, schedule, part, actor, f"{position + 1} to {position + len(part)} of {count}")
     return [each.occurrence for each in opens]
 
 
-def _look(
+def _planned_times(
     client: Client, job: str, start: datetime, end: datetime
 ) -> tuple[Seen[StoredSchedule], Sequence[datetime]]:
     if start >= end or end > store_time(client):
@@ -322,13 +345,15 @@ def _look(
     seen = defined(client, job)
     try:
         after = times_of(seen.record.fingerprint).after(start - _MICROSECOND)
-        nominals = list(islice(takewhile(lambda each: each < end, after), LIMIT + 1))
+        nominals = list(islice(takewhile(lambda each: each < end, after), BACKFILL_MAX + 1))
     except ValueError as error:
         raise ConfigurationError(f"{job} cannot be backfilled: {error}") from None
     except OverflowError:
         raise ConfigurationError("a backfill needs a later start than the year 1") from None
-    if len(nominals) > LIMIT:
-        raise ConfigurationError(f"the window holds more than {LIMIT} runs: split it into smaller windows")
+    if len(nominals) > BACKFILL_MAX:
+        raise ConfigurationError(
+            f"the window holds more than {BACKFILL_MAX} runs: split it into smaller windows"
+        )
     return seen, nominals
 
 
@@ -349,7 +374,7 @@ def _shift(client: Client, job: str, nominals: Sequence[datetime]) -> timedelta:
     return shift
 
 
-def _open(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
+def _backfilled(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
     record = started_by_hand(schedule, nominal, now, cluster_id)
     deadline = max(record.deadline or now, now + DAY)
     expires = timing_of(schedule.options).planned_expiry(nominal, deadline)
@@ -374,29 +399,3 @@ def _plan(
         raise NotConfirmed(
             f"{job} was changed or backfilled meanwhile: {part} and those after them are not planned"
         )
-
-
-# --- Manual run ---------------------------------------------------------------------------------------------
-# Build the record of a run that an operator starts.
-
-
-def started_by_hand(schedule: StoredSchedule, nominal: datetime, now: datetime, cluster_id: int) -> Open:
-    """Return the record of a run that an operator starts by hand, with the policies of its job."""
-    # The field `planner` stays empty, which tells the leading beat that no beat has published the run yet.
-    policy = schedule.policy
-    overlap, on_lost, seconds = policy.get("overlap"), policy.get("on_lost"), policy.get("start_deadline")
-    timing = timing_of(schedule.options)
-    return Open(
-        n=1,
-        r=0,
-        job=schedule.job,
-        nominal=nominal,
-        task=schedule.task,
-        trigger="manual",
-        overlap={"queue-one": "wait", "allow": "allow"}.get(str(overlap), "skip"),
-        reruns=on_lost["rerun"] if isinstance(on_lost, dict) else 0,
-        deadline=now + (timedelta(seconds=seconds) if seconds else DAY) + timing.delay(nominal),
-        cluster=cluster_name(cluster_id),
-        eta=timing.start(nominal),
-        requested_at=now,
-    )

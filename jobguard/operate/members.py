@@ -21,10 +21,7 @@ from jobguard.inputs.urls import is_loopback
 R = TypeVar("R", bound=wire.Response)
 
 ANSWER_S = 15.0
-"""How long to wait for an answer.
-
-The store never takes longer, and an answer is worth more than OutcomeUnknown.
-"""
+"""The store never takes longer, and its answer is worth more than OutcomeUnknown."""
 
 LIST = "`jobguard cluster member list`"
 _TAKEN = f"A member has this peer URL already: find it in {LIST}, and remove it first if its data is gone"

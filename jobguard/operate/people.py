@@ -1,23 +1,47 @@
-"""Say who may use the web UI and the REST API: people and programs with a name, a role and a token."""
+"""List, add and remove those who may use the web UI and the REST API: people and programs with a role."""
 
 import secrets
+from datetime import datetime
 from hashlib import sha256
+
+import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_absent, compare_present, delete_op, put_op
 from jobguard.observe import NotFound
+from jobguard.observe.consistent_reads import Page, read_parts
 from jobguard.operate.audited import Actor, commit
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.operator import Person, Role
 
 _NAME_MAX = 80
 
 
+class KnownPerson(msgspec.Struct, frozen=True, kw_only=True):
+    """A person or a program with a role. Without a token, it signs in through a proxy."""
+
+    name: str
+    role: Role
+    has_token: bool
+    since: datetime
+    by: str
+
+
 def digest(token: str) -> str:
     """Return what the store keeps of a token. It is long and random, so nobody can guess it from this."""
     return sha256(token.encode()).hexdigest()
+
+
+def list_people(client: Client, *, stale: bool = False) -> Page[KnownPerson]:
+    snapshot = read_parts(client, "people", stale=stale)
+    found = readable(snapshot.ranges[0], Person)
+    items = [
+        KnownPerson(name=each.name, role=each.role, has_token=bool(each.digest), since=each.since, by=each.by)
+        for each in found
+    ]
+    return Page(items=items, revision=snapshot.revision, stale=stale)
 
 
 def add(client: Client, name: str, role: Role, *, actor: Actor, with_token: bool = True) -> str:

@@ -18,7 +18,7 @@ from jobguard.etcd.txn import compare_created, delete_op
 from jobguard.etcd.wire import RequestOp
 from jobguard.observe.facts.locks import queue_key
 from jobguard.observe.facts.runs import occurrence_of, unended
-from jobguard.operate.audited import PATIENCE_S, Actor, commit, store_time
+from jobguard.operate.audited import COMMIT_TIMEOUT_S, Actor, commit, store_time
 from jobguard.runs import claim_endings, host_runs
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.keys import Keys, Occurrence, cluster_name, stamp
@@ -43,6 +43,15 @@ class HolderChanged(JobguardError):
         self.now = now
 
 
+@dataclass(frozen=True, slots=True)
+class ReleasedLock:
+    lock: observe.Lock  # as it was before its release
+    audit: Audit
+
+
+# --- release a lock or a run that a process holds -------------------------------------------------
+
+
 def effect_on_process(lock: observe.Lock) -> str:
     """Say what a release does to the process that holds the lock. That depends on its worker's pool."""
     if lock.liveness == "waiting":
@@ -52,20 +61,14 @@ def effect_on_process(lock: observe.Lock) -> str:
     if lock.pool == HOSTS:
         return f"A command of jobguard run is stopped within {notices}. A Python function may keep running."
     code = "it" if lock.limit > 1 else "code that does not check its token"  # a semaphore does not fence
-    may_go_on = f"{code} may keep running alongside the next holder"
+    may_continue = f"{code} may keep running alongside the next holder"
     if lock.pool == "prefork":
         return f"The worker stops the task within {notices}, and kills its process if the task does not end."
     if lock.pool:
-        return f"The task is not stopped, because only a prefork worker can do that: {may_go_on}."
+        return f"The task is not stopped, because only a prefork worker can do that: {may_continue}."
     if lock.kind == "run":
-        return f"The task may not be stopped, because its worker's pool is not known: {may_go_on}."
-    return f"The process is not stopped, unless jobguard run has started it: {may_go_on}."
-
-
-@dataclass(frozen=True, slots=True)
-class ReleasedLock:
-    lock: observe.Lock  # as it was before its release
-    audit: Audit
+        return f"The task may not be stopped, because its worker's pool is not known: {may_continue}."
+    return f"The process is not stopped, unless jobguard run has started it: {may_continue}."
 
 
 def release(client: Client, id: str, *, revision: int, actor: Actor, then: Then = Then.END) -> ReleasedLock:
@@ -137,7 +140,7 @@ def _take_run(client: Client, lock: observe.Lock, audit: Audit, then: Then) -> b
             attempt=None if tried is None else _released(tried.record, audit),
         )
         success = (*step.success, *(_free_key(client, keys, tried.record.nonce) if tried else ()))
-        if replace(step, success=success).send(client, PATIENCE_S):
+        if replace(step, success=success).send(client, COMMIT_TIMEOUT_S):
             return True
         if observe.lock(client, lock.id).revision != lock.revision:
             return False
@@ -151,8 +154,7 @@ def _take_from_host(client: Client, lock: observe.Lock, audit: Audit, then: Then
         now = look.read(client.txn(look.compare, look.success, look.failure))
         if not now.holder or now.holder.create_revision != lock.revision:
             return False
-        reason = f"released by {audit.by}: {audit.reason}"
-        step = host_runs.release(keys, now, reason, audit.at, end=then is Then.END)
+        step = host_runs.release(keys, now, _reason(audit), audit.at, end=then is Then.END)
         if commit(client, audit, step.compare, step.success):
             client.revoke(int(lock.lease_id, 16))  # nothing else is on it, and so the process notices
             return True
@@ -168,12 +170,16 @@ def _free_key(client: Client, keys: Keys, nonce: str) -> list[RequestOp]:
     return [delete_op(each.key) for each in places if each.key.endswith(end)]
 
 
+def _reason(audit: Audit) -> str:
+    return f"released by {audit.by}: {audit.reason}"
+
+
 def _verdict(record: Open, lock: observe.Lock, audit: Audit, nonce: str) -> Done:
     return record.ended(
         Verdict.RELEASED,
         nonce=nonce,
         finished=audit.at,
-        reason=f"released by {audit.by}: {audit.reason}",
+        reason=_reason(audit),
         token=lock.fencing_token,
         host=lock.host,
         pid=lock.pid,
@@ -187,8 +193,7 @@ def _released(attempt: Attempt, audit: Audit) -> Attempt:
     return msgspec.structs.replace(attempt, outcome=Outcome.RELEASED, ended=audit.at, error=error)
 
 
-# --- Stop run -----------------------------------------------------------------------------------------------
-# Stop a run that is named by its job: take it from its process, or end it while it still waits.
+# --- stop a run that is named by its job, whether it is running or still waits --------------------
 
 
 def run_to_stop(client: Client, job: str, planned: datetime | None = None) -> observe.Run:
@@ -237,10 +242,6 @@ def stop_waiting(client: Client, id: str, *, actor: Actor) -> Audit:
     return stop_run(client, run, actor=actor)
 
 
-def _reason(audit: Audit) -> str:
-    return f"released by {audit.by}: {audit.reason}"
-
-
 def _end_for_workers(client: Client, run: Occurrence, audit: Audit) -> bool:
     """End a run that waits for its first attempt or its subtasks. A worker rejects its message."""
     keys, nonce = Keys(client.namespace), secrets.token_hex(8)
@@ -251,12 +252,12 @@ def _end_for_workers(client: Client, run: Occurrence, audit: Audit) -> bool:
     claim = client.get(keys.running(run)) if seen.record.waiting else None
     token = claim.mod_revision if claim else 0
     step = claim_endings.release(keys, seen, token=token, audit=audit, nonce=nonce, done=done)
-    return step.send(client, PATIENCE_S)
+    return step.send(client, COMMIT_TIMEOUT_S)
 
 
 def _end_for_hosts(client: Client, run: Occurrence, audit: Audit) -> bool:
     keys = Keys(client.namespace)
-    now = host_runs.read(keys, run.job, run.nominal).send(client, PATIENCE_S)
+    now = host_runs.read(keys, run.job, run.nominal).send(client, COMMIT_TIMEOUT_S)
     if not now.has_open(run.nominal) or now.holder_of(run.nominal):
         return False
     step = host_runs.end_waiting(keys, now, run.nominal, _reason(audit), audit.at)

@@ -68,11 +68,15 @@ class PauseChanged(ScheduleChanged):
 
 
 class DeployChanged(JobguardError):
-    """Another version's schedule came into force after the caller had looked, so nothing was written."""
+    """Another version's schedule became active after the caller had looked, so nothing was written."""
 
     def __init__(self, now: observe.Deploy) -> None:
         super().__init__(f"version {now.version} is active now, installed by {now.by}")
         self.now = now
+
+
+class OlderSchedule(JobguardError):
+    """A newer version's schedule is active, and the caller did not force its replacement."""
 
 
 class Draft(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,14 +86,10 @@ class Draft(msgspec.Struct, frozen=True, kw_only=True):
     after: StoredSchedule
 
 
-class OlderSchedule(JobguardError):
-    """A newer version's schedule is active, and the caller did not force its replacement."""
-
-
 def add(client: Client, job: str, definition: Definition, *, actor: Actor) -> observe.Schedule:
     """Add a schedule. Raises ScheduleExists, and ConfigurationError if the schedule cannot be planned."""
     record = _added(client, job, definition, actor)
-    audit = actor.audit("add", f"schedule {job}", after=encode(record).decode())
+    audit = actor.audit("add", f"schedule {job}", after=_text(record))
     if not _write(client, job, 0, [put_op(Keys(client.namespace).schedule(job), encode(record))], audit):
         raise _exists(observe.schedule(client, job))
     return observe.schedule(client, job)
@@ -143,38 +143,6 @@ def preview_change(
     return Draft(before=seen.record, after=new)
 
 
-def definition_at(client: Client, job: str, revision: int) -> Definition:
-    """Return the definition that a job had at `revision`, before it was changed or removed.
-
-    Raises NotFound if the audit log has no change of the job after that.
-    """
-    if before := _before_next_change(client, Keys(client.namespace), job, revision):
-        return _definition_of(decode(before[0], StoredSchedule))
-    raise observe.NotFound(f"the audit log has no change of {job} after revision {revision}")
-
-
-def record_at(client: Client, keys: Keys, job: str, revision: int) -> StoredSchedule | None:
-    """Return the schedule that was active for a job at `revision`; None if the store no longer knows it."""
-    asked = [RangeRequest(key=keys.schedule(job)), under(keys.prefix("former", job))]
-    present, former, removed = read(client, [*asked, RangeRequest(key=keys.removed(job))]).ranges
-    found = [kv.value for kv in present if kv.mod_revision <= revision]
-    found += [kv.value for kv in former if int(revision) in keys.when_active(kv)[1]]
-    # No copy is kept for runs that have ended, or by releases before 0.3.0.
-    found = found or _before_next_change(client, keys, job, revision)
-    found = found or [kv.value for kv in removed if kv.mod_revision > revision]
-    return next(filter(None, (decode_if_readable(each, StoredSchedule) for each in found)), None)
-
-
-def _before_next_change(client: Client, keys: Keys, job: str, revision: int) -> list[bytes]:
-    """Return the job's record before its first change after `revision`, if the audit log has that change."""
-    later = under(keys.prefix("audit"), min_mod_revision=revision + 1)
-    in_order = sorted(read(client, [later]).ranges[0], key=lambda kv: kv.mod_revision)
-    for entry in readable(in_order, Audit):
-        if entry.action in _CHANGES and entry.target == f"schedule {job}":
-            return [entry.before.encode()] if entry.before else []
-    return []
-
-
 def remove(client: Client, job: str, *, actor: Actor, revision: int | None = None) -> Definition:
     """Remove a schedule that was created at run time, with its pause, and return its definition.
 
@@ -195,6 +163,11 @@ def remove(client: Client, job: str, *, actor: Actor, revision: int | None = Non
     writes = [delete_op(keys.schedule(job)), delete_op(keys.control(job)), RequestOp(request_txn=keep)]
     _write_seen(client, job, seen, writes, audit)
     return _definition_of(seen.record)
+
+
+def get(client: Client, job: str) -> Definition:
+    """Return the definition of a schedule, even if it comes from the code. Raises NotFound."""
+    return _definition_of(defined(client, job).record)
 
 
 def _discard(client: Client, job: str, stored: KeyValue, actor: Actor) -> Definition:
@@ -248,60 +221,6 @@ def _exists(there: observe.Schedule) -> ScheduleExists:
 
 def _origin(source: str) -> str:
     return "the code" if source == CODE else source
-
-
-def get(client: Client, job: str) -> Definition:
-    """Return the definition of a schedule, even if it comes from the code. Raises NotFound."""
-    return _definition_of(defined(client, job).record)
-
-
-def install(
-    client: Client, version: int, *, actor: Actor, force: bool = False, revision: int | None = None
-) -> Deploy | None:
-    """Roll back to the schedule of an older `version` of the code, and return the new deploy.
-
-    A beat of that version installs its schedule once it leads. Beats of the newer versions install nothing
-    any more, until a version comes that is newer than all of them. Without `force`, a rollback raises
-    OlderSchedule. If the active deploy is not the one at `revision`, it raises DeployChanged.
-
-    If `version` is active already, or newer than all others, this changes nothing and returns None, because
-    the beats of a newer version install their schedule by themselves.
-    """
-    key = Keys(client.namespace).deploy()
-    while True:
-        seen = see(client.get(key), Deploy)
-        if revision not in (None, seen.mod_revision if seen else 0):
-            raise DeployChanged(observe.deploy(client))
-        newest = max(seen.record.version, seen.record.over) if seen else 0
-        if seen is None or version == seen.record.version or version > newest:
-            return None
-        if not force:
-            raise OlderSchedule(
-                f"version {seen.record.version} is active; use --force to replace it with version {version}"
-            )
-        new = Deploy(version=version, registered=_BEFORE_ALL, by=actor.by, over=newest)
-        audit = actor.audit(
-            "roll back", "schedule", before=f"version {seen.record.version}", after=f"version {version}"
-        )
-        if commit(client, audit, [compare_mod(key, seen.mod_revision)], [put_op(key, encode(new))]):
-            return new
-
-
-def take_over(client: Client, app: str, *, actor: Actor) -> Identity:
-    """Hand the namespace over to the Celery app with the name `app`.
-
-    The app's schedule becomes active when one of its beats leads. Stop the former project's beats first.
-    Raises NotFound if no beat has led in the namespace yet.
-    """
-    key = Keys(client.namespace).identity()
-    while True:
-        seen = see(client.get(key), Identity)
-        if seen is None:
-            raise observe.NotFound("the namespace is free: no beat has led in it yet")
-        new = msgspec.structs.replace(seen.record, app=app, handed_over=True)
-        audit = actor.audit("take over", "namespace", before=seen.record.app, after=app)
-        if commit(client, audit, [compare_mod(key, seen.mod_revision)], [put_op(key, encode(new))]):
-            return new
 
 
 def _added(
@@ -391,6 +310,93 @@ def _must_come(definition: Definition, now: datetime, *, may_end: bool = False) 
 
 def _text(record: StoredSchedule) -> str:
     return encode(record).decode()
+
+
+# --- the schedules that a job had earlier ---------------------------------------------------------
+
+
+def definition_at(client: Client, job: str, revision: int) -> Definition:
+    """Return the definition that a job had at `revision`, before it was changed or removed.
+
+    Raises NotFound if the audit log has no change of the job after that.
+    """
+    if before := _before_next_change(client, Keys(client.namespace), job, revision):
+        return _definition_of(decode(before[0], StoredSchedule))
+    raise observe.NotFound(f"the audit log has no change of {job} after revision {revision}")
+
+
+def record_at(client: Client, keys: Keys, job: str, revision: int) -> StoredSchedule | None:
+    """Return the schedule that was active for a job at `revision`; None if the store no longer knows it."""
+    asked = [RangeRequest(key=keys.schedule(job)), under(keys.prefix("former", job))]
+    present, former, removed = read(client, [*asked, RangeRequest(key=keys.removed(job))]).ranges
+    found = [kv.value for kv in present if kv.mod_revision <= revision]
+    found += [kv.value for kv in former if int(revision) in keys.when_active(kv)[1]]
+    # No copy is kept for runs that have ended, or by releases before 0.3.0.
+    found = found or _before_next_change(client, keys, job, revision)
+    found = found or [kv.value for kv in removed if kv.mod_revision > revision]
+    return next(filter(None, (decode_if_readable(each, StoredSchedule) for each in found)), None)
+
+
+def _before_next_change(client: Client, keys: Keys, job: str, revision: int) -> list[bytes]:
+    """Return the job's record before its first change after `revision`, if the audit log has that change."""
+    later = under(keys.prefix("audit"), min_mod_revision=revision + 1)
+    in_order = sorted(read(client, [later]).ranges[0], key=lambda kv: kv.mod_revision)
+    for entry in readable(in_order, Audit):
+        if entry.action in _CHANGES and entry.target == f"schedule {job}":
+            return [entry.before.encode()] if entry.before else []
+    return []
+
+
+# --- which version of which app has the active schedule -------------------------------------------
+
+
+def install(
+    client: Client, version: int, *, actor: Actor, force: bool = False, revision: int | None = None
+) -> Deploy | None:
+    """Roll back to the schedule of an older `version` of the code, and return the new deploy.
+
+    A beat of that version installs its schedule once it leads. Beats of the newer versions install nothing
+    any more, until a version comes that is newer than all of them. Without `force`, a rollback raises
+    OlderSchedule. If the active deploy is not the one at `revision`, it raises DeployChanged.
+
+    If `version` is active already, or newer than all others, this changes nothing and returns None, because
+    the beats of a newer version install their schedule by themselves.
+    """
+    key = Keys(client.namespace).deploy()
+    while True:
+        seen = see(client.get(key), Deploy)
+        if revision not in (None, seen.mod_revision if seen else 0):
+            raise DeployChanged(observe.deploy(client))
+        newest = max(seen.record.version, seen.record.over) if seen else 0
+        if seen is None or version == seen.record.version or version > newest:
+            return None
+        if not force:
+            raise OlderSchedule(
+                f"version {seen.record.version} is active; use --force to replace it with version {version}"
+            )
+        new = Deploy(version=version, registered=_BEFORE_ALL, by=actor.by, over=newest)
+        audit = actor.audit(
+            "roll back", "schedule", before=f"version {seen.record.version}", after=f"version {version}"
+        )
+        if commit(client, audit, [compare_mod(key, seen.mod_revision)], [put_op(key, encode(new))]):
+            return new
+
+
+def take_over(client: Client, app: str, *, actor: Actor) -> Identity:
+    """Hand the namespace over to the Celery app with the name `app`.
+
+    The app's schedule becomes active when one of its beats leads. Stop the former project's beats first.
+    Raises NotFound if no beat has led in the namespace yet.
+    """
+    key = Keys(client.namespace).identity()
+    while True:
+        seen = see(client.get(key), Identity)
+        if seen is None:
+            raise observe.NotFound("the namespace is free: no beat has led in it yet")
+        new = msgspec.structs.replace(seen.record, app=app, handed_over=True)
+        audit = actor.audit("take over", "namespace", before=seen.record.app, after=app)
+        if commit(client, audit, [compare_mod(key, seen.mod_revision)], [put_op(key, encode(new))]):
+            return new
 
 
 # --- between a definition and its record ----------------------------------------------------------

@@ -10,7 +10,6 @@ import msgspec
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import JobguardError
-from jobguard.observe.facts.runs import occurrence_of
 from jobguard.runs.host_runs import OnceHolder, OnceJob, holder_key
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
@@ -20,7 +19,7 @@ from jobguard.runs.records.worker import Worker
 from jobguard.runs.transaction_parts import see
 from jobguard.watch import Watch
 
-PATIENCE_S = 5.0
+ANSWER_S = 5.0
 _LEASE_S = 60.0
 
 _NOT_RUNNING = "This run is not running now, so it has no stack."
@@ -52,7 +51,7 @@ class Stack(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def stack(client: Client, run_id: str) -> Stack:
-    """Return the stack of a run's body, within `PATIENCE_S` seconds. Raises NotFound for an unknown run."""
+    """Return the stack of a run's body, within `ANSWER_S` seconds. Raises NotFound for an unknown run."""
     run = observe.run(client, run_id)
     nonce, why_none = _whom_to_ask(client, run)
     answer = _ask(client, nonce) if nonce else None
@@ -67,7 +66,7 @@ def stack(client: Client, run_id: str) -> Stack:
         )
     elif nonce:
         why_none = (
-            f"{run.where} did not answer within {PATIENCE_S:g} s. The process may be dead, frozen, cut off "
+            f"{run.where} did not answer within {ANSWER_S:g} s. The process may be dead, frozen, cut off "
             f"from the store, or in C code that holds the GIL."
         )
         if run.trigger == "host":
@@ -86,7 +85,7 @@ def _whom_to_ask(client: Client, run: observe.Run) -> tuple[str, str]:
         if job and job.record.started_by == "command":
             return "", f"This run is a command, so it has no Python stack. It is a child of {run.where}."
         return holder.record.nonce, ""
-    claim = see(client.get(keys.active(occurrence_of(run.id))), Active)
+    claim = see(client.get(keys.active(run.occurrence)), Active)
     if claim is None:
         return "", _NOT_RUNNING
     worker = see(client.get(keys.worker(claim.record.worker)), Worker)
@@ -101,7 +100,7 @@ def _ask(client: Client, nonce: str) -> StackAnswer | None:
     try:
         asked = client.put(keys.stack_request(id), encode(StackRequest(nonce=nonce)), lease)
         with Watch(client, keys.stack_answer(id), prefix=False, start_revision=asked.revision) as watch:
-            batch = watch.poll(PATIENCE_S)
+            batch = watch.poll(ANSWER_S)
     finally:
         with suppress(JobguardError):  # then the lease expires
             client.revoke(lease)

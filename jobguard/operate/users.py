@@ -69,13 +69,9 @@ def add(client: Client, name: str, password: str, namespace: str | None = None) 
 
 
 def change_password(client: Client, name: str, password: str) -> None:
+    request = wire.UserChangePasswordRequest(name=name, password=password)
     with _about(name):
-        _ask(
-            client,
-            "user/changepw",
-            wire.UserChangePasswordRequest(name=name, password=password),
-            wire.Response,
-        )
+        _ask(client, "user/changepw", request, wire.Response)
 
 
 def remove(client: Client, name: str) -> None:

@@ -7,7 +7,7 @@ import pytest
 from click.testing import Result
 
 from jobguard import Client, observe
-from jobguard.cli import locks as command
+from jobguard.cli import command
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.operator import Audit

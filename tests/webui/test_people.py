@@ -14,7 +14,6 @@ from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.operator import Role
 from jobguard_webui import auth, create_app
-from jobguard_webui import auth as directory
 from tests.harness.ports import REFUSING
 from tests.webui.conftest import OURS, TOKEN
 
@@ -24,7 +23,7 @@ WRITES = ("POST", "PUT", "DELETE")
 
 @pytest.fixture(autouse=True)
 def new_people_are_known_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(directory, "NEW_S", 0.0)
+    monkeypatch.setattr(auth, "NEW_S", 0.0)
 
 
 def sign_in(app: Flask, token: str, name: str = "") -> FlaskClient:
@@ -95,10 +94,10 @@ def test_a_removed_person_is_signed_out_within_a_minute(
     token = people.add(client, "bob", "viewer", actor=ANN)
     browser = sign_in(app, token)
     people.remove(client, "bob", actor=ANN)
-    assert directory.KEPT_S <= 30
-    monkeypatch.setattr(directory, "KEPT_S", 0.0)
+    assert auth.KEPT_S <= 30
+    monkeypatch.setattr(auth, "KEPT_S", 0.0)
     assert browser.get("/").status_code == 303
-    monkeypatch.setattr(directory, "KEPT_S", 30.0)
+    monkeypatch.setattr(auth, "KEPT_S", 30.0)
     people.add(client, "bob", "admin", actor=ANN)
     assert browser.get("/").status_code == 303, "a new person of this name is another one"
 
@@ -123,7 +122,7 @@ def test_people_stay_signed_in_if_the_server_restarts_while_the_store_is_away(
 def test_spaces_around_a_name_do_not_count(app: Flask, client: Client) -> None:
     """A proxy's header has none."""
     people.add(client, " bob ", "viewer", actor=ANN)
-    assert [each.name for each in observe.people(client).items] == ["bob"]
+    assert [each.name for each in people.list_people(client).items] == ["bob"]
 
 
 def test_the_store_keeps_no_token(client: Client) -> None:
@@ -131,7 +130,7 @@ def test_the_store_keeps_no_token(client: Client) -> None:
     kv = client.get(Keys(client.namespace).person("bob"))
     assert kv
     assert token.encode() not in kv.value
-    (known,) = observe.people(client).items
+    (known,) = people.list_people(client).items
     assert (known.name, known.role, known.has_token, known.by) == ("bob", "viewer", True, "ann")
     with pytest.raises(ConfigurationError, match="already exists"):
         people.add(client, "bob", "admin", actor=ANN)

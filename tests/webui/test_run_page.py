@@ -16,7 +16,7 @@ from jobguard.operate.manual_runs import repeat_of
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Active, Attempt, Checkpoint, Verdict
-from jobguard_webui import auth as directory
+from jobguard_webui import auth
 from tests.harness.sample_records import done, ended, put, run_of, worker
 from tests.webui.test_people import ANN, sign_in
 
@@ -61,7 +61,7 @@ def test_an_old_run_never_shows_todays_arguments(client: Client, pages: FlaskCli
 def test_viewers_see_no_result_no_log_and_no_stack(
     app: Flask, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(directory, "NEW_S", 0.0)
+    monkeypatch.setattr(auth, "NEW_S", 0.0)
     runs = {
         "4711 rows": finished(client, 20, Verdict.RAN, returned="4711 rows"),
         "cannot connect": finished(client, 10, log="cannot connect"),

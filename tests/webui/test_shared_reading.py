@@ -6,7 +6,6 @@ from threading import Event
 import pytest
 
 from jobguard.observe.views.overview import Kept
-from jobguard_webui import reading as shared_reading
 from jobguard_webui.reading import SharedReading
 from tests.harness.stores import eventually
 
@@ -27,7 +26,7 @@ class Looks:
 
 
 def test_a_reading_serves_all_requests_until_it_is_old(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_reading, "FRESH_S", 1e6)
+    monkeypatch.setattr("jobguard_webui.reading.FRESH_S", 1e6)
     reading = SharedReading(looks := Looks())
     assert [reading(), reading()] == [(1, False)] * 2
     assert reading(stale=True) == (2, True), "nobody gets an unconfirmed answer for a confirmed one"
@@ -35,8 +34,8 @@ def test_a_reading_serves_all_requests_until_it_is_old(monkeypatch: pytest.Monke
 
 
 def test_nobody_waits_while_a_thread_reads_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_reading, "FRESH_S", 0.0)
-    monkeypatch.setattr(shared_reading, "STILL_SHOWN_S", 1e6)
+    monkeypatch.setattr("jobguard_webui.reading.FRESH_S", 0.0)
+    monkeypatch.setattr("jobguard_webui.reading.STILL_SHOWN_S", 1e6)
     reading = SharedReading(looks := Looks())
     assert reading() == (1, False)
     looks.go_on.clear()
@@ -47,8 +46,8 @@ def test_nobody_waits_while_a_thread_reads_anew(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_request_waits_if_the_last_reading_is_old(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_reading, "FRESH_S", 0.0)
-    monkeypatch.setattr(shared_reading, "STILL_SHOWN_S", 0.0)
+    monkeypatch.setattr("jobguard_webui.reading.FRESH_S", 0.0)
+    monkeypatch.setattr("jobguard_webui.reading.STILL_SHOWN_S", 0.0)
     reading = SharedReading(Looks())
     assert [reading(), reading()] == [(1, False), (2, False)]
 

@@ -20,9 +20,8 @@ from jobguard.inputs import config_dir
 from jobguard.inputs.variables import misspelt_variable, variable
 from jobguard.jobs.time_zones import zone_name
 from jobguard.settings import Settings
-from jobguard_webui import api, auth, charts, errors, formats, health, metrics
+from jobguard_webui import api, auth, charts, errors, formats, monitoring
 from jobguard_webui.auth import People, ProxySignOn, Visitor
-from jobguard_webui.formats import viewer_zone
 from jobguard_webui.pages import (
     acknowledge,
     again,
@@ -42,7 +41,6 @@ from jobguard_webui.pages import (
     time_zone,
     workers,
 )
-from jobguard_webui.pages.runs import log_url_from_environment
 from jobguard_webui.reading import Store, expire_after_change, stale_because, store
 from jobguard_webui.shared_token import configured_token, generate_token, print_once
 
@@ -52,6 +50,8 @@ VARIABLES = ("bind", "token", "proxies", "sign_on_header", "sign_on_from", "log_
 """What may follow JOBGUARD_WEB_ in the environment."""
 
 _EXIT_S = 5.0  # for a sender of alarms to resign
+_GZIP_LEVEL = 5
+_GZIP_BYTES_MIN = 1024
 STORE_TIMEOUT_S = 1.5
 """How long a page waits for a leader before it shows what one node remembers."""
 
@@ -85,7 +85,7 @@ def build(client: Client | None, token: str | None) -> Flask:
     people = People(store_client)
     auth.install(app, token or _token_from_environment(), people, ProxySignOn.from_environment())
     errors.install(app)
-    app.extensions["jobguard_log_url"] = log_url_from_environment()
+    app.extensions["jobguard_log_url"] = runs.log_url_from_environment()
     formats.install(app)
     charts.install(app)
     for part in (
@@ -106,12 +106,11 @@ def build(client: Client | None, token: str | None) -> Flask:
         login,
         search,
         time_zone,
-        health,
-        metrics,
+        monitoring,
         api,
     ):
         app.register_blueprint(part.bp)
-    install(app)
+    app.after_request(_compress)
     app.after_request(_add_headers)
     app.after_request(expire_after_change)
     app.context_processor(_values_for_every_page)
@@ -136,10 +135,10 @@ def _token_from_environment() -> str:
 
 
 def _trusted_proxies() -> int:
-    said = variable("JOBGUARD_WEB_PROXIES") or "0"
-    if not said.isdecimal():
-        raise ConfigurationError(f"JOBGUARD_WEB_PROXIES = {said!r} is not a number of proxies, such as 1")
-    return int(said)
+    text = variable("JOBGUARD_WEB_PROXIES") or "0"
+    if not text.isdecimal():
+        raise ConfigurationError(f"JOBGUARD_WEB_PROXIES = {text!r} is not a number of proxies, such as 1")
+    return int(text)
 
 
 def _add_headers(response: Response) -> Response:
@@ -151,6 +150,19 @@ def _add_headers(response: Response) -> Response:
     return response
 
 
+def _compress(response: Response) -> Response:
+    """Compress a page, because each open one is fetched again every two seconds."""
+    # If a link could add text to the answer, its length would help to guess secrets in it.
+    if request.query_string or response.mimetype != "text/html" or response.is_streamed:
+        return response
+    response.vary.add("Accept-Encoding")
+    body = response.get_data()
+    if len(body) >= _GZIP_BYTES_MIN and request.accept_encodings["gzip"] > 0:
+        response.set_data(gzip.compress(body, _GZIP_LEVEL, mtime=0))
+        response.headers["Content-Encoding"] = "gzip"
+    return response
+
+
 def _values_for_every_page() -> dict[str, Any]:
     visitor: Visitor | None = g.get("visitor")
     may_change = visitor is None or visitor.may_change
@@ -159,7 +171,8 @@ def _values_for_every_page() -> dict[str, Any]:
         "namespace": store().client.namespace,
         "stale_because": stale_because(),
         "visitor": visitor,
-        "shown_zone": zone_name(viewer_zone()),
+        "actor": visitor.name if visitor else "",
+        "shown_zone": zone_name(formats.viewer_zone()),
         "may_change": may_change,
         "locked": bool(stale_because()) or not may_change,
     }
@@ -170,26 +183,3 @@ def send_alarms(senders: Iterable[Sender]) -> None:
     for sender in senders:
         sender.start()
         atexit.register(sender.close, _EXIT_S)
-
-
-# --- Compression --------------------------------------------------------------------------------------------
-# Compress pages, because each open page is fetched again every two seconds.
-
-_LEVEL = 5
-_WORTH_IT = 1024  # bytes
-
-
-def install(app: Flask) -> None:
-    app.after_request(_compress)
-
-
-def _compress(response: Response) -> Response:
-    # If a link could add text to the answer, its length would help to guess secrets in it.
-    if request.query_string or response.mimetype != "text/html" or response.is_streamed:
-        return response
-    response.vary.add("Accept-Encoding")
-    body = response.get_data()
-    if len(body) >= _WORTH_IT and request.accept_encodings["gzip"] > 0:
-        response.set_data(gzip.compress(body, _LEVEL, mtime=0))
-        response.headers["Content-Encoding"] = "gzip"
-    return response

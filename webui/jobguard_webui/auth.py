@@ -34,19 +34,87 @@ from jobguard.runs.records.operator import Person, Role
 
 log = logging.getLogger(__name__)
 
+OPEN = frozenset(
+    {"static", "session.sign_in", "session.open_session", "monitoring.livez", "monitoring.readyz"}
+)
+SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
+FOR_VIEWERS = frozenset({"session.close", "time_zone.choose"})
+"""Forms that change nothing but the viewer's own browser."""
 
-# --- People -------------------------------------------------------------------------------------------------
-# Know the people and programs that have a role of their own.
-# Each server process reads them at most every half minute, so a removed person is signed out within a minute.
-# While the store does not answer, the last reading counts.
+NOT_FOR_VIEWERS = frozenset({"runs.stack", "api.runs.stack"})
+"""What changes nothing, and yet only operators and admins may see."""
 
+ADMINS_ONLY = frozenset({"api.deploy.install", "deploy.roll_back"})
+"""What an operator may not do, but an admin may."""
+
+_RANKS: tuple[Role, ...] = ("viewer", "operator", "admin")
+
+SESSION_SECONDS = 12 * 3600
+WRONG_TOKENS_PER_MINUTE = 20
+LONG_TOKEN = 20  # characters; such a token cannot be guessed, however often a caller tries
 KEPT_S = 30.0
 NEW_S = 0.2
 """An unknown name or token may have been added just now. So the store is asked again after this time."""
 
+HEADER, FROM = "JOBGUARD_WEB_SIGN_ON_HEADER", "JOBGUARD_WEB_SIGN_ON_FROM"
+SOCKET = "unix"
+"""Stands for a proxy that reaches this server through a Unix socket, and so has no address."""
+
+
+@dataclass(frozen=True, slots=True)
+class Visitor:
+    """Who sends a request, as the audit log names them, and what they may do."""
+
+    name: str
+    role: Role
+
+    @property
+    def may_change(self) -> bool:
+        return self.role != "viewer"
+
+
+class SignedOut(Forbidden):
+    """A form came from someone whose session has ended, so nothing was done."""
+
+
+# --- what proves who a visitor is -----------------------------------------------------------------
+
+
+@dataclass
+class TokenCheck:
+    """Checks tokens, and limits how many wrong ones each caller may send in a minute."""
+
+    token: str
+    failures: OrderedDict[str, list[float]] = field(default_factory=OrderedDict)
+
+    def accepts(self, offered: str, caller: str) -> bool:
+        right = hmac.compare_digest(offered.encode(), self.token.encode())
+        # Accept the right token even after too many wrong ones. Otherwise a program that still sends an old
+        # token could lock out all others behind the same proxy.
+        if right and len(self.token) >= LONG_TOKEN:
+            return True
+        minute_ago = time.monotonic() - 60
+        recent = [at for at in self.failures.get(caller, ()) if at > minute_ago]
+        if len(recent) >= WRONG_TOKENS_PER_MINUTE:
+            raise TooManyRequests("too many wrong tokens; wait a minute", retry_after=60)
+        if right:
+            self.failures.pop(caller, None)
+            return True
+        self.failures[caller] = [*recent, time.monotonic()]
+        self.failures.move_to_end(caller)
+        if len(self.failures) > 1000:
+            self.failures.popitem(last=False)
+        return False
+
 
 @dataclass
 class People:
+    """The people and programs that have a role of their own.
+
+    Each server process reads them at most every half minute, so a removed person is signed out within a
+    minute. While the store does not answer, the last reading counts.
+    """
+
     client: Client
     _known: dict[str, Person] | None = None
     _read_at: float = float("-inf")
@@ -89,18 +157,14 @@ class People:
         return {each.name: each for each in found}
 
 
-# --- Proxy sign on ------------------------------------------------------------------------------------------
-# Believe a proxy that has signed people in, and names them in a header of each request.
-# Invariant: the header counts only if the request comes straight from a listed address, since any program can
-# write it.
-
-HEADER, FROM = "JOBGUARD_WEB_SIGN_ON_HEADER", "JOBGUARD_WEB_SIGN_ON_FROM"
-SOCKET = "unix"
-"""Stands for a proxy that reaches this server through a Unix socket, and so has no address."""
-
-
 @dataclass(frozen=True, slots=True)
 class ProxySignOn:
+    """A proxy that has signed people in, and names them in a header of each request.
+
+    Invariant: the header counts only if the request comes straight from a listed address, because any program
+    can write it.
+    """
+
     header: str
     networks: tuple[IPv4Network | IPv6Network, ...]
     by_socket: bool
@@ -108,19 +172,19 @@ class ProxySignOn:
     @classmethod
     def from_environment(cls) -> "ProxySignOn | None":
         """Raises ConfigurationError if one variable lacks the other, or has no addresses."""
-        header, said = (variable(name) or "" for name in (HEADER, FROM))
-        if not header and not said:
+        header, addresses = (variable(name) or "" for name in (HEADER, FROM))
+        if not header and not addresses:
             return None
-        if not header or not said:
+        if not header or not addresses:
             raise ConfigurationError(
                 f"{HEADER} and {FROM} must be set together: the header in which a proxy names the user, "
                 "and the addresses of such proxies"
             )
-        parts = [part.strip() for part in said.split(",") if part.strip()]
+        parts = [part.strip() for part in addresses.split(",") if part.strip()]
         try:
             networks = tuple(ip_network(part) for part in parts if part != SOCKET)
         except ValueError as error:
-            raise ConfigurationError(f"{FROM} = {said!r}: {error}") from None
+            raise ConfigurationError(f"{FROM} = {addresses!r}: {error}") from None
         return cls(header, networks, SOCKET in parts)
 
     def name(self, request: Request) -> str:
@@ -141,43 +205,12 @@ class ProxySignOn:
         return any(address in network for network in self.networks)
 
 
-# --- Auth ---------------------------------------------------------------------------------------------------
-
-OPEN = frozenset({"static", "session.sign_in", "session.open_session", "health.livez", "health.readyz"})
-SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
-SESSION_SECONDS = 12 * 3600
-WRONG_TOKENS_PER_MINUTE = 20
-LONG_TOKEN = 20  # characters; such a token cannot be guessed, however often a caller tries
-
-
-FOR_VIEWERS = frozenset({"session.close", "time_zone.choose"})
-"""Forms that change nothing but the viewer's own browser."""
-NOT_FOR_VIEWERS = frozenset({"runs.stack", "api.runs.stack"})
-"""What changes nothing, and yet only operators and admins may see."""
-ADMINS_ONLY = frozenset({"api.deploy.install", "deploy.roll_back"})
-"""What an operator may not do, but an admin may."""
-_RANKS: tuple[Role, ...] = ("viewer", "operator", "admin")
-
-
-@dataclass(frozen=True, slots=True)
-class Visitor:
-    """Who sends a request, as the audit log names them, and what they may do."""
-
-    name: str
-    role: Role
-
-    @property
-    def may_change(self) -> bool:
-        return self.role != "viewer"
-
-
-class SignedOut(Forbidden):
-    """A form came from someone whose session has ended, so nothing was done."""
-
-
 class Sessions(SecureCookieSessionInterface):
     def get_cookie_secure(self, app: Flask) -> bool:
         return request.is_secure
+
+
+# --- admit a request ------------------------------------------------------------------------------
 
 
 def install(app: Flask, token: str, people: People, sign_on: ProxySignOn | None) -> None:
@@ -235,7 +268,7 @@ def _by_bearer_token() -> Visitor:
         raise _unauthorized("send a token of this server as a bearer token")
     if person := _people().with_token(offered.strip()):
         return Visitor(person.name, person.role)
-    if not is_right_token(offered):
+    if not _is_right_token(offered):
         _people().check_known()
         raise _unauthorized("this is not a token of this server")
     return Visitor(f"api at {_caller()}", "admin")
@@ -266,7 +299,7 @@ def _by_session() -> Visitor | None:
 def sign_in(token: str, name: str) -> bool:
     """Begin a session if the token is right. `name` counts only with the token that people share."""
     person = _people().with_token(token.strip())
-    if person is None and not is_right_token(token):
+    if person is None and not _is_right_token(token):
         _people().check_known()
         return False
     session.clear()
@@ -285,6 +318,11 @@ def _mark(person: Person) -> str:
 def _people() -> People:
     found: People = current_app.extensions["jobguard_people"]
     return found
+
+
+def _is_right_token(offered: str) -> bool:
+    check: TokenCheck = current_app.extensions["jobguard_token"]
+    return check.accepts(offered.strip(), _caller())
 
 
 def _unauthorized(why: str) -> Unauthorized:
@@ -323,50 +361,17 @@ def _caller() -> str:
     return request.remote_addr or "unknown"
 
 
-def actor() -> str:
-    return str(g.visitor.name)
+# --- the visitor, as the audit log names them -----------------------------------------------------
 
 
 def by_form() -> Actor:
-    return Actor(by=actor(), via="web", reason=request.form.get("reason", "").strip())
+    return Actor(by=g.visitor.name, via="web", reason=request.form.get("reason", "").strip())
 
 
 def by_api(reason: str) -> Actor:
-    return Actor(by=actor(), via="api", reason=reason)
+    return Actor(by=g.visitor.name, via="api", reason=reason)
 
 
 def own_key(key: str | None) -> str:
     """Return the key of a request so that no other caller has the same one."""
-    return f"{actor()} {key}" if key else ""
-
-
-@dataclass
-class TokenCheck:
-    """Checks tokens, and limits how many wrong ones each caller may send in a minute."""
-
-    token: str
-    failures: OrderedDict[str, list[float]] = field(default_factory=OrderedDict)
-
-    def accepts(self, offered: str, caller: str) -> bool:
-        right = hmac.compare_digest(offered.encode(), self.token.encode())
-        # Accept the right token even after too many wrong ones. Otherwise a program that still sends an old
-        # token could lock out all others behind the same proxy.
-        if right and len(self.token) >= LONG_TOKEN:
-            return True
-        minute_ago = time.monotonic() - 60
-        recent = [at for at in self.failures.get(caller, ()) if at > minute_ago]
-        if len(recent) >= WRONG_TOKENS_PER_MINUTE:
-            raise TooManyRequests("too many wrong tokens; wait a minute", retry_after=60)
-        if right:
-            self.failures.pop(caller, None)
-            return True
-        self.failures[caller] = [*recent, time.monotonic()]
-        self.failures.move_to_end(caller)
-        if len(self.failures) > 1000:
-            self.failures.popitem(last=False)
-        return False
-
-
-def is_right_token(offered: str) -> bool:
-    check: TokenCheck = current_app.extensions["jobguard_token"]
-    return check.accepts(offered.strip(), _caller())
+    return f"{g.visitor.name} {key}" if key else ""

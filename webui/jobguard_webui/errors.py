@@ -15,7 +15,7 @@ from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
 from jobguard.observe import NotFound, to_json
 from jobguard.operate import error_codes
 from jobguard.operate.audited import begin_request
-from jobguard.operate.error_codes import ProblemKind, kind_of, whole_truth
+from jobguard.operate.error_codes import ErrorKind, error_to_report, kind_of
 from jobguard_webui.auth import OPEN, SAFE, SignedOut, is_api
 from jobguard_webui.hidden_fields import form_key
 from jobguard_webui.reading import sentence, store
@@ -35,7 +35,7 @@ def install(app: Flask) -> None:
 
 
 def _library_error(first: JobguardError) -> ResponseReturnValue:
-    error = whole_truth(first)
+    error = error_to_report(first)
     kind, changes = kind_of(error), request.method not in SAFE
     if is_api(request):
         nothing = "nothing was changed: " if changes and isinstance(error, Unavailable) else ""
@@ -56,7 +56,7 @@ def _unreadable(error: msgspec.DecodeError) -> ResponseReturnValue:
     return _library_error(NotFound("a record cannot be read: a newer version wrote it, or it is damaged"))
 
 
-def _unsent_form(kind: ProblemKind, detail: str = "", *, unknown: bool = False) -> ResponseReturnValue:
+def _unsent_form(kind: ErrorKind, detail: str = "", *, unknown: bool = False) -> ResponseReturnValue:
     """Say whether anything was done, and offer to send the same form again."""
     form = MultiDict(request.form)
     if "form" in form and not unknown:
@@ -74,12 +74,12 @@ def _unsent_form(kind: ProblemKind, detail: str = "", *, unknown: bool = False) 
 
 def _http_error(error: HTTPException) -> ResponseReturnValue:
     if isinstance(error, SignedOut):
-        return _unsent_form(ProblemKind("forbidden", 403, "You were signed out"))
+        return _unsent_form(ErrorKind("forbidden", 403, "You were signed out"))
     if error.code is None or error.code < 400:
         return error
     detail = TOO_LARGE if error.code == 413 else error.description or ""
     if is_api(request):
-        kind = ProblemKind(error.name.lower().replace(" ", "-"), error.code, error.name.capitalize())
+        kind = ErrorKind(error.name.lower().replace(" ", "-"), error.code, error.name.capitalize())
         answer = _problem(kind, detail)
     else:
         answer = make_response(_page(error.code, error.name, detail))
@@ -87,7 +87,7 @@ def _http_error(error: HTTPException) -> ResponseReturnValue:
     return answer
 
 
-def _problem(kind: ProblemKind, detail: str, *, current: object = None) -> Response:
+def _problem(kind: ErrorKind, detail: str, *, current: object = None) -> Response:
     body = error_codes.body(kind, detail, instance=request.path, current=current)
     return Response(to_json(body), kind.status, mimetype="application/problem+json")
 

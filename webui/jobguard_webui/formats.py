@@ -16,13 +16,16 @@ from jobguard.observe.health.overdue import LATE
 from jobguard_webui.hidden_fields import form_key
 from jobguard_webui.reading import sentence
 
+COOKIE = "jobguard_zone"
+YEAR_S = 365 * 24 * 3600
+
 
 def install(app: Flask) -> None:
     for each in (
         iso,
         here,
         clock,
-        retold,
+        with_local_time,
         own_zone,
         wall,
         field,
@@ -46,6 +49,28 @@ def install(app: Flask) -> None:
         app.add_template_filter(each)
     app.add_template_test(hanging)
     app.jinja_env.globals.update(now=now, MASK=MASK, form_key=form_key)
+
+
+def viewer_zone() -> tzinfo:
+    """Return the time zone in the viewer's cookie, or UTC if it is not known.
+
+    The viewer chooses it on the page Time zone. Until then, `static/live.js` reports the browser's.
+    """
+    if "viewer_zone" not in g:  # a page shows hundreds of times
+        try:
+            g.viewer_zone = zone_called(request.cookies.get(COOKIE, "UTC"))
+        except ValueError:
+            g.viewer_zone = UTC
+    found: tzinfo = g.viewer_zone
+    return found
+
+
+def remember_zone(response: Response, zone: tzinfo | None) -> None:
+    """Keep the viewer's choice. With None, the browser's zone counts again."""
+    if zone:
+        response.set_cookie(COOKIE, zone_name(zone), max_age=YEAR_S, samesite="Lax")
+    else:
+        response.delete_cookie(COOKIE, samesite="Lax")
 
 
 def now() -> datetime:
@@ -78,7 +103,7 @@ def clock(moment: datetime | None) -> str:
     return local.strftime(form) + (fraction if len(fraction) <= 4 else "")
 
 
-def retold(sentence: str, moment: datetime | None) -> str:
+def with_local_time(sentence: str, moment: datetime | None) -> str:
     """Put the `moment` that a sentence names in UTC into the viewer's zone. Other text stays as it is."""
     return sentence.replace(utc_clock(moment), clock(moment), 1) if moment else sentence
 
@@ -174,30 +199,3 @@ def exactly(name: str) -> str:
 
 def unless_secret(entry: ConfigEntry) -> str:
     return editable_text(masked({entry.key: entry.value})[entry.key])
-
-
-# --- Viewer zone --------------------------------------------------------------------------------------------
-# The time zone of the person who looks at the pages, kept in a cookie.
-# The person chooses it on the page Time zone. Until then, `static/live.js` reports the browser's.
-
-COOKIE = "jobguard_zone"
-YEAR_S = 365 * 24 * 3600
-
-
-def viewer_zone() -> tzinfo:
-    """Return the viewer's time zone, or UTC if it is not known."""
-    if "viewer_zone" not in g:  # a page shows hundreds of times
-        try:
-            g.viewer_zone = zone_called(request.cookies.get(COOKIE, "UTC"))
-        except ValueError:
-            g.viewer_zone = UTC
-    found: tzinfo = g.viewer_zone
-    return found
-
-
-def remember_zone(response: Response, zone: tzinfo | None) -> None:
-    """Keep the viewer's choice. With None, the browser's zone counts again."""
-    if zone:
-        response.set_cookie(COOKIE, zone_name(zone), max_age=YEAR_S, samesite="Lax")
-    else:
-        response.delete_cookie(COOKIE, samesite="Lax")

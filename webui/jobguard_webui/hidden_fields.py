@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from flask import request
 from werkzeug.exceptions import BadRequest
 
-from jobguard.operate.audited import Once
+from jobguard.operate.audited import IdempotentRequest
 from jobguard_webui.auth import own_key
 from jobguard_webui.reading import store
 
@@ -38,4 +38,4 @@ def form_key() -> str:
 
 def is_sent_first() -> bool:
     """Note that this form has been sent, and return whether that is the first time."""
-    return Once(store().client, own_key(request.form.get("form")), request.path).is_first()
+    return IdempotentRequest(store().client, own_key(request.form.get("form")), request.path).is_first()

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from threading import Lock, Thread
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from flask import Flask, current_app, g
 from werkzeug.wrappers import Response
@@ -22,19 +22,18 @@ from jobguard.observe.health.job_health import HealthCheck, JobHealth
 from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.operate.audited import changes_made
 
-if TYPE_CHECKING:
-    from jobguard import Client
-
 T = TypeVar("T")
 
 NO_LEADER_REMEMBERED_S = 3.0
+FRESH_S = 1.0
+STILL_SHOWN_S = 2.0
 
 
 @dataclass
 class Store:
     """The store's client, with the time and the reason of the last read that no leader confirmed."""
 
-    client: "Client"
+    client: Client
     failed_at: float = float("-inf")
     failure: str = ""
 
@@ -67,18 +66,13 @@ def sentence(text: str) -> str:
     return first + text[1:].rstrip(".") + end
 
 
-# --- Shared reading -----------------------------------------------------------------------------------------
-# Read the store once for all who look at the same page.
-# Each open page asks again every two seconds. So a reading serves all requests of the next second. After that
-# second, requests still get the last reading, while a thread reads again for the next ones. A request waits
-# for a new reading only if the last one is older, as it is when a single page is open.
-
-FRESH_S = 1.0
-STILL_SHOWN_S = 2.0
-
-
 class SharedReading(Generic[T]):
-    """Calls `look(stale=…)` at most once a second."""
+    """Calls `look(stale=…)` at most once a second, for all who look at the same page.
+
+    Each open page asks again every two seconds. So a reading serves all requests of the next second. After
+    that second, requests still get the last reading, while a thread reads again for the next ones. A request
+    waits for a new reading only if the last one is older, as it is when a single page is open.
+    """
 
     def __init__(self, look: Callable[..., T]) -> None:
         self._look = look
@@ -118,7 +112,7 @@ class SharedReading(Generic[T]):
             self._reading.release()
 
 
-def shared(name: str, make: Callable[[], Callable[..., T]]) -> SharedReading[T]:
+def _shared(name: str, make: Callable[[], Callable[..., T]]) -> SharedReading[T]:
     """Return the reading of this name that all requests share. `make` returns its `look` at first."""
     # Two first requests may each make one. Then the later one stays.
     known = current_app.extensions.setdefault("jobguard_readings", {})
@@ -141,12 +135,12 @@ def expire_after_change(response: Response) -> Response:
 
 
 def late_runs(client: Client, **how: Any) -> observe.Page[Late]:
-    return shared("late runs", lambda: Lateness(client).look)(**how)
+    return _shared("late runs", lambda: Lateness(client).look)(**how)
 
 
 def jobs_health(client: Client, **how: Any) -> observe.Page[JobHealth]:
-    return shared("health of jobs", lambda: HealthCheck(client).look)(**how)
+    return _shared("health of jobs", lambda: HealthCheck(client).look)(**how)
 
 
 def first_page(client: Client, **how: Any) -> observe.Overview:
-    return shared("first page", lambda: observe.FirstPage(client).look)(**how)
+    return _shared("first page", lambda: observe.FirstPage(client).look)(**how)

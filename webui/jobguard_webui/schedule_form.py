@@ -1,4 +1,4 @@
-"""The fields of the forms that define a schedule or pause a job, and what they make."""
+"""Turn the fields of a form into a schedule's definition or the end of a pause, and back."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -29,6 +29,9 @@ class WrongField(ConfigurationError):
     def __init__(self, field: str, why: str) -> None:
         super().__init__(why)
         self.field = field
+
+
+# --- a schedule's definition ----------------------------------------------------------------------
 
 
 def empty_fields() -> MultiDict[str, str]:
@@ -246,8 +249,7 @@ def _reading(field: str, needed: str = "") -> Iterator[None]:
         raise WrongField(field, needed or str(error)) from None
 
 
-# --- Pause form ---------------------------------------------------------------------------------------------
-# The part of a form that says until when jobs are paused, for one job and for many.
+# --- until when jobs are paused, for one job and for many -----------------------------------------
 
 
 def pause_ends() -> dict[str, Any]:

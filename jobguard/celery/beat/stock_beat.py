@@ -26,10 +26,10 @@ from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.scheduler_tables import enabled_django_rows
 from jobguard.celery.worker.unguarded import BEAT_HEADER
 from jobguard.client import Client
-from jobguard.doctor.store import named
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.duration_text import named
 from jobguard.observe.facts.locks import election_leaders
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, readable

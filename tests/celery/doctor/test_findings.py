@@ -25,7 +25,7 @@ from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.cli import main
 from jobguard.client import Client
 from jobguard.doctor.broker import redelivered_after
-from jobguard.doctor.celery_app import WorkerReports, check_app, turns
+from jobguard.doctor.celery_app import WorkerReports, call_limits, check_app
 from jobguard.doctor.store import Finding, check_store, clock_change, diagnosis
 from jobguard.jobs.times import cron
 from jobguard.runs.records.encoding import decode, encode
@@ -463,7 +463,7 @@ def test_workers_that_do_not_know_the_task_option_are_named(app: Celery) -> None
         workers = WorkerReports(
             answered={}, tasks={"other@test": ["digest"]} | dict.fromkeys(nodes, knows), guarding=guarding
         )
-        return [(each.status, each.text) for each in turns(app, workers)]
+        return [(each.status, each.text) for each in call_limits(app, workers)]
 
     assert found() == []
     assert found("now@test") == [("pass", "each worker that knows alone gives it its turn")]

@@ -33,6 +33,29 @@ OPERATION = "jobguard_operation"
 
 REVISION_DIGITS = 19  # of 2^63
 
+_KINDS = {
+    "int": "a whole number",
+    "float": "a number",
+    "str": "a text",
+    "bool": "true or false",
+    "object": "an object",
+    "array": "a list",
+}
+_SENTENCES = {
+    r"Expected `datetime.*|Invalid RFC3339.*": "a time with its offset is needed, as in 2026-12-01T06:00:00Z",
+    r"Expected `int` >= (.*)": "a whole number of at least {} is needed",
+    r"Expected `int` <= (.*)": "a whole number of {} at most is needed",
+    r"Expected `str` of length >= 1": "it is empty",
+    r"Expected `str` of length <= (.*)": "it may have {} characters at most",
+    r"Expected `str` matching regex '\^\((.*)\)\$'": "known are {}",
+    r"Invalid enum value (.*)": "there is no choice {}",
+    r"Object missing required field `(.*)`": "{} is missing",
+    r"Object contains unknown field `(.*)`": "there is no field {}",
+    r"Number out of range": "the number is too large",
+    r"Input data was truncated": "it ends too early to be JSON",
+    r"JSON is malformed: (.*)": "it is not JSON: {}",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class IfMatch:
@@ -110,7 +133,7 @@ class Operation:
             arguments[self.body_parameter] = _read_body(self.types[self.body_parameter])
         value = self.view(**arguments)
         revision = str(getattr(value, "etag", value.revision)) if self.etag else None
-        response = json_response(value, status=self.status, revision=revision)
+        response = _json_response(value, status=self.status, revision=revision)
         if self.location:
             response.headers["Location"] = self.location(value)
         return response
@@ -135,7 +158,7 @@ class Operation:
             # Times are strict. Otherwise `2026` would mean 2026 seconds after 1970 began.
             return msgspec.convert(given, kind, strict=plain not in (int, bool))
         except msgspec.ValidationError as error:
-            _, why = explained(error)
+            _, why = _explained(error)
             raise BadRequest(f"{name} = {', '.join(texts)!r} cannot be used: {why}") from None
 
 
@@ -215,16 +238,12 @@ def _read_body(kind: Any) -> Any:
     except RecursionError:
         raise BadRequest(f"the body is {TOO_DEEP}") from None
     except msgspec.DecodeError as error:
-        field, why = explained(error)
+        field, why = _explained(error)
         raise BadRequest(f"{field or 'the body'} cannot be used: {why}") from None
 
 
-# --- Responses ----------------------------------------------------------------------------------------------
-# Answer with a value as JSON, and say in headers how fresh it is.
-
-
-def json_response(value: Any, *, status: int = 200, revision: str | None = None) -> Response:
-    """Return the value as JSON, with its `revision` as the ETag.
+def _json_response(value: Any, *, status: int = 200, revision: str | None = None) -> Response:
+    """Return the value as JSON, with its `revision` as the ETag, and a header that says how fresh it is.
 
     Without a revision, the ETag is a digest, and a caller that already has this answer gets 304 without a
     body.
@@ -242,35 +261,11 @@ def json_response(value: Any, *, status: int = 200, revision: str | None = None)
     return response
 
 
-# --- Wrong values -------------------------------------------------------------------------------------------
-# Say in words what is wrong with a value that a program has sent. msgspec's texts name Python's types.
+def _explained(error: Exception) -> tuple[str, str]:
+    """Return the field that is wrong, and why, in words: msgspec's own texts name Python's types.
 
-_KINDS = {
-    "int": "a whole number",
-    "float": "a number",
-    "str": "a text",
-    "bool": "true or false",
-    "object": "an object",
-    "array": "a list",
-}
-_SENTENCES = {
-    r"Expected `datetime.*|Invalid RFC3339.*": "a time with its offset is needed, as in 2026-12-01T06:00:00Z",
-    r"Expected `int` >= (.*)": "a whole number of at least {} is needed",
-    r"Expected `int` <= (.*)": "a whole number of {} at most is needed",
-    r"Expected `str` of length >= 1": "it is empty",
-    r"Expected `str` of length <= (.*)": "it may have {} characters at most",
-    r"Expected `str` matching regex '\^\((.*)\)\$'": "known are {}",
-    r"Invalid enum value (.*)": "there is no choice {}",
-    r"Object missing required field `(.*)`": "{} is missing",
-    r"Object contains unknown field `(.*)`": "there is no field {}",
-    r"Number out of range": "the number is too large",
-    r"Input data was truncated": "it ends too early to be JSON",
-    r"JSON is malformed: (.*)": "it is not JSON: {}",
-}
-
-
-def explained(error: Exception) -> tuple[str, str]:
-    """Return the field that is wrong, and why. The field is empty if the whole body is meant."""
+    The field is empty if the whole body is meant.
+    """
     text, _, path = str(error).partition(" - at `$")
     field = path.rstrip("`").lstrip(".")
     for pattern, sentence in _SENTENCES.items():

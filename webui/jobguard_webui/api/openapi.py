@@ -13,7 +13,7 @@ from werkzeug.routing import Rule
 
 from jobguard.operate.error_codes import Problem, kind_of_family
 from jobguard_webui.api.endpoint import KEY_HEADER, OPERATION, Operation, operation, unless_none
-from jobguard_webui.health import livez, readyz
+from jobguard_webui.monitoring import livez, readyz
 
 bp = Blueprint("document", __name__)
 

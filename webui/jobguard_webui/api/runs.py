@@ -8,7 +8,7 @@ from flask import Blueprint, g, url_for
 
 from jobguard import observe
 from jobguard.operate import manual_runs, stacks
-from jobguard.operate.audited import KeyReused, Once
+from jobguard.operate.audited import IdempotentRequest, KeyReused
 from jobguard.operate.manual_runs import NotConfirmed
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
 from jobguard.runs.keys import Occurrence
@@ -34,6 +34,8 @@ BadVerdict = Annotated[
 ]
 
 
+Since = Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due at or after this time.")]
+Until = Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due before this time.")]
 StartOver = Annotated[bool, msgspec.Meta(description="Do not resume at the last checkpoint.")]
 
 
@@ -68,10 +70,8 @@ def index(
         msgspec.Meta(description="Only runs with this verdict or state, or with one of several."),
     ]
     | None = None,
-    since: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due at or after this time.")]
-    | None = None,
-    until: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due before this time.")]
-    | None = None,
+    since: Since | None = None,
+    until: Until | None = None,
     limit: Limit = 50,
     cursor: Cursor | None = None,
 ) -> observe.Page[observe.Run]:
@@ -99,10 +99,8 @@ def preview_again(
     verdict: Annotated[list[BadVerdict], msgspec.Meta(description="Only runs with one of these verdicts.")]
     | None = None,
     error: Annotated[str, msgspec.Meta(description="Only runs with this in their error.")] = "",
-    since: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due at or after this time.")]
-    | None = None,
-    until: Annotated[datetime, msgspec.Meta(tz=True, description="Only runs due before this time.")]
-    | None = None,
+    since: Since | None = None,
+    until: Until | None = None,
 ) -> manual_runs.BadRuns:
     """List the runs that would start again. This starts nothing.
 
@@ -145,7 +143,7 @@ def start_again(id: Id, why: Reason, start_over: StartOver = False, key: Request
     If it was started again before, you get the run that repeats it. If that one has ended, `warning` says so.
     """
     asked = f"run again {id} {why.reason}{' from scratch' * start_over}"
-    (found,) = Once(store().client, own_key(key), asked).same_runs(lambda: [id])
+    (found,) = IdempotentRequest(store().client, own_key(key), asked).same_runs(lambda: [id])
     repeat = manual_runs.repeat_of(store().client, found, actor=by_api(why.reason), start_over=start_over)
     run = observe.run(store().client, observe.run_id(repeat))
     ended = f"The repeat has already ended as {run.verdict}. To run it once more, send its run_id."

@@ -5,7 +5,7 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe
 from jobguard.operate.acknowledge import acknowledge, unacknowledge
-from jobguard_webui.auth import actor, by_form
+from jobguard_webui.auth import by_form
 from jobguard_webui.reading import read, store
 
 bp = Blueprint("acknowledge", __name__, url_prefix="/problems")
@@ -14,7 +14,7 @@ bp = Blueprint("acknowledge", __name__, url_prefix="/problems")
 @bp.get("/<cause>")
 def ask(cause: str) -> ResponseReturnValue:
     found = [each for each in read(observe.overview).attention if each.cause == cause]
-    return render_template("alarms/acknowledge.html", concern=found[0], actor=actor()) if found else _over()
+    return render_template("alarms/acknowledge.html", concern=found[0]) if found else _over()
 
 
 @bp.post("/<cause>/acknowledge")

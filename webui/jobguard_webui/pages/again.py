@@ -6,7 +6,7 @@ from flask.typing import ResponseReturnValue
 from jobguard import observe
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate.manual_runs import AT_ONCE, CannotResume, resumable, run_again
-from jobguard_webui.auth import actor, by_form
+from jobguard_webui.auth import by_form
 from jobguard_webui.reading import first_page, read, store
 
 bp = Blueprint("again", __name__, url_prefix="/again")
@@ -26,9 +26,7 @@ def preview() -> ResponseReturnValue:
 
 def _page(job: str, concern: object, jobs: list[JobHealth], left: int = 0) -> str:
     resumes = read(resumable, [each.run_id for each in jobs])
-    return render_template(
-        "again.html", job=job, concern=concern, jobs=jobs, left=left, resumes=resumes, actor=actor()
-    )
+    return render_template("again.html", job=job, concern=concern, jobs=jobs, left=left, resumes=resumes)
 
 
 def _preview_one(run: observe.Run) -> str:

@@ -9,7 +9,7 @@ from werkzeug.datastructures import MultiDict
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.time_zones import zone_name
-from jobguard_webui.auth import actor, by_form
+from jobguard_webui.auth import by_form
 from jobguard_webui.formats import viewer_zone
 from jobguard_webui.hidden_fields import SENT_BEFORE, hidden_number, is_sent_first
 from jobguard_webui.reading import read, store
@@ -67,7 +67,6 @@ def _page(id: str, form: Form, *, refused: str = "") -> ResponseReturnValue:
         wrong=wrong,
         wrong_field=wrong.field if isinstance(wrong, WrongField) else "end" if wrong else "",
         refused=refused,
-        actor=actor(),
     )
     return page, 409 if refused else 422 if wrong else 200
 

@@ -9,7 +9,7 @@ from werkzeug.exceptions import BadRequest
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.operate.audited import KeyReused
-from jobguard_webui.auth import actor, by_form, own_key
+from jobguard_webui.auth import by_form, own_key
 from jobguard_webui.hidden_fields import seen_revision
 from jobguard_webui.reading import read, sentence, store
 from jobguard_webui.schedule_form import end_of_pause, in_words, pause_ends
@@ -31,7 +31,7 @@ def ask() -> ResponseReturnValue:
     if act not in ("pause", "resume", "start"):
         raise BadRequest("the form does not say what to do with the jobs")
     page = read(observe.jobs, among={observe.job_of(id) for id in request.form.getlist("job")})
-    return render_template("ticked.html", page=page, act=act, actor=actor(), given={}, **pause_ends())
+    return render_template("ticked.html", page=page, act=act, given={}, **pause_ends())
 
 
 @bp.post("/start")
@@ -114,6 +114,5 @@ def _page(given: Mapping[str, str] | None = None, *, refused: str = "") -> str:
         ticked=request.form.getlist("job"),
         given=given or {},
         refused=refused,
-        actor=actor(),
         **pause_ends(),
     )

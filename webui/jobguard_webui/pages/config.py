@@ -8,7 +8,7 @@ from jobguard import observe
 from jobguard.config import typed_value
 from jobguard.errors import ConfigurationError
 from jobguard.operate.config import ValueChanged, put_config
-from jobguard_webui.auth import actor, by_form
+from jobguard_webui.auth import by_form
 from jobguard_webui.hidden_fields import hidden_number
 from jobguard_webui.reading import read, sentence, store
 
@@ -77,5 +77,4 @@ def _page(key: str, text: str | None = None, *, changed: bool = False, refused: 
         text=text,
         changed=changed,
         refused=refused,
-        actor=actor(),
     )

@@ -17,7 +17,7 @@ from jobguard.jobs.times import At, Cron, Every, Times, times_of
 from jobguard.operate.definition import likely_slips
 from jobguard.operate.schedules import definition_at, preview_add, preview_change, with_masks
 from jobguard.runs.records.schedule import HOSTS, RUN_TIME, StoredSchedule
-from jobguard_webui.auth import actor, by_form
+from jobguard_webui.auth import by_form
 from jobguard_webui.formats import in_zone, viewer_zone, wall
 from jobguard_webui.hidden_fields import hidden_number, seen_revision
 from jobguard_webui.reading import read, store
@@ -81,7 +81,7 @@ def ask_to_remove(id: str) -> ResponseReturnValue:
     plan = read(observe.schedule, observe.job_of(id))
     if plan.source not in (RUN_TIME, HOSTS):
         return render_template("schedules/of_code.html", plan=plan)
-    return render_template("schedules/remove.html", plan=plan, actor=actor())
+    return render_template("schedules/remove.html", plan=plan)
 
 
 @bp.post("/<id>/remove")
@@ -91,9 +91,7 @@ def remove(id: str) -> ResponseReturnValue:
     try:
         schedules.remove(client, job, actor=by_form(), revision=revision)
     except schedules.ScheduleChanged as changed:
-        return render_template(
-            "schedules/remove.html", plan=changed.now, changed=True, given=form, actor=actor()
-        ), 412
+        return render_template("schedules/remove.html", plan=changed.now, changed=True, given=form), 412
     if plan.source == HOSTS:
         flash(f"{job} is removed, until a host starts it again.", "good")
         return redirect(url_for("schedules.index"), code=303)
@@ -138,7 +136,6 @@ def _preview(plan: observe.Schedule | None, form: Form) -> ResponseReturnValue:
         revision=_revision(plan, form),
         viewer=viewer_zone(),
         zone=zone_name(viewer_zone()),
-        actor=actor(),
     )
 
 
@@ -198,7 +195,6 @@ def _form(
         wrong_field=wrong.field if isinstance(wrong, WrongField) else "",
         changed=changed,
         weekdays=WEEKDAYS,
-        actor=actor(),
     )
 
 

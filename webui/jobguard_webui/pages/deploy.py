@@ -5,7 +5,7 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe, schedules
 from jobguard.operate.schedules import DeployChanged
-from jobguard_webui.auth import actor, by_form
+from jobguard_webui.auth import by_form
 from jobguard_webui.hidden_fields import hidden_number, seen_revision
 from jobguard_webui.reading import read, store
 
@@ -50,7 +50,6 @@ def _page(asked: str, *, changed: str = "") -> str:
         wrong=wrong,
         wrong_field="version" if wrong else "",
         changed=changed,
-        actor=actor(),
     )
 
 

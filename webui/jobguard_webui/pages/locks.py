@@ -10,7 +10,7 @@ from jobguard import observe
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate import release_holders
 from jobguard.runs.keys import stamp
-from jobguard_webui.auth import actor, by_form
+from jobguard_webui.auth import by_form
 from jobguard_webui.hidden_fields import hidden_number
 from jobguard_webui.reading import first_page, read, stale_because, store
 
@@ -90,7 +90,6 @@ def _page(
         refused=refused,
         changed=changed,
         idle=lock.liveness in IDLE,
-        actor=actor(),
     )
 
 

@@ -14,12 +14,11 @@ from jobguard import observe
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.variables import variable
 from jobguard.jobs.time_zones import zone_called
-from jobguard.observe import Run, RunAttempt
 from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard.operate import stacks
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
 from jobguard.runs.same_error import essence
-from jobguard_webui.auth import actor, by_form
+from jobguard_webui.auth import by_form
 from jobguard_webui.charts import steps
 from jobguard_webui.reading import first_page, jobs_health, read, store
 
@@ -28,6 +27,10 @@ bp = Blueprint("runs", __name__, url_prefix="/runs")
 SUGGESTED_MAX = 1000  # names of jobs, which are a part of the page
 SUMMED_PAGES = 10  # of 500 runs each
 DAY = timedelta(days=1)
+
+LOG_URL = "JOBGUARD_WEB_LOG_URL"
+_LOG_FIELDS = ("job", "task_id", "worker", "host", "started", "ended")
+_ROUND_UP = timedelta(seconds=1)  # so that the link includes the lines of the last second
 
 
 @bp.get("/")
@@ -109,10 +112,9 @@ def _page(id: str, stack: stacks.Stack | None = None) -> ResponseReturnValue:
         run=run,
         failed=next((each for each in reversed(history) if each.traceback), None),
         stack=stack,
-        actor=actor(),
         latest=latest,
         began=history[0].started_at if history and run.started > 1 else run.started_at,
-        logs=log_link(url, run, latest) if url and latest else "",
+        logs=_log_link(url, run, latest) if url and latest else "",
         schedule=_schedule(run.job),
         beside=read(observe.runs_beside, id),
         steps=steps(run, datetime.now(UTC)),
@@ -141,31 +143,25 @@ def _moment(text: str, zone: str) -> datetime | None:
         raise BadRequest(f"{text} is not a time such as 2026-12-01T06:00") from None
 
 
-# --- Log links ----------------------------------------------------------------------------------------------
-# Link an attempt of a run to its lines in the place where the operators keep their logs.
-
-VARIABLE = "JOBGUARD_WEB_LOG_URL"
-_KNOWN = ("job", "task_id", "worker", "host", "started", "ended")
-_ROUND_UP = timedelta(seconds=1)  # so that the link includes the lines of the last second
+# --- link an attempt to its lines in the place where the operators keep their logs ----------------
 
 
 def log_url_from_environment() -> str:
     """Raises ConfigurationError if the address cannot be filled in."""
-    url = variable(VARIABLE) or ""
+    url = variable(LOG_URL) or ""
     try:
         names = {name for _, name, _, _ in Formatter().parse(url) if name is not None}
     except ValueError as error:
-        raise ConfigurationError(f"{VARIABLE} = {url!r}: {error}") from None
+        raise ConfigurationError(f"{LOG_URL} = {url!r}: {error}") from None
     if url and urlsplit(url).scheme not in ("http", "https"):
-        raise ConfigurationError(f"{VARIABLE} = {url!r} does not begin with https:// or http://")
-    if unknown := sorted(names - set(_KNOWN)):
-        raise ConfigurationError(
-            f"{VARIABLE}: {{{unknown[0]}}} is not known; {', '.join(f'{{{name}}}' for name in _KNOWN)} are"
-        )
+        raise ConfigurationError(f"{LOG_URL} = {url!r} does not begin with https:// or http://")
+    if unknown := sorted(names - set(_LOG_FIELDS)):
+        known = ", ".join(f"{{{name}}}" for name in _LOG_FIELDS)
+        raise ConfigurationError(f"{LOG_URL}: {{{unknown[0]}}} is not known; {known} are")
     return url
 
 
-def log_link(url: str, run: Run, attempt: RunAttempt) -> str:
+def _log_link(url: str, run: observe.Run, attempt: observe.RunAttempt) -> str:
     """Fill in the address. While the run is running, `ended` is empty."""
     ended = attempt.ended_at or run.finished_at
     facts = {

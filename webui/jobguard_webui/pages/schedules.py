@@ -15,7 +15,7 @@ from jobguard.observe.consistent_reads import cursor_text
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.views.jobs import JOBS_MAX
 from jobguard.observe.views.run_in_full import successful_repeats
-from jobguard_webui.auth import actor, by_form
+from jobguard_webui.auth import by_form
 from jobguard_webui.hidden_fields import SENT_BEFORE, is_sent_first, seen_revision
 from jobguard_webui.reading import first_page, read, sentence, store
 from jobguard_webui.schedule_form import end_of_pause, in_words, pause_ends
@@ -102,7 +102,6 @@ def _page(id: str, given: Mapping[str, str] | None = None, *, refused: str = "")
         repeats=read(successful_repeats, job.runs),
         given=given or {},
         refused=refused,
-        actor=actor(),
         **pause_ends(),
     )
 

@@ -1,7 +1,10 @@
-"""`/metrics`: the state of each job, for Prometheus.
+"""Answer monitoring systems: the probes `/livez` and `/readyz`, and `/metrics` for Prometheus.
 
-Invariant: it gives no stale numbers. If the store confirms no read, the answer is an error. Then the series
-end, and an alert on their absence fires.
+Everyone may ask the probes, so their answers say nothing else. Liveness does not depend on the store, because
+restarting this process would not fix the store.
+
+Invariant: `/metrics` gives no stale numbers. If the store confirms no read, the answer is an error. Then the
+series end, and an alert on their absence fires.
 """
 
 from collections import Counter
@@ -10,13 +13,16 @@ from datetime import UTC, datetime
 from importlib.metadata import version
 
 from flask import Blueprint, Response
+from flask.typing import ResponseReturnValue
 
 from jobguard import observe
+from jobguard.errors import JobguardError
 from jobguard.observe.problems import Kind
 from jobguard_webui.reading import first_page, store
 
-bp = Blueprint("metrics", __name__)
+bp = Blueprint("monitoring", __name__)
 
+PLAIN = {"Content-Type": "text/plain; charset=utf-8"}
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 Sample = tuple[Mapping[str, str], float]
@@ -24,8 +30,24 @@ Sample = tuple[Mapping[str, str], float]
 _ESCAPED = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
+@bp.get("/livez")
+def livez() -> ResponseReturnValue:
+    """Check that this process is alive."""
+    return "ok\n", PLAIN
+
+
+@bp.get("/readyz")
+def readyz() -> ResponseReturnValue:
+    """Check that the store has a leader that confirms a read."""
+    try:
+        observe.confirm(store().client)
+    except JobguardError:
+        return "the store has no leader or does not answer\n", 503, PLAIN
+    return "ok\n", PLAIN
+
+
 @bp.get("/metrics")
-def show() -> Response:
+def metrics() -> Response:
     """Return the state of all jobs, in Prometheus's text format."""
     return Response("".join(_lines(first_page(store().client))), content_type=CONTENT_TYPE)
 
