@@ -16,7 +16,7 @@ from celery import Celery, chain, chord, group
 from celery.canvas import Signature
 from celery.exceptions import TimeoutError as NoAnswer
 from celery.result import GroupResult
-from celery.states import READY_STATES, SUCCESS
+from celery.states import READY_STATES, RETRY, SUCCESS
 from kombu.exceptions import OperationalError
 
 from jobguard.runs.keys import Occurrence
@@ -185,9 +185,16 @@ class Callers:
                 excused = done.verdict is Verdict.UNCLAIMED or self._is_excused(task_id)
                 # If only the waiting for subtasks was given up, the task itself had ended as in plain Celery.
                 given_up = _was_given_up(done, header.n) and not (header.n == done.n and self._waited(done))
-                if not self._has_result(task_id) and (given_up or not excused):
+                answered = self._has_result(task_id) or self._old_worker_overwrote(task_id, done)
+                if not answered and (given_up or not excused):
                     raise Broken(f"whoever waits for {task_id} waits for ever: {done}")
                 self._check_links(task_id, done)
+
+    def _old_worker_overwrote(self, task_id: str, done: Done) -> bool:
+        """Whether a worker without jobguard stored "RETRY" only after that retry had got its result."""
+        asked = (done.occurrence, done.n, done.r - 1) in self.world.ledger.ran_on_old_worker
+        was_answered = any(each.is_result for each in self.stored[task_id])
+        return asked and was_answered and self.world.broker.state_of(task_id) == RETRY
 
     def _waited(self, done: Done) -> bool:
         run = self.world.history.runs.get(done.occurrence)
