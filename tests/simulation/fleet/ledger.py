@@ -9,6 +9,7 @@ from tests.simulation.fleet.processes import SimProcess
 
 CLAIM_TIMEOUT_S = 9.5  # after so long without an answer, a worker takes the store for gone
 _ASKS_S = 0.9  # and it asks once more
+_DECIDES_S = 3.5  # a pool process may have looked at its worker's lease so long before a body begins
 MET_S = 20.0
 """So long after it has connected, the leading beat has met a worker without jobguard. It asks every ten
 seconds, and takes the worker for a guarded one while the store lists the process before it."""
@@ -119,11 +120,17 @@ class Ledger:
         # Runs that are started by hand are due at a time with microseconds.
         return occurrence.nominal.microsecond > 0 or occurrence in self.rerun
 
-    def begin_without_store(self, body: Body, sent: float, *, allowed: bool) -> None:
+    def begin_without_store(
+        self, body: Body, sent: float, *, allowed: bool, sent_without_store: bool
+    ) -> None:
         """Note a run that started without a claim, as its policy `no_quorum` may allow."""
+        ages = (body.began - each for each in (body.process.parent or body.process).renewed_at)
+        worker_has_waited = not any(_DECIDES_S < age < CLAIM_TIMEOUT_S for age in ages)
+        beat_has_waited = sent_without_store and not body.retry
+        waits_s = _ASKS_S if worker_has_waited or beat_has_waited else CLAIM_TIMEOUT_S
         # A retry may have waited for the one before it, while the store still answered.
-        silent_s = _ASKS_S if body.retry else CLAIM_TIMEOUT_S
-        if not allowed or body.began < max(body.process.store_answered_at + silent_s, sent + CLAIM_TIMEOUT_S):
+        silent_s = _ASKS_S if body.retry else waits_s
+        if not allowed or body.began < max(body.process.store_answered_at + silent_s, sent + waits_s):
             raise Broken(f"{body} has no claim, though the store answered or its policy forbids that")
         occurrence = Occurrence(body.run.job, body.run.nominal_time)
         self.without_store.add(occurrence)

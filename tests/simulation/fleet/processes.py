@@ -93,6 +93,7 @@ class SimProcess(Process):
     exited_at: float = float("inf")
     reaped: bool = False
     store_answered_at: float = float("-inf")
+    renewed_at: list[float] = field(default_factory=list)  # when it sent each grant or keepalive with success
     met_clusters: dict[int, float] = field(default_factory=dict)  # when each store first answered, by its id
     on_exit: list[Callable[[], None]] = field(default_factory=list)
     main: Strand = field(init=False)

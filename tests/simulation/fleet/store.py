@@ -262,7 +262,8 @@ class Connection:
         if not self.still_open():
             raise AnswerLost("the connection was closed")
         head, _, body = request.partition(b"\r\n\r\n")
-        status, answer = network.store.handle(head.split(b" ", 2)[1].decode(), body)
+        path, asked_at = head.split(b" ", 2)[1].decode(), network.store.kernel.now
+        status, answer = network.store.handle(path, body)
         date = _date(int(time.time() - self._clock_ahead()))
         time.sleep(network.latency())
         if not network.reaches() or chance.random() < network.loses_answer:
@@ -273,6 +274,8 @@ class Connection:
         process: Any = strand.process
         if status == 200:  # an error does not name its cluster
             process.met_clusters.setdefault(self._cluster_id, network.store.kernel.now)
+        if status == 200 and path.endswith(("/lease/grant", "/lease/keepalive")) and b'"TTL"' in answer:
+            process.renewed_at.append(asked_at)
         # A node also tells its status without a quorum. And no thread knows what another one has heard.
         if status == 200 and network.store.quorum and strand is process.main:
             process.store_answered_at = network.store.kernel.now

@@ -205,7 +205,8 @@ class Tasks:
                 yield body
             else:
                 allowed = policy.get("no_quorum") == "run-unguarded" and planned.limit is None
-                self.ledger.begin_without_store(body, task.request.published_at, allowed=allowed)
+                sent, offline = task.request.published_at, header is not None and header.without_store
+                self.ledger.begin_without_store(body, sent, allowed=allowed, sent_without_store=offline)
         if planned.limit is not None and guarded and task.app.conf.jobguard_namespace == KEYS.namespace:
             key = jobguard.held()
             holder = Holder(system.running, system.kernel.now, key, task.request.id, continues, token)
