@@ -15,6 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.harness.folders import ON_DISK, prefer_memory
+from tests.harness.leftovers import process_restored, threads_ended
 from tests.harness.members import run
 from tests.harness.missing import MissingHistory, MissingProgram
 from tests.harness.seeds import seed_hypothesis
@@ -43,6 +44,7 @@ MOSTLY_IDLE = ("--heartbeat-interval", "200")  # thirty shared stores wait, and 
 
 # The files that take longest. No worker of xdist shall begin one when the others are about to end.
 LONGEST = (
+    "celery/kept_scheduler/test_django_rows.py",
     "processes/test_ten_hosts.py",
     "parity/test_generated.py",
     "celery/test_ledger.py",
@@ -60,6 +62,16 @@ LONGEST = (
     "processes/test_tls.py",
     "processes/test_the_demo.py",
     "processes/test_chaos.py",
+    "celery/test_rabbitmq.py",
+    "celery/kept_scheduler/test_two_variables.py",
+    "celery/test_resume.py",
+    "celery/beat/test_workers_with_message.py",
+    "celery/test_old_schedules.py",
+    "processes/test_single_faults.py",
+    "processes/test_production.py",
+    "processes/test_deployments.py",
+    "simulation/days/test_days.py",
+    "simulation/fleet/test_delays.py",
     "celery/beat/test_processes.py",
     "celery/doctor/test_findings.py",
     "celery/task/test_canvas.py",
@@ -148,6 +160,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--require-programs", action="store_true", help="fail a test whose program is missing, do not skip it"
     )
     parser.addoption("--seed", type=int, help="replay this one simulated history instead of the usual ones")
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_left_over() -> Iterator[None]:
+    with process_restored(), threads_ended():
+        yield
 
 
 @pytest.fixture

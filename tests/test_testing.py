@@ -1,10 +1,8 @@
 """`jobguard.testing`, as users' tests use it; and what it costs them."""
 
-import os
 import subprocess
 import sys
 import textwrap
-import time
 from pathlib import Path
 
 import pytest
@@ -76,25 +74,18 @@ def test_a_later_run_has_a_larger_token() -> None:
     assert second.fencing_token > first.fencing_token
 
 
-def yardstick() -> float:
-    """Seconds this processor takes for what no change of ours makes slower: some 0.2."""
-    began = time.process_time()
-    sum(number * number for number in range(3_000_000))
-    return time.process_time() - began
+def test_a_node_imports_little_to_start() -> None:
+    """Imports are most of its start. It needs about 530 modules."""
+    code = "import sys, jobguard_store.__main__; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=110).split()
+    assert len(modules) < 700
+    assert not {"alembic", "celery", "flask", "grpc", "urllib3"} & set(modules)
 
 
-def test_a_node_takes_little_cpu_time_to_start_and_leaves_nothing() -> None:
-    """It takes about four yardsticks. Up to four tries count, because the first may have to compile."""
-    for _ in range(4):
-        used = os.times()
-        with node() as url, jobguard.Client([url], timeout=30) as client:
-            client.put("/x", "1")
-            assert client.get("/x") is not None
-        ended = os.times()
-        computed = ended.children_user + ended.children_system - used.children_user - used.children_system
-        if (yardsticks := computed / yardstick()) < 7:
-            break
-    assert yardsticks < 7
+def test_a_node_serves_until_the_block_ends() -> None:
+    with node() as url, jobguard.Client([url], timeout=30) as client:
+        client.put("/x", "1")
+        assert client.get("/x") is not None
     with pytest.raises(jobguard.Unavailable), jobguard.Client([url], timeout=0.2) as client:
         client.get("/x")
 

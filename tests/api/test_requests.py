@@ -1,6 +1,6 @@
 """Converting requests to log commands, and cutting streams into JSON objects."""
 
-import time
+import itertools
 
 import pytest
 
@@ -94,18 +94,27 @@ def test_operations_on_different_keys_or_branches_may_stand_in_one_txn(
     txn_command(wire.TxnRequest(success=ops))
 
 
-def test_the_largest_txn_is_checked_quickly() -> None:
+def test_a_large_txn_is_checked_with_few_comparisons() -> None:
     """Comparing each put with each deletion took seconds, in which the member answered no other request."""
 
-    def spread(ops: list[wire.RequestOp]) -> list[wire.RequestOp]:
-        return [nested(*ops[position : position + 40]) for position in range(0, len(ops), 40)]
+    compared = itertools.count()
 
-    deletes = [delete(b"d%d" % number) for number in range(40**3)]
-    puts = [wire.RequestOp(request_put=wire.PutRequest(key=b"p%d" % number)) for number in range(40**3)]
+    class Key(bytes):
+        def __lt__(self, other: bytes) -> bool:
+            assert next(compared) < 50 * 2 * 20**3, "each key is compared with too many others"
+            return super().__lt__(other)
+
+        def __le__(self, other: bytes) -> bool:
+            return self < other or self == other
+
+    def spread(ops: list[wire.RequestOp]) -> list[wire.RequestOp]:
+        return [nested(*ops[position : position + 20]) for position in range(0, len(ops), 20)]
+
+    deletes = [delete(Key(b"d%d" % number)) for number in range(20**3)]
+    puts = [wire.RequestOp(request_put=wire.PutRequest(key=Key(b"p%d" % number))) for number in range(20**3)]
     whole = wire.TxnRequest(success=(nested(*spread(spread(deletes))), nested(*spread(spread(puts)))))
-    began = time.process_time()
     txn_command(whole)
-    assert time.process_time() - began < 20  # four billion comparisons take minutes
+    assert next(compared) >= len(puts)
 
 
 @pytest.mark.covers("S13")

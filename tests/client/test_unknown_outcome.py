@@ -10,6 +10,7 @@ from jobguard.errors import LeaseNotFound, OutcomeUnknown
 from jobguard.etcd.wire import TxnResponse
 from jobguard.lock import holders
 from tests.harness.clocks import VirtualTime
+from tests.harness.leftovers import threads_ended
 from tests.harness.proxy import Proxy, proxied
 from tests.harness.stores import Cluster, eventually
 
@@ -24,8 +25,8 @@ def wire(store: Cluster):  # type: ignore[no-untyped-def]
 
 @pytest.fixture
 def far(wire: Proxy, namespace: str):  # type: ignore[no-untyped-def]
-    """A client whose connection goes through the proxy."""
-    with Client([wire.url], namespace=namespace, timeout=30) as client:
+    """A client whose connection goes through the proxy. Its threads need the proxy to revoke their leases."""
+    with threads_ended(), Client([wire.url], namespace=namespace, timeout=30) as client:
         yield client
 
 

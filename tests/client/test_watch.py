@@ -264,13 +264,13 @@ def test_a_callback_that_calls_exit_does_not_stop_the_mirror(
 def test_a_mirror_without_references_ends(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobguard.mirror._ABANDONED_S", 0.1)
 
-    def following() -> int:
-        return sum(thread.name == "jobguard-mirror" for thread in threading.enumerate())
+    def following() -> set[threading.Thread]:
+        return {thread for thread in threading.enumerate() if thread.name == "jobguard-mirror"}
 
     before = following()
     for _ in range(3):
         Mirror(client, client.key("m", "")).start()
-    eventually(lambda: following() == before)
+    eventually(lambda: following() <= before)
 
 
 def test_waiting_for_the_first_read_takes_no_longer_than_a_call(

@@ -12,7 +12,7 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import Thread
 
@@ -45,6 +45,8 @@ while :; do
 done
 """
 
+_END = "end\n"
+
 Pids = Callable[[], Iterable[int]]
 
 
@@ -59,11 +61,18 @@ class Database:
         self.accepted: dict[str, list[int]] = defaultdict(list)  # the tokens for each resource, as they came
         self.refused: dict[str, set[int]] = defaultdict(set)
         self.writers: dict[tuple[str, int], int] = {}  # the process that has written with a token
-        Thread(target=self._take_writes, daemon=True).start()
+        self._thread = Thread(target=self._take_writes, daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        with open(os.open(self.pipe, os.O_RDWR), "w") as lines:  # which needs no reader
+            lines.write(_END)
+        self._thread.join()
+        self._engine.dispose()
 
     def _take_writes(self) -> None:
-        with open(os.open(self.pipe, os.O_RDWR)) as lines:  # which also writes, so it never ends
-            for line in lines:
+        with open(os.open(self.pipe, os.O_RDWR)) as lines:  # which also writes, so it has no end
+            for line in iter(lines.readline, _END):
                 resource, *numbers = line.split()
                 token, cluster_id, pid = map(int, numbers)
                 self.writers[resource, token] = pid
@@ -100,10 +109,10 @@ def holding(kind: str, names: Sequence[str], endpoints: Sequence[str], pipe: Pat
 
 def late_writes(kind: str, tries: int, endpoints: Sequence[str], folder: Path) -> int:
     """Return how many late writes were refused. Raises AssertionError if one was accepted."""
-    database = Database(folder)
     names = [f"{kind.replace(' ', '')}-{number}" for number in range(tries)]
-    for begin in range(0, tries, AT_ONCE):
-        _try_together(kind, names[begin : begin + AT_ONCE], endpoints, database)
+    with closing(Database(folder)) as database:
+        for begin in range(0, tries, AT_ONCE):
+            _try_together(kind, names[begin : begin + AT_ONCE], endpoints, database)
     for name in names:
         assert database.accepted[name] == sorted(database.accepted[name]), name
     return sum(len(database.refused[name]) for name in names)

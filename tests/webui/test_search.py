@@ -1,7 +1,7 @@
 """One field finds jobs, runs that go on, locks and configuration keys."""
 
+import cProfile
 import re
-from time import process_time
 
 import pytest
 from flask.testing import FlaskClient
@@ -12,6 +12,8 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import StoredSchedule
+from jobguard_webui import reading
+from tests.harness.clocks import HOUR_S
 from tests.harness.sample_records import NOW, done, ended, queue, run_of
 from tests.harness.stores import Kind
 from tests.webui.test_run_again import fail
@@ -64,7 +66,11 @@ def test_what_is_not_found_is_repeated_as_text(client: Client, pages: FlaskClien
     assert "or part of the name" in pages.get("/search/?q=+").text
 
 
-def test_five_thousand_jobs_are_searched_at_once(client: Client, pages: FlaskClient) -> None:
+def test_five_thousand_jobs_are_searched_at_once(
+    client: Client, pages: FlaskClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("FRESH_S", "STILL_SHOWN_S"):
+        monkeypatch.setattr(reading, name, HOUR_S)
     keys = Keys(client.namespace)
     for first in range(0, 5000, 100):
         jobs = [f"team{number % 50}.job{number}" for number in range(first, first + 100)]
@@ -74,9 +80,6 @@ def test_five_thousand_jobs_are_searched_at_once(client: Client, pages: FlaskCli
         ]
         client.txn(success=[put_op(keys.schedule(each.job), encode(each)) for each in stored])
     assert "All 100" in pages.get("/search/?q=team7.").text  # reads the store for the first time
-    times = []
-    for _ in range(5):
-        began = process_time()
+    with cProfile.Profile() as profile:
         assert "job4999" in pages.get("/search/?q=job499").text
-        times.append(process_time() - began)
-    assert min(times) < 0.1, "seconds of this process, which a busy machine does not change much"
+    assert sum(each.callcount for each in profile.getstats()) < 60 * 5000, "it takes 30 calls for each job"
