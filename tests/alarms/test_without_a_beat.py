@@ -8,6 +8,7 @@ from pathlib import Path
 from jobguard import Client, observe
 from tests.alarms.desk import SECRET, TOKEN, chat_texts, chat_url, titles
 from tests.alarms.test_webhook import told
+from tests.harness import forked
 from tests.harness.mailbox import Mailbox
 from tests.harness.ports import free_ports
 from tests.harness.receiver import Receiver, receiver
@@ -24,17 +25,10 @@ def test_twelve_commands_fail_for_one_reason_and_recover(
     script = f"test -e {tmp_path}/up || {{ echo the database is down; exit 3; }}"
 
     def run_all(*options: str) -> set[int]:
-        line = [
-            str(Path(sys.executable).with_name("jobguard")),
-            "run",
-            "--cron",
-            "0 0 1 1 *",
-            "--zone",
-            "UTC",
-        ]
+        line = [forked.JOBGUARD, "run", "--cron", "0 0 1 1 *", "--zone", "UTC"]
         line += ["--owner", "Databases", *options]
         commands = ([*line, "--once", job, "--", "sh", "-c", script] for job in JOBS)
-        started = [subprocess.Popen(each, env=env, stdout=subprocess.DEVNULL) for each in commands]
+        started = [forked.popen(each, env=env, stdout=subprocess.DEVNULL) for each in commands]
         return {each.wait(timeout=100) for each in started}
 
     def candidates() -> list[int]:

@@ -28,6 +28,8 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.settings import Settings
 from jobguard.testing import fake_run
+from tests.harness import forked
+from tests.harness.celery_command import CELERY
 from tests.harness.workers import Bench, until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -35,7 +37,6 @@ README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 # These pages' programs need processes of their own, or other libraries.
 WHOLE_PROGRAMS = ("ten-servers.md", "other-schedulers.md")
-CELERY = [sys.executable, "-m", "celery"]
 
 
 @contextlib.contextmanager
@@ -45,9 +46,7 @@ def running(folder: Path, environment: dict[str, str], *commands: list[str]) -> 
     try:
         for number, command in enumerate(commands):
             with Path(environment["TMPDIR"], f"example-{number}.log").open("wb") as log:
-                processes.append(
-                    subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
-                )
+                processes.append(forked.popen(command, cwd=folder, env=environment, stdout=log, stderr=log))
         yield
     finally:
         for process in processes:
@@ -95,11 +94,7 @@ def test_an_example(bench: Bench, example: str, name: str, table: str) -> None:
 
 def _ask(name: str, folder: Path, environment: dict[str, str], *words: str) -> str:
     command = [*CELERY, "-A", name, "jobguard", *words]
-    done = subprocess.run(
-        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=120, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    return forked.run(command, cwd=folder, env=environment, check=True).stdout
 
 
 def _ran(bench: Bench) -> int:

@@ -1,9 +1,7 @@
 """Schedules of django-celery-beat and redbeat are brought over with their next times."""
 
 import json
-import os
 import shlex
-import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
@@ -30,6 +28,7 @@ from jobguard.operate.schedules import change, get
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
+from tests.harness import forked
 from tests.harness.celery_command import CELERY
 from tests.harness.workers import Bench, until
 
@@ -58,7 +57,7 @@ def environment(bench: Bench, client: Client, redis_url: str, tmp_path: Path) ->
 
 
 def fill(environment: dict[str, str]) -> None:
-    subprocess.run([sys.executable, "-m", APP], env=environment, check=True, timeout=120)
+    forked.run([sys.executable, "-m", APP], env=environment, check=True)
 
 
 def page_commands(scheduler: str) -> list[str]:
@@ -72,7 +71,7 @@ def page_commands(scheduler: str) -> list[str]:
 def bring(environment: dict[str, str], scheduler: str, *options: str) -> dict[str, Any]:
     """Return what the command does with each job."""
     command = [*CELERY, "-A", APP, "jobguard", "schedules", "import", scheduler, "-o", "json", *options]
-    told = subprocess.run(command, env=environment, check=True, timeout=120, stdout=subprocess.PIPE)
+    told = forked.run(command, env=environment, check=True)
     return {each["job"]: each for each in json.loads(told.stdout)}
 
 
@@ -198,24 +197,23 @@ def test_a_project_moves_over_without_a_missed_and_without_a_double_run(
     environment |= {
         "TEST_LAST": (now - timedelta(minutes=5)).isoformat(),  # a period ago, so the old beat sends at once
         "TEST_LATER": (now + timedelta(hours=1)).isoformat(),
-        "PYTHONPATH": str(ROOT),
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
     }
     fill(environment)
     (tmp_path / "proj.py").write_text(f"from {APP} import app\n")
 
+    def words(command: str) -> list[str]:
+        program, *arguments = shlex.split(command)
+        return [*(CELERY if program == "celery" else [program]), *arguments]
+
     def run(command: str) -> str:
-        done = subprocess.run(
-            shlex.split(command), cwd=tmp_path, env=environment, capture_output=True, text=True
-        )
-        assert not done.returncode, done.stderr
+        done = forked.run(words(command), cwd=tmp_path, env=environment, check=True)
         return done.stdout + done.stderr
 
     @contextmanager
     def beat(command: str, **extra: str) -> Iterator[None]:
         with (tmp_path / "beat.log").open("ab") as log:
-            process = subprocess.Popen(
-                shlex.split(command), cwd=tmp_path, env=environment | extra, stdout=log, stderr=log
+            process = forked.popen(
+                words(command), cwd=tmp_path, env=environment | extra, stdout=log, stderr=log
             )
         try:
             yield

@@ -17,7 +17,7 @@ from click.testing import Result
 
 from jobguard import Client, observe
 from tests.harness import debian
-from tests.harness.commands import JOBGUARD
+from tests.harness.forked import JOBGUARD
 from tests.harness.stores import eventually
 
 CRONTAB = r"""

@@ -1,6 +1,5 @@
 """A password in an endpoint's URL is used, and never printed."""
 
-import subprocess
 from pathlib import Path
 from urllib.parse import quote
 
@@ -13,17 +12,16 @@ from jobguard.cli.options import read_settings
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.settings import Settings
+from tests.harness import forked
 from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, add_user, enable
-from tests.harness.commands import JOBGUARD
+from tests.harness.forked import JOBGUARD
 from tests.harness.ports import REFUSING
 from tests.harness.stores import nodes
 
 
 def printed(endpoints: str, *arguments: str, **variables: str) -> tuple[int, str]:
     environment = {"JOBGUARD_ENDPOINTS": endpoints, "JOBGUARD_TIMEOUT": "30", **variables}
-    done = subprocess.run(
-        [JOBGUARD, *arguments], env=environment, text=True, capture_output=True, check=False
-    )
+    done = forked.run([JOBGUARD, *arguments], env=environment)
     return done.returncode, done.stdout + done.stderr
 
 

@@ -2,20 +2,17 @@
 
 import os
 import subprocess
-import sys
 from collections.abc import Callable
-from pathlib import Path
 
 from jobguard import Client
-
-JOBGUARD = str(Path(sys.executable).with_name("jobguard"))
+from tests.harness.forked import JOBGUARD, popen
 
 Start = Callable[..., subprocess.Popen[str]]
 
 
 def start(client: Client, *arguments: str, timeout: int = 30, **env: str) -> subprocess.Popen[str]:
     """Start `jobguard run` with these arguments and the client's store."""
-    return subprocess.Popen(
+    return popen(
         [JOBGUARD, "run", *arguments],
         env={
             **os.environ,

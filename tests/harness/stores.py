@@ -53,14 +53,15 @@ T = TypeVar("T")
 def eventually(condition: Callable[[], T], within: float = 30.0, what: str = "the condition") -> T:
     """Call `condition` until its answer is truthy, and return that. Fail after `within` seconds.
 
-    It asks every 10 ms at first, and every 50 ms after a second. The tests spend most of their time here, and
-    each question takes processor time from those that run at the same time.
+    The tests spend most of their time here, and each question takes CPU time from those that run alongside.
+    So it asks every 10 ms at first and every 100 ms later, and less often if the question is expensive.
     """
-    begun = time.monotonic()
+    begun, used = time.monotonic(), time.thread_time()
     while not (answer := condition()):
         waited = time.monotonic() - begun
         assert waited < within, f"{what} did not come true within {within} s"
-        time.sleep(min(0.01 + waited / 25, 0.05))
+        time.sleep(max(min(0.01 + waited / 25, 0.1), min(20 * (time.thread_time() - used), 0.25)))
+        used = time.thread_time()
     return answer
 
 

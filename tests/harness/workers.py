@@ -40,9 +40,10 @@ PATIENCE_S = 120.0  # some things are tried again after a minute
 PUBLISHED_AGAIN_S = 3.0
 
 # Broker and store do not depend on each other. So two combinations cover both brokers and both stores.
+# RabbitMQ takes eight seconds of CPU time to start, so `make test` has it in test_rabbitmq.py alone.
 WORLDS = pytest.mark.parametrize(
     ("store", "broker_url"),
-    [("jobguard", "rabbitmq"), ("etcd-now", "redis")],
+    [("jobguard", "redis"), ("etcd-now", "rabbitmq")],
     indirect=True,
     scope="session",
 )
@@ -213,7 +214,6 @@ class Bench:
             app.backend.client.connection_pool.disconnect()
         with warnings.catch_warnings(action="ignore", category=ResourceWarning):
             gc.collect()  # connections that Celery forgot when one was lost
-        gc.unfreeze()
 
     def send_awaited(self, occurrence: Occurrence, task: str, *args: Any) -> Awaited:
         """Publish attempt 1 with a chain and a chord that wait for it. `told` returns what they got."""

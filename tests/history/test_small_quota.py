@@ -19,10 +19,10 @@ from jobguard.runs.job_summary import Summarised
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Done, Verdict
-from tests.harness import redis_broker
+from tests.harness import forked, redis_broker
 from tests.harness.accounts import PASSWORD, ROOT_PASSWORD, add_user, enable
 from tests.harness.beats import beats
-from tests.harness.commands import JOBGUARD
+from tests.harness.forked import JOBGUARD
 from tests.harness.stores import PLUGINS_KINDS, Kind, Node, eventually, running
 from tests.harness.workers import Bench, until
 
@@ -83,9 +83,7 @@ def fill(client: Client, *, summarised: bool) -> None:
 
 def jobguard(node: Node, *arguments: str, **user: str) -> subprocess.CompletedProcess[str]:
     environment = {"JOBGUARD_ENDPOINTS": node.url, "JOBGUARD_TIMEOUT": "30", **APP, **user}
-    return subprocess.run(
-        [JOBGUARD, *arguments], env=environment, text=True, capture_output=True, check=False
-    )
+    return forked.run([JOBGUARD, *arguments], env=environment)
 
 
 @pytest.mark.parametrize("kind", PLUGINS_KINDS)

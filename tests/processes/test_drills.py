@@ -3,7 +3,6 @@
 import json
 import shutil
 import sqlite3
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -15,6 +14,7 @@ import pytest
 
 from jobguard.client import Client
 from jobguard_store.backup.restore import REVISIONS_SKIPPED
+from tests.harness import forked
 from tests.harness.api_requests import HASHKV, RANGE, WATCH, create, range_
 from tests.harness.ports import free_ports
 from tests.harness.stores import CALM, Cluster, Node, eventually, running
@@ -34,7 +34,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 def jobguard(*words: str, code: int = 0) -> str:
     """What `jobguard store …` says."""
     command = [sys.executable, "-m", "jobguard_store", *words]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    done = forked.run(command)
     assert done.returncode == code, done.stderr + done.stdout
     return done.stdout if code == 0 else done.stderr.splitlines()[-1]
 
@@ -231,7 +231,7 @@ def test_one_node_becomes_three(tmp_path: Path) -> None:
     def change(*words: str) -> Any:
         program = Path(sys.executable).with_name("jobguard")
         command = [program, "cluster", "member", *words, "--endpoints", client, "-o", "json"]
-        return json.loads(subprocess.run(command, check=True, capture_output=True, timeout=60).stdout)
+        return json.loads(forked.run(command, check=True).stdout)
 
     with ExitStack() as stack:
         stack.callback(cluster.stop)

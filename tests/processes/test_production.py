@@ -19,6 +19,7 @@ from jobguard.cli import main
 from jobguard.errors import NotPermitted
 from jobguard.runs.keys import Keys
 from jobguard.settings import Settings
+from tests.harness import forked
 from tests.harness.gateway import Gateway
 from tests.harness.ports import free_ports
 from tests.harness.redis_broker import running as redis
@@ -61,7 +62,7 @@ class Site:
     def start(self, name: str, command: str) -> None:
         program, *words = command.split()
         with (self.folder / f"{name}.log").open("wb") as log:
-            self.running[name] = subprocess.Popen(
+            self.running[name] = forked.popen(
                 [Path(sys.executable).with_name(program), *words],
                 cwd=self.folder,
                 env=self.env,

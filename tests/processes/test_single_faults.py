@@ -22,7 +22,7 @@ from jobguard.settings import Settings
 from tests.harness import accounts, debian, releases
 from tests.harness.beats import campaigning
 from tests.harness.certificates import Authority, Tls
-from tests.harness.commands import JOBGUARD
+from tests.harness.forked import JOBGUARD
 from tests.harness.stores import CALM, Cluster, Kind, Node, eventually, make, running
 from tests.processes.changes import data_dir, flag
 from tests.processes.fillable import filled, make_fillable

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from jobguard.client import Client
+from tests.harness import forked
 from tests.harness.certificates import Authority, Tls
 from tests.harness.ports import free_ports
 from tests.harness.stores import CALM, Cluster, Node, eventually, leader_of, running
@@ -154,9 +155,7 @@ def test_a_backup_comes_over_tls(three: Cluster, tls: Tls, tmp_path: Path) -> No
 
     def backup(endpoints: str, **files: str) -> subprocess.CompletedProcess[str]:
         environment = {**os.environ, **files}
-        return subprocess.run(
-            [*command, endpoints], env=environment, capture_output=True, text=True, timeout=60
-        )
+        return forked.run([*command, endpoints], env=environment)
 
     refused = backup(endpoints, JOBGUARD_CACERT=tls.settings["cacert"])
     assert refused.returncode == 1

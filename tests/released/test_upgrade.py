@@ -21,7 +21,7 @@ from jobguard.runs.records.run import Done, Verdict
 from jobguard.schedules import Actor
 from tests.harness import redis_broker, releases
 from tests.harness.beats import BeatProcess
-from tests.harness.commands import JOBGUARD
+from tests.harness.forked import JOBGUARD
 from tests.harness.stores import Node, eventually, make
 from tests.harness.workers import WorkerProcess
 

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from jobguard.cli import main
 from jobguard_webui.shared_token import Token, configured_token
-from tests.harness.commands import JOBGUARD
+from tests.harness.forked import JOBGUARD
 from tests.harness.gateway import Gateway
 from tests.harness.ports import REFUSING
 

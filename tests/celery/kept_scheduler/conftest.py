@@ -1,12 +1,16 @@
 """Projects that never name jobguard, started with nothing but variables."""
 
 import json
+import os
+import shutil
 import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,6 +25,7 @@ from tests.harness.beats import BeatProcess, Beats, beats
 from tests.harness.celery_command import CELERY
 from tests.harness.workers import Bench, WorkerProcess, until
 
+PROJECTS = "tests.celery.kept_scheduler.projects"
 # No run is missed or skipped, even if the host pauses for a while.
 PATIENT = {"*": {"overlap": "allow", "catch_up": {"all": 50}, "start_deadline": 3600}}
 
@@ -34,6 +39,7 @@ class Project:
     beats: Beats
     client: Client
     variables: dict[str, str]
+    migrated: Callable[[], Path]
     _shell: subprocess.Popen[str] | None = field(default=None, repr=False)
 
     def beat(self, **variables: str) -> BeatProcess:
@@ -59,7 +65,9 @@ class Project:
     def django(self, expression: str) -> Any:
         """Evaluate an expression in another process of the Django project, as the application would."""
         if self._shell is None:
-            self._shell = subprocess.Popen(
+            if not Path(self.variables["TEST_DATABASE"]).exists():
+                shutil.copy(self.migrated(), self.variables["TEST_DATABASE"])
+            self._shell = forked.popen(
                 [sys.executable, "-m", self.app],
                 env=self.bench.environment(**self.variables),
                 stdin=subprocess.PIPE,
@@ -109,8 +117,23 @@ class Project:
         return next((each for each in observe.status(self.client).attention if each.state == state), None)
 
 
+@pytest.fixture(scope="session")
+def migrated(tmp_path_factory: pytest.TempPathFactory) -> Callable[[], Path]:
+    """An empty database of django-celery-beat, to be copied. Its migrations take a second."""
+
+    @cache
+    def make() -> Path:
+        path = tmp_path_factory.mktemp("migrated") / "db.sqlite3"
+        variables = {"TEST_DATABASE": str(path), "TEST_BROKER": "memory://"}
+        command = [sys.executable, "-m", f"{PROJECTS}.with_django"]
+        forked.run(command, env=os.environ | variables, stdin=subprocess.DEVNULL, check=True)
+        return path
+
+    return make
+
+
 @pytest.fixture
-def project(bench: Bench) -> Iterator[Callable[..., Project]]:
+def project(bench: Bench, migrated: Callable[[], Path]) -> Iterator[Callable[..., Project]]:
     made: list[Project] = []
     with beats(bench) as started, Client(bench.store.url, namespace=bench.namespace, timeout=30) as client:
 
@@ -123,9 +146,7 @@ def project(bench: Bench) -> Iterator[Callable[..., Project]]:
                 "TEST_DATABASE": str(bench.directory / "db.sqlite3"),
                 **{key: each if isinstance(each, str) else json.dumps(each) for key, each in more.items()},
             }
-            made.append(
-                Project(f"tests.celery.kept_scheduler.projects.{name}", bench, started, client, variables)
-            )
+            made.append(Project(f"{PROJECTS}.{name}", bench, started, client, variables, migrated))
             if name == "own_scheduler":
                 made[-1].sql("CREATE TABLE jobs (name, how DEFAULT '', enabled DEFAULT 1, runs DEFAULT 0)")
             return made[-1]

@@ -72,6 +72,7 @@ if __name__ == "__main__":
         "after": lambda seconds: datetime.now(UTC) + timedelta(seconds=seconds),
         "sql": lambda text: connection.cursor().execute(text),
     }
-    call_command("migrate", verbosity=0)
+    if models.PeriodicTask._meta.db_table not in connection.introspection.table_names():
+        call_command("migrate", verbosity=0)
     for line in sys.stdin:
         print(json.dumps(eval(line, names), default=str), flush=True)
