@@ -41,7 +41,12 @@ def test_an_odd_row_is_named_with_the_reason(job: str, reason: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("zones", "zone"), [("aware", "America/New_York"), ("naive", "Asia/Shanghai"), ("local", "Asia/Tokyo")]
+    ("zones", "zone"),
+    [
+        ("aware", "America/New_York"),
+        pytest.param("naive", "Asia/Shanghai", marks=pytest.mark.long),
+        pytest.param("local", "Asia/Tokyo", marks=pytest.mark.long),
+    ],
 )
 def test_a_crontab_is_due_exactly_when_django_celery_beat_says(zones: str, zone: str) -> None:
     for fields in CRONTABS:

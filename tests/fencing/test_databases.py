@@ -30,7 +30,8 @@ NUMBERS = count()
 
 
 def on(*kinds: str) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("url", kinds, indirect=True)
+    cases = [pytest.param(kind, marks=[pytest.mark.long] if kind == "mariadb" else []) for kind in kinds]
+    return pytest.mark.parametrize("url", cases, indirect=True)
 
 
 everywhere = on("postgresql", "mariadb", "sqlite")

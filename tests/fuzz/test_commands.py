@@ -1,6 +1,7 @@
 """Entries of the log: what can be decoded is what can be encoded; all else is an unknown command."""
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -42,6 +43,7 @@ def test_a_damaged_entry_is_a_command_or_unknown(data: bytes) -> None:
 
 @given(st.integers(0, 23), st.lists(shapes, max_size=12), st.lists(shapes, max_size=2))
 @fuzzed(400)
+@pytest.mark.long
 def test_any_shape_of_an_entry_is_a_command_or_unknown(
     tag: int, fields: list[object], more: list[object]
 ) -> None:

@@ -97,6 +97,7 @@ def gateway(victim: Victim) -> Any:
 
 @given(data=st.data())
 @fuzzed(500, shrink=False)
+@pytest.mark.long
 def test_every_path_refuses_what_is_no_request_of_it(
     victim: Victim, gateway: Gateway, data: st.DataObject
 ) -> None:

@@ -39,11 +39,15 @@ RESULT_KEY = "5e" * 16
 PATIENCE_S = 120.0  # some things are tried again after a minute
 PUBLISHED_AGAIN_S = 3.0
 
-# Broker and store do not depend on each other. So two combinations cover both brokers and both stores.
+# Broker and store do not depend on each other. So these combinations cover both brokers and both stores.
 # RabbitMQ takes eight seconds of CPU time to start, so `make test` has it in test_rabbitmq.py alone.
 WORLDS = pytest.mark.parametrize(
     ("store", "broker_url"),
-    [("jobguard", "redis"), ("etcd-now", "rabbitmq")],
+    [
+        ("jobguard", "redis"),
+        pytest.param("jobguard", "rabbitmq", marks=pytest.mark.long),
+        ("etcd-now", "redis"),
+    ],
     indirect=True,
     scope="session",
 )

@@ -177,7 +177,9 @@ def crons_starts(fields: list[tuple[str, set[int]]], zone: str) -> list[datetime
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", range(40))
+@pytest.mark.parametrize(
+    "number", [*range(8), *(pytest.param(n, marks=pytest.mark.long) for n in range(8, 40))]
+)
 def test_no_start_of_a_year_is_dropped_silently(number: int) -> None:
     chance = Random(f"{SEED} {number}")
     shapes = ("/11,s", "*/1,-snn", "**/1,-sw", "***/,-", "**/1,-sw")

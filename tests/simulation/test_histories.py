@@ -55,6 +55,11 @@ def run(seeds: list[int]) -> Seen:
     return seen
 
 
+def test_the_promises_hold_in_the_first_histories(fixed_seeds: list[int]) -> None:
+    assert run(fixed_seeds[:100]).acknowledged
+
+
+@pytest.mark.long
 def test_the_promises_hold(fixed_seeds: list[int]) -> None:
     """Nodes crash, pause and are replaced; messages are late or lost. Acknowledged writes stay."""
     seen, histories = run(fixed_seeds), len(fixed_seeds)

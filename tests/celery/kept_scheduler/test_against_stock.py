@@ -13,7 +13,10 @@ from tests.harness import databases
 from tests.harness.stores import Node
 
 
-@pytest.mark.parametrize(("scheduler", "seed"), [("django", 1), ("narrowing", 2), ("sqlalchemy", 4)])
+@pytest.mark.parametrize(
+    ("scheduler", "seed"),
+    [("django", 1), pytest.param("narrowing", 2, marks=pytest.mark.long), ("sqlalchemy", 4)],
+)
 def test_seeded_rows_are_sent_when_the_stock_beat_sends_them(
     store: Node, tmp_path: Path, scheduler: str, seed: int
 ) -> None:

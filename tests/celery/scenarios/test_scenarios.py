@@ -33,7 +33,8 @@ def expected(groups: Groups, *, on_rabbitmq: bool) -> dict[str, Ending]:
     return {each.name: each.ending(on_rabbitmq=on_rabbitmq) for each in scenarios}
 
 
-@pytest.mark.parametrize("broker", ["redis", pytest.param("amqp", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("broker", ["redis", "amqp"])
 def test_simulated(broker: str) -> None:
     command = [sys.executable, "-m", "tests.simulation.fleet.scenarios", broker]
     environment = {**os.environ, "PYTHONHASHSEED": "0"}

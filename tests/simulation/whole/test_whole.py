@@ -31,6 +31,7 @@ def test_answers_to_clients_stay_true() -> None:
 
 
 @pytest.mark.seeded
+@pytest.mark.long
 def test_answers_stay_true_in_drawn_histories() -> None:
     for seed in Random(SEED).sample(range(1 << 48), DRAWN):
         live(seed)

@@ -73,22 +73,24 @@ def test_the_page_updates_itself_and_counts_in_the_title(client: Client, tab: Pa
     expect(tab.get_by_role("article", name="digest")).to_be_visible()
 
 
+@pytest.mark.parametrize(
+    "width", [390, *(pytest.param(each, marks=pytest.mark.long) for each in (820, 1024, 1440))]
+)
 @pytest.mark.parametrize("theme", ["light", pytest.param("dark", marks=pytest.mark.long)])
-def test_it_fits_and_is_accessible_with_any_names(client: Client, tab: Page, theme: str) -> None:
+def test_it_fits_and_is_accessible_with_any_names(client: Client, tab: Page, theme: str, width: int) -> None:
     fail(client, LONG, error=f"{MARKUP} {'long' * 200}")
     fail(client, MARKUP, *(f"{LONG}{number}" for number in range(12)), error="lost\n  <b>line 2</b>")
     hang(client, "digest")
     tab.emulate_media(color_scheme="dark" if theme == "dark" else "light")
     tab.on("dialog", lambda dialog: pytest.fail(f"a name or an error ran as a script: {dialog.message}"))
-    for width in (390, 820, 1024, 1440):
-        tab.set_viewport_size({"width": width, "height": 900})
-        tab.goto("/")
-        expect(tab.get_by_role("article")).to_have_count(5)  # one is about the missing worker
-        assert overflow(tab) == [], width
-        assert violations(tab) == [], width
-        tab.get_by_role("link", name="Run all 13 again…").click()
-        assert overflow(tab) == [], width
-        assert violations(tab) == [], width
+    tab.set_viewport_size({"width": width, "height": 900})
+    tab.goto("/")
+    expect(tab.get_by_role("article")).to_have_count(5)  # one is about the missing worker
+    assert overflow(tab) == []
+    assert violations(tab) == []
+    tab.get_by_role("link", name="Run all 13 again…").click()
+    assert overflow(tab) == []
+    assert violations(tab) == []
 
 
 def test_a_slash_begins_a_search(client: Client, tab: Page) -> None:

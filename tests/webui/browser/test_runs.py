@@ -1,5 +1,6 @@
 """The pages of the runs in a real browser: what fits on the screen, and what works by keyboard."""
 
+import pytest
 from playwright.sync_api import Page, expect
 
 from jobguard import Client, observe
@@ -8,10 +9,11 @@ from jobguard.runs.records.run import Open, Verdict
 from tests.harness.browser import overflow, violations
 from tests.harness.sample_records import NOW, done, ended, put, run_of
 
-WIDTHS = (390, 820, 1024, 1440)
+WIDTHS = (390, *(pytest.param(each, marks=pytest.mark.long) for each in (820, 1024, 1440)))
 
 
-def test_the_runs_fit_on_every_screen(client: Client, tab: Page) -> None:
+@pytest.mark.parametrize("width", WIDTHS)
+def test_the_runs_fit_on_every_screen(client: Client, tab: Page, width: int) -> None:
     run_of(client, "reports.tasks.digest_of_all_customers", lease=client.grant(600).id)
     why = "2026-11-24T02:00:00Z is running on worker-with-a-long-name-1 pid 4242 since 2026-11-24T02:00:01Z"
     ended(
@@ -20,11 +22,10 @@ def test_the_runs_fit_on_every_screen(client: Client, tab: Page) -> None:
         done("export", 60, Verdict.FAILED),
         done("nightly", 200_000),
     )
-    for width in WIDTHS:
-        tab.set_viewport_size({"width": width, "height": 900})
-        tab.goto("/runs/")
-        assert overflow(tab) == [], width
-        assert violations(tab) == [], width
+    tab.set_viewport_size({"width": width, "height": 900})
+    tab.goto("/runs/")
+    assert overflow(tab) == []
+    assert violations(tab) == []
 
 
 def test_what_went_wrong_is_one_key_away(client: Client, tab: Page) -> None:
