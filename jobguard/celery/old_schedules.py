@@ -79,7 +79,7 @@ def _has_ended(beat: OtherBeat) -> bool:
     return beat.host == gethostname() and not Path(f"/proc/{beat.pid}").exists()
 
 
-# --- django-celery-beat ---------------------------------------------------------------------------
+# --- django-celery-beat ---
 
 
 def _django(app: Celery) -> Iterator[OldSchedule]:
@@ -155,7 +155,7 @@ def _json_field(row: Any, name: str, kind: type[_Json]) -> _Json:
     return value
 
 
-# --- redbeat --------------------------------------------------------------------------------------
+# --- redbeat ---
 
 
 def _redbeat(app: Celery) -> Iterator[OldSchedule]:
@@ -184,7 +184,7 @@ def _entry(app: Celery, key: str) -> OldSchedule:
     )
 
 
-# --- both -----------------------------------------------------------------------------------------
+# --- both ---
 
 _READERS: Mapping[str, Callable[[Celery], Iterator[OldSchedule]]] = {
     "django-celery-beat": _django,

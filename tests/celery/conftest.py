@@ -9,7 +9,7 @@ import pytest
 import redis
 from celery import _state
 
-from jobguard.celery.beat.election import Campaign
+from jobguard.celery.beat.election import BeatElection
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.main_process import MainProcess
@@ -41,14 +41,14 @@ def tasks_and_apps_stay_in_their_test(monkeypatch: pytest.MonkeyPatch) -> None:
 def campaigns_end_in_their_test(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A beat ends with its process. In ours its thread, and the lease that it keeps for the next campaign, go
     on for up to a TTL, also when the store is gone: what they log would be another test's."""
-    begun: list[Campaign] = []
-    begin = Campaign.start
+    begun: list[BeatElection] = []
+    begin = BeatElection.start
 
-    def noted(self: Campaign) -> None:
+    def noted(self: BeatElection) -> None:
         begin(self)
         begun.append(self)
 
-    monkeypatch.setattr(Campaign, "start", noted)
+    monkeypatch.setattr(BeatElection, "start", noted)
     yield
     for each in begun:
         each.close()

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from jobguard.celery.beat import recovery as recover_runs
+from jobguard.celery.beat import recovery as beat_recovery
 from jobguard.runs import claims, recovery
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import Attempt
@@ -36,7 +36,7 @@ def lost_runs_are_forgotten() -> None:
     def patient(state: RunState, **named: Any) -> recovery.Step:
         return recovery.Wait() if state.phase is Phase.LAPSED else decide(state, **named)
 
-    recover_runs.decide = patient  # type: ignore[attr-defined]
+    beat_recovery.decide = patient  # type: ignore[attr-defined]
 
 
 PLANTS: dict[str, Callable[[], None]] = {

@@ -9,10 +9,12 @@ from typing import Any
 import msgspec
 
 from jobguard.celery.beat.definitions import Definitions
+from jobguard.celery.beat.dispatcher import Dispatcher, OwnMessage, Sent
 from jobguard.celery.beat.entries import Job
+from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.namespace import NAMELESS, Project
-from jobguard.celery.beat.planner import Leader, OwnMessage, Sent
-from jobguard.celery.beat.recovery import Upkeep
+from jobguard.celery.beat.planner import Planner
+from jobguard.celery.beat.recovery import Recovery
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.worker.shared import Shared
@@ -81,23 +83,21 @@ class Stage:
         registered: datetime | None = None,
         project: Project = NAMELESS,
         source: str = CODE,
-    ) -> Leader:
+    ) -> Planner:
         """Another beat wins the election."""
         key = self.keys.key("elections", "beat", str(next(self.terms)), "nonce")
         self.client.delete(self.keys.prefix("elections"), self.keys.prefix("elections")[:-1] + b"0")
         fence = Fence(key, self.client.put(key, b"x").revision)
         known = {each.name: each for each in jobs or (job(),)}
         definitions = Definitions(
-            self.client,
-            self.keys,
-            fence,
+            LeaderStore(self.client, self.keys, fence, lambda: self.now),
             known,
             version=version,
             registered=registered or START,
             project=project,
             source=source,
         )
-        leader = Leader(definitions, self._publish, lambda: self.now)
+        leader = Planner(definitions, Dispatcher(definitions, self._publish))
         leader.begin()
         return leader
 
@@ -107,8 +107,8 @@ class Stage:
             self.sent.append((f"{record.nominal:%H:%M:%S}", record.n, record.r))
         return self.broker
 
-    def upkeep(self, leader: Leader, *, after_outage: bool = False) -> None:
-        Upkeep(leader, self.fleet).round(after_outage=after_outage)  # type: ignore[arg-type]
+    def upkeep(self, leader: Planner, *, after_outage: bool = False) -> None:
+        Recovery(leader, self.fleet).round(after_outage=after_outage)  # type: ignore[arg-type]
 
     def at(self, seconds: float) -> None:
         self.now = START + timedelta(seconds=seconds)

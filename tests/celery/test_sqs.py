@@ -11,14 +11,14 @@ from celery import Celery
 
 import jobguard
 from jobguard.celery.beat import lost_messages
-from jobguard.celery.beat.lost_messages import Fleet
-from jobguard.celery.beat.planner import Sent
+from jobguard.celery.beat.dispatcher import Sent
+from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client
 from jobguard.doctor.celery_app import check_app
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.recovery import Workers
-from tests.celery.beat.test_workers_with_message import DUE, WORK, answered, run
+from tests.celery.beat.test_lost_messages import DUE, WORK, answered, run
 from tests.celery.stage import publish
 from tests.harness import sqs
 from tests.harness.beats import PATIENT, beats
@@ -109,7 +109,9 @@ def test_a_message_is_followed_from_the_queue_to_a_worker_that_dies(
     monkeypatch.setattr(lost_messages, "_GAP_S", 0.0)
     options = {"wait_time_seconds": 1, "predefined_queues": {"celery": {"url": queue}}}
     with project(bench, options) as app:
-        unsure, sure = (Fleet(app, bench.client, bench.keys, all_guarded=each) for each in (False, True))
+        unsure, sure = (
+            LostMessages(app, bench.client, bench.keys, all_guarded=each) for each in (False, True)
+        )
         bench.send(Occurrence("work", DUE), WORK, countdown=600)
         assert answered(unsure) is answered(sure) is Workers.QUEUED
         worker = bench.worker(app="tests.celery.beat_app", TEST_GUARD="1", TEST_TRANSPORT=json.dumps(options))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from celery.app.task import Context
 
-from jobguard.celery.beat.election import Campaign
+from jobguard.celery.beat.election import BeatElection
 from jobguard.celery.task.call_limits import Call
 from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory, WorkerLease
 from jobguard.celery.worker.main_process import MainProcess
@@ -89,21 +89,21 @@ def test_a_beat_that_is_closed_while_it_asks_for_the_time_does_not_stand_for_ele
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It resigned before it entered the line, and its place kept all others out for as long as its lease."""
-    agrees, resign = Campaign._clock_agrees, Campaign.resign
+    agrees, resign = BeatElection._clock_agrees, BeatElection.resign
     asks, resigned = threading.Event(), threading.Event()
 
-    def asking(campaign: Campaign, *, ask_store: bool = True) -> bool:
+    def asking(campaign: BeatElection, *, ask_store: bool = True) -> bool:
         found = agrees(campaign, ask_store=ask_store)
         asks.set()
         resigned.wait(20)
         return found
 
-    def resigning(campaign: Campaign) -> None:
+    def resigning(campaign: BeatElection) -> None:
         resign(campaign)
         resigned.set()
 
-    monkeypatch.setattr(Campaign, "_clock_agrees", asking)
-    monkeypatch.setattr(Campaign, "resign", resigning)
+    monkeypatch.setattr(BeatElection, "_clock_agrees", asking)
+    monkeypatch.setattr(BeatElection, "resign", resigning)
     namespace = stage.keys.namespace
     campaign = campaigning(Settings(endpoints=stage.client.urls, namespace=namespace, session_ttl=60))
     assert asks.wait(20)

@@ -8,7 +8,7 @@ from typing import Any
 
 import redis
 
-from jobguard.celery.beat.election import Campaign
+from jobguard.celery.beat.election import BeatElection
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, Header, read_header
@@ -90,9 +90,9 @@ class Beats:
         return {self.bench.keys.occurrence(kv.key): decode(kv.value, Open) for kv in found}
 
 
-def campaigning(*arguments: Any) -> Campaign:
+def campaigning(*arguments: Any) -> BeatElection:
     """Return a started campaign, which leads without planning anything."""
-    campaign = Campaign(*arguments)
+    campaign = BeatElection(*arguments)
     campaign.start()
     return campaign
 

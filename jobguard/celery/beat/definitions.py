@@ -19,9 +19,8 @@ import msgspec
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.entries import Job, planned_times, stored_job
-from jobguard.celery.beat.leader_store import LONG_AGO, NamespaceTaken, Stale, send, send_all
+from jobguard.celery.beat.leader_store import LONG_AGO, LeaderStore, NamespaceTaken, Stale
 from jobguard.celery.beat.namespace import NAMELESS, Project, replaces_all
-from jobguard.client import Client
 from jobguard.errors import ConfigurationError, ServerError
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
@@ -31,13 +30,13 @@ from jobguard.observe.consistent_reads import read, under
 from jobguard.operate.audited import store_time
 from jobguard.operate.schedules import record_at
 from jobguard.runs import beat_transactions, trimming
-from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, Identity, StoredSchedule
 from jobguard.runs.restore import first_cursor, is_from_backup, start_of_new_times
-from jobguard.runs.transaction_parts import TOGETHER, Fence, Led, Seen, Transaction, Written, first, see
+from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Written, first, see
 
 logger = get_logger("jobguard.beat")
 
@@ -72,9 +71,7 @@ class Definitions:
     always replace it, as long as `is_code_current`.
     """
 
-    client: Client
-    keys: Keys
-    fence: Fence
+    store: LeaderStore
     code: Mapping[str, Job]
     version: int = 0
     registered: datetime = LONG_AGO
@@ -100,11 +97,11 @@ class Definitions:
 
     @property
     def cluster(self) -> str:
-        return cluster_name(self.client.cluster_id())
+        return cluster_name(self.store.client.cluster_id())
 
     @cached_property
     def originals(self) -> "OriginalJobs":
-        return OriginalJobs(self.client, self.keys, self.source)
+        return OriginalJobs(self.store, self.source)
 
     def job_of(self, opened: Seen[Open]) -> Job | None:
         """Return a run's job as it was when the run was opened; None if this beat cannot send the run."""
@@ -138,10 +135,10 @@ class Definitions:
         return names
 
     def _read(self, part: str) -> dict[str, KeyValue]:
-        answer = self.client.prefix(self.keys.prefix(part))
+        answer = self.store.client.prefix(self.store.keys.prefix(part))
         if part == "schedules":
             self.revision = answer.revision
-        return {self.keys.parts(kv.key)[1]: kv for kv in answer.kvs}
+        return {self.store.keys.parts(kv.key)[1]: kv for kv in answer.kvs}
 
     def _register(self, schedules: Mapping[str, KeyValue]) -> bool:
         """Activate this beat's schedule if it is newer than the stored one.
@@ -149,7 +146,8 @@ class Definitions:
         Returns whether it is active. Raises NamespaceTaken if the stored schedule belongs to another
         project.
         """
-        answer = self.client.txn(success=[get_op(self.keys.deploy()), get_op(self.keys.identity())])
+        keys = self.store.keys
+        answer = self.store.client.txn(success=[get_op(keys.deploy()), get_op(keys.identity())])
         self._deploy = found = see(first(answer, 0), Deploy)
         owner = see(first(answer, 1), Identity)
         if owner and self.project.would_replace(owner.record, self.code, schedules.values()):
@@ -166,15 +164,9 @@ class Definitions:
         over = found.record.over if found and found.record.version == self.version else 0
         ours = Deploy(version=self.version, registered=self.registered, by=self.host, over=over)
         identity = self._identity(owner)
-        step = beat_transactions.register(
-            self.keys,
-            self.fence,
-            ours,
-            found.mod_revision if found else 0,
-            identity,
-            owner.mod_revision if owner else 0,
-        )
-        outcome = send(self.client, step)
+        deploy_mod, owner_mod = (each.mod_revision if each else 0 for each in (found, owner))
+        step = beat_transactions.register(keys, self.store.fence, ours, deploy_mod, identity, owner_mod)
+        outcome = self.store.send(step)
         if not isinstance(outcome, Written):
             raise Stale("deploy")
         self._deploy, self.identity, self._owner = Seen(ours, outcome.revision), identity.id, identity
@@ -185,8 +177,9 @@ class Definitions:
         identity = self._identity(owner)
         if owner and owner.record == identity:
             return
-        step = beat_transactions.identify(self.keys, self.fence, identity, owner.mod_revision if owner else 0)
-        if not isinstance(send(self.client, step), Written):
+        owner_mod = owner.mod_revision if owner else 0
+        step = beat_transactions.identify(self.store.keys, self.store.fence, identity, owner_mod)
+        if not isinstance(self.store.send(step), Written):
             raise Stale("identity")
         self.identity, self._owner = identity.id, identity
 
@@ -196,7 +189,7 @@ class Definitions:
         if known is None or is_from_backup(known, self.cluster):
             # The store that the backup came from may still be in use. It must differ from this one.
             former = known.cluster if known else ""
-            known = Identity(id=secrets.token_hex(8), since=store_time(self.client), former=former)
+            known = Identity(id=secrets.token_hex(8), since=store_time(self.store.client), former=former)
         return msgspec.structs.replace(known, app=app, broker=broker, cluster=self.cluster, handed_over=False)
 
     def _log_active_schedule(self, deploy: Deploy) -> None:
@@ -214,8 +207,8 @@ class Definitions:
 
     def read_again(self, names: Sequence[str]) -> None:
         """Read the records of up to READ_TOGETHER jobs from the store again, before `choose` gets each."""
-        parts = (self.keys.schedule, self.keys.cursor, self.keys.control)
-        answer = self.client.txn(success=[get_op(key(name)) for name in names for key in parts])
+        parts = (self.store.keys.schedule, self.store.keys.cursor, self.store.keys.control)
+        answer = self.store.client.txn(success=[get_op(key(name)) for name in names for key in parts])
         self._has_planned_rows |= self._is_code_active  # at the latest in `begin`
         found = (first(answer, position) for position in range(len(answer.responses)))
         for name in names:
@@ -229,13 +222,13 @@ class Definitions:
 
     def has_seen(self, kv: KeyValue) -> bool:
         """Return whether this beat has already read the changed record `kv`, or has written it itself."""
-        if kv.key == self.keys.deploy():
+        if kv.key == self.store.keys.deploy():
             return self._deploy is not None and kv.mod_revision <= self._deploy.mod_revision
-        return kv.mod_revision <= max(self.revisions.get(self.keys.parts(kv.key)[1], 0), self.revision)
+        return kv.mod_revision <= max(self.revisions.get(self.store.keys.parts(kv.key)[1], 0), self.revision)
 
     def note_control(self, kv: KeyValue) -> None:
         """Take over a pause from its changed record `kv`, which has no value if the record was deleted."""
-        self.controls[self.keys.parts(kv.key)[1]] = see(kv, Control) if kv.value else None
+        self.controls[self.store.keys.parts(kv.key)[1]] = see(kv, Control) if kv.value else None
 
     # --- choosing a job's definition ---
 
@@ -312,8 +305,8 @@ class Definitions:
             return Past(is_new=bool(row.id) or not (self._has_planned_rows and row.last_run))
         if row.last_run or (old and not old.record.disabled):
             return Past(planned_until=cursor.record.nominal)
-        opened = self.client.prefix(self.keys.prefix("open", name), keys_only=True).kvs
-        open_run = max((self.keys.occurrence(kv.key).nominal for kv in opened), default=None)
+        opened = self.store.client.prefix(self.store.keys.prefix("open", name), keys_only=True).kvs
+        open_run = max((self.store.keys.occurrence(kv.key).nominal for kv in opened), default=None)
         return Past(is_new=open_run is None, planned_until=cursor.record.nominal, open_run=open_run)
 
     def _renamed(self, own: Job, now: datetime) -> Job | None:
@@ -324,7 +317,8 @@ class Definitions:
         name = self._row_names.get(own.row.id) if own.row else None
         if name is None or name == own.name:
             return None
-        answer = self.client.txn(success=[get_op(self.keys.schedule(name)), get_op(self.keys.cursor(name))])
+        keys = self.store.keys
+        answer = self.store.client.txn(success=[get_op(keys.schedule(name)), get_op(keys.cursor(name))])
         old, cursor = see(first(answer, 0), StoredSchedule), see(first(answer, 1), Cursor)
         if old is None or cursor is None:
             return None
@@ -342,7 +336,9 @@ class Definitions:
         """Keep a job in the schedule after its last run, which may yet need a rerun, or may have failed."""
         if not old.record.finished:
             record = msgspec.structs.replace(old.record, finished=True)
-            outcome = send(self.client, beat_transactions.finish(self.keys, self.fence, record, old))
+            outcome = self.store.send(
+                beat_transactions.finish(self.store.keys, self.store.fence, record, old)
+            )
             if not isinstance(outcome, Written):
                 raise Stale(record.job)
             old = Seen(record, outcome.revision)
@@ -363,10 +359,7 @@ class Definitions:
         ended = within(old.record.times, None, cursor.record.nominal)
         new = msgspec.structs.replace(old.record, fingerprint=ended.fingerprint, disabled=True, by=self.host)
         following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
-        audited = self._audited(new.job, now, old.record, new)
-        step = beat_transactions.install(
-            self.keys, self.fence, new, old, following, cursor.mod_revision, **audited
-        )
+        step = self._installing(new, old, following, cursor, now)
         return Installation(stored_job(new), following, step, "because it was disabled")
 
     def finished_long_ago(self, now: datetime) -> list[str]:
@@ -398,27 +391,32 @@ class Definitions:
                 since = start = min(start, job.owed - timedelta(microseconds=1))
             new = job.definition(since, self.version, self.host)
             following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=self.cluster)
-        step = beat_transactions.install(
-            self.keys,
-            self.fence,
-            new,
-            old,
-            following,
-            cursor.mod_revision if cursor else 0,
-            **self._audited(new.job, now, old.record if old else None, new),
-        )
+        step = self._installing(new, old, following, cursor, now)
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
         return Installation(job, following, step, f"task {job.task}{changes}")
+
+    def _installing(
+        self,
+        new: StoredSchedule,
+        old: Seen[StoredSchedule] | None,
+        following: Cursor,
+        cursor: Seen[Cursor] | None,
+        now: datetime,
+    ) -> Transaction[Led]:
+        """Return the transaction that replaces the definition `old` and its `cursor`."""
+        keys, fence, cursor_mod = self.store.keys, self.store.fence, cursor.mod_revision if cursor else 0
+        audited = self._audited(new.job, now, old.record if old else None, new)
+        return beat_transactions.install(keys, fence, new, old, following, cursor_mod, **audited)
 
     def _owed_run(self, job: Job, old: StoredSchedule, cursor: Cursor, now: datetime) -> datetime | None:
         """Return the time of a run that the job would lose because its crontab was moved."""
         before = planned_times(old)
         if old.disabled or not isinstance(before, Cron) or not isinstance(job.times, Cron):
             return None
-        asked = [under(self.keys.prefix(part, job.name)) for part in ("open", "done")]
+        asked = [under(self.store.keys.prefix(part, job.name)) for part in ("open", "done")]
         newest = {"limit": RUNS_COMPARED, "sort_order": "DESCEND", "keys_only": True}
-        found = read(self.client, [msgspec.structs.replace(each, **newest) for each in asked]).ranges
-        times = (self.keys.occurrence(kv.key).nominal for kvs in found for kv in kvs)
+        found = read(self.store.client, [msgspec.structs.replace(each, **newest) for each in asked]).ranges
+        times = (self.store.keys.occurrence(kv.key).nominal for kvs in found for kv in kvs)
         planned = [each for each in times if not each.microsecond]  # the others were started by operators
         return owed_run(before, job.times, planned, since=old.since, cursor=cursor.nominal, now=now)
 
@@ -431,7 +429,7 @@ class Definitions:
     def install(self, installations: Sequence[Installation]) -> None:
         """Write up to TOGETHER definitions in one transaction. Raises Stale if the store has changed."""
         try:
-            outcomes = send_all(self.client, [each.step for each in installations])
+            outcomes = self.store.send_all([each.step for each in installations])
         except ServerError as error:
             if len(installations) == 1:
                 self.left_out[installations[0].job.name] = f"the store rejects its definition ({error})"
@@ -450,7 +448,7 @@ class Definitions:
         if self._row_names.get(old.record.row) == name:
             del self._row_names[old.record.row]
         audited = self._audited(name, now, old.record, None)
-        send(self.client, beat_transactions.withdraw(self.keys, self.fence, old, **audited))
+        self.store.send(beat_transactions.withdraw(self.store.keys, self.store.fence, old, **audited))
         logger.info("jobguard: %s is no longer in the schedule, and is no longer planned", name)
 
     def _audited(
@@ -486,8 +484,7 @@ class OriginalJobs:
     Invariant: no attempt continues the work of an earlier one with another task or other arguments.
     """
 
-    client: Client
-    keys: Keys
+    store: LeaderStore
     source: str  # of this beat's schedule
     _records: dict[tuple[str, int], StoredSchedule | None] = field(default_factory=dict)
     _tidy_at: datetime = LONG_AGO
@@ -496,7 +493,7 @@ class OriginalJobs:
         """Return the job by which to send a run; None if this beat has none. `present` is today's job."""
         asked = opened.record.job, opened.create_revision
         if asked not in self._records:
-            self._records[asked] = record_at(self.client, self.keys, *asked)
+            self._records[asked] = record_at(self.store.client, self.store.keys, *asked)
         if (record := self._records[asked]) is None:
             return present
         try:
@@ -510,27 +507,28 @@ class OriginalJobs:
         # Only the former code had the message. A run that has not started yet can begin with the new one.
         return replace(present, refusal=OTHER_CALL) if present and opened.record.claimed else present
 
-    def forget_closed(self, opened: Collection[Seen[Open]], fence: Fence, now: datetime) -> None:
+    def forget_closed(self, opened: Collection[Seen[Open]]) -> None:
         """Forget the definitions that none of the `opened` runs needs, and delete their copies."""
         if self._records:
             needed = {(each.record.job, each.create_revision) for each in opened}
             self._records = {asked: record for asked, record in self._records.items() if asked in needed}
-        if now >= self._tidy_at:
+        if (now := self.store.clock()) >= self._tidy_at:
             self._tidy_at = now + _TIDY
             unneeded = self._unneeded_copies()
             for position in range(0, len(unneeded), TOGETHER):
-                send(self.client, trimming.forget(fence, unneeded[position:][:TOGETHER]))
+                self.store.send(trimming.forget(self.store.fence, unneeded[position:][:TOGETHER]))
 
     def _unneeded_copies(self) -> list[bytes]:
         # The runs are read after the copies, because a run that is opened later needs none of these.
-        copies = self.client.prefix(self.keys.prefix("former"), keys_only=True).kvs
+        client, keys = self.store.client, self.store.keys
+        copies = client.prefix(keys.prefix("former"), keys_only=True).kvs
         opened_at: dict[str, list[int]] = {}
-        for run in self.client.prefix(self.keys.prefix("open"), keys_only=True).kvs if copies else ():
-            opened_at.setdefault(self.keys.parts(run.key)[1], []).append(int(run.create_revision))
+        for run in client.prefix(keys.prefix("open"), keys_only=True).kvs if copies else ():
+            opened_at.setdefault(keys.parts(run.key)[1], []).append(int(run.create_revision))
         unneeded = []
         for kv in copies:
             with suppress(ValueError):  # newer code may have written the key
-                job, revisions = self.keys.when_active(kv)
+                job, revisions = keys.when_active(kv)
                 if not any(each in revisions for each in opened_at.get(job, ())):
                     unneeded.append(kv.key)
         return unneeded

@@ -1,12 +1,11 @@
-"""Stand for election, so that exactly one of the beats leads.
+"""Stand for election, so that exactly one of the beats leads. Resign if another one would do better.
 
-A thread renews the lease, even while the scheduler waits for the broker.
+A thread renews the lease, even while the loop waits for the broker.
 
-Invariant: the campaign and the scheduler have separate clients. A signal may interrupt the scheduler while it
-holds its client's lock, and beat's signal handler must still be able to resign.
+Invariant: the election and the loop have separate clients. A signal may interrupt the loop while it holds its
+client's lock, and beat's signal handler must still be able to resign.
 """
 
-import logging
 import os
 import socket
 import time
@@ -21,10 +20,10 @@ from celery.utils.log import get_logger
 
 from jobguard.alarms.sender import EmptiedWatch
 from jobguard.celery.ask_workers import connection_error
-from jobguard.celery.beat.leader_store import LeadershipEnded
-from jobguard.celery.beat.planner import Leader
+from jobguard.celery.beat.dispatcher import Dispatcher
+from jobguard.celery.beat.leader_store import STORE_FULL, LeadershipEnded, log_full_store
 from jobguard.client import Client
-from jobguard.errors import MAKE_ROOM, START_OR_ASK, JobguardError, NotHolder, Unavailable, WrongCluster
+from jobguard.errors import START_OR_ASK, JobguardError, NotHolder, Unavailable, WrongCluster
 from jobguard.etcd.space import is_full
 from jobguard.etcd.txn import compare_mod, delete_op, put_op
 from jobguard.inputs.masking import error_text
@@ -41,21 +40,26 @@ logger = get_logger("jobguard.beat")
 IDLE_LIMIT_S = STALLED_S
 """A leader resigns if it has finished no tick for so long, because its ticks fail or one of them hangs."""
 
-_FULL = f"jobguard: the store is full, so no run is planned and no beat is elected: {MAKE_ROOM}"
-_FULL_AGAIN_S = 300.0
-_quiet_until = 0.0
 _LOOK_S = 0.5
 _AGAIN_S = 0.5
-_STAND_BACK_S = 5.0
+_REFUSED_S = 5.0
 _EARLY_OWNER_CHECK_S = 3.0
 """A new leader checks this soon, because it may have stood by for long. So does one that is still unsure."""
 _OWNER_CHECK_S = 60.0
 _OFFSET_BLUR_S = 2.0  # by which two looks at the same clocks may differ; that is no news for the log
 _RESIGN_S = 0.8
 _RESIGN_AGAIN_S = 0.02
+FAILOVER_S = 2.0  # between two steps of `BrokerFailover` in the leader
+_STANDBY_S = 5.0  # and in a standby
+_ERROR_MAX = 300
 
 
-class Campaign:
+def beat_name() -> str:
+    """Return the name of this beat, by which the election, the workers and the logs know it."""
+    return f"{socket.gethostname()} pid {os.getpid()}"
+
+
+class BeatElection:
     """Keeps this beat a candidate for leadership, in a thread of its own."""
 
     def __init__(
@@ -79,11 +83,11 @@ class Campaign:
         self._closed = Event()
         self._won = Event()
         self._thread: Thread | None = None
-        self.trouble = ""  # why this beat does not stand for election
+        self.problem = ""  # why this beat does not stand for election
         self.met_another_cluster = False  # some endpoints lead to it, others still to the first one
-        self.stands_back = False
+        self.refuses_to_lead = False
         self._tick_finished_at = self._tick_returned_at = 0.0
-        self._told_offset = 0.0
+        self._logged_offset = 0.0
         self.campaigning_since = 0.0
 
     def start(self) -> None:
@@ -118,14 +122,14 @@ class Campaign:
     def clock(self) -> datetime:
         """Return the time, by which jobs become due. Raises LeadershipEnded if this host's clock is wrong.
 
-        Somebody may set it while a tick waits for the store.
+        An operator may set it while a tick waits for the store.
         """
         if self._clock_is_off():
             raise LeadershipEnded
         return datetime.now(UTC)
 
     def tick_finished(self) -> None:
-        """Note that the scheduler has finished a tick. A leader resigns if its ticks hang or keep failing."""
+        """Note that the loop has finished a tick. A leader resigns if its ticks hang or keep failing."""
         self._tick_finished_at = time.monotonic()
 
     def tick_returned(self) -> None:
@@ -161,20 +165,8 @@ class Campaign:
     def _run(self) -> None:
         while not self._closed.is_set():
             try:
-                if (
-                    not self._hangs()
-                    and self._clock_agrees()
-                    and self._may_lead()
-                    and not self._closed.is_set()
-                ):
-                    self.met_another_cluster = False
-                    self._emptied.check()
-                    self._report("")
-                    self._election.ttl = self._ttl()
-                    self.campaigning_since = time.monotonic()
-                    if self._election.campaign(self._source):
-                        self._won.set()
-                        self._hold_leadership()
+                if self._is_fit_to_lead() and not self._closed.is_set():
+                    self._campaign()
             except JobguardError as error:
                 self.met_another_cluster = isinstance(error, WrongCluster)
                 self._report_failure(error)
@@ -183,6 +175,20 @@ class Campaign:
                 logger.exception("jobguard: the election campaign failed; trying again")
             self._closed.wait(_AGAIN_S)
         self.resign()  # the election may have been won while we closed
+
+    def _is_fit_to_lead(self) -> bool:
+        return not self._hangs() and self._clock_agrees() and self._may_lead()
+
+    def _campaign(self) -> None:
+        """Wait in the election's queue, and then hold the leadership until it ends."""
+        self.met_another_cluster = False
+        self._emptied.check()
+        self._report("")
+        self._election.ttl = self._ttl()
+        self.campaigning_since = time.monotonic()
+        if self._election.campaign(self._source):
+            self._won.set()
+            self._hold_leadership()
 
     def _ttl(self) -> float:
         """Return after how many seconds another beat leads if this one dies.
@@ -210,9 +216,8 @@ class Campaign:
             if time.monotonic() >= next_check:
                 if self._has_another_owner():
                     break
-                next_check = time.monotonic() + (
-                    _EARLY_OWNER_CHECK_S if self._is_unsure() else _OWNER_CHECK_S
-                )
+                pause_s = _EARLY_OWNER_CHECK_S if self._is_unsure() else _OWNER_CHECK_S
+                next_check = time.monotonic() + pause_s
             self._closed.wait(_LOOK_S)
             if self._closed.is_set():
                 return
@@ -220,11 +225,11 @@ class Campaign:
 
     def _may_lead(self) -> bool:
         objection = self._objection(self._client)
-        self.stands_back = bool(objection)
+        self.refuses_to_lead = bool(objection)
         if objection:
             self._report(f"jobguard: this beat refuses to lead: {objection}")
             # The campaign asks again soon after this.
-            self._closed.wait(_STAND_BACK_S)
+            self._closed.wait(_REFUSED_S)
         return not objection
 
     def _has_another_owner(self) -> bool:
@@ -253,9 +258,9 @@ class Campaign:
         if not self._clock_is_off():
             return True
         offset = self._client.clock_offset() or 0.0
-        if abs(offset - self._told_offset) < _OFFSET_BLUR_S:
-            offset = self._told_offset
-        self._told_offset = offset
+        if abs(offset - self._logged_offset) < _OFFSET_BLUR_S:
+            offset = self._logged_offset
+        self._logged_offset = offset
         self._report(
             f"jobguard: this beat's clock is {abs(offset):.0f} s {'behind' if offset > 0 else 'ahead of'} "
             f"the store's (limit {CLOCK_LIMIT_S:.0f} s): it does not lead until they agree"
@@ -267,73 +272,47 @@ class Campaign:
 
     def _report_failure(self, error: JobguardError) -> None:
         if is_full(error):
-            self.trouble = _FULL
-            _log_full_store()
+            self.problem = STORE_FULL
+            log_full_store()
         else:
             remedy = f"; {START_OR_ASK}" if isinstance(error, Unavailable) else ""
             self._report(f"jobguard: this beat cannot stand for election: {error}{remedy}")
 
-    def _report(self, trouble: str) -> None:
-        if trouble != self.trouble:
-            self.trouble = trouble
-            if trouble:
-                logger.error("%s", trouble)
+    def _report(self, problem: str) -> None:
+        if problem != self.problem:
+            self.problem = problem
+            if problem:
+                logger.error("%s", problem)
 
 
-def _log_full_store() -> None:
-    """Log one sentence while the store is full, instead of a traceback for each write that it rejects."""
-    global _quiet_until
-    if time.monotonic() >= _quiet_until:
-        _quiet_until = time.monotonic() + _FULL_AGAIN_S
-        logger.error("%s", _FULL)
+class BrokerFailover:
+    """Lets a leader that cannot reach the broker give way to a beat that can.
 
+    1. A message of the leader fails, and so does a new connection. The leader stores the error.
+    2. Each standby that finds the error tries the broker. If that answers, the standby adds its name.
+    3. The leader finds a name. If it still cannot connect, it resigns.
 
-def _replace_traceback(record: logging.LogRecord) -> bool:
-    error = record.exc_info[1] if record.exc_info else None
-    if isinstance(error, JobguardError) and is_full(error):
-        _log_full_store()
-        return False
-    return True
-
-
-# Each part of the beat logs its own failures, and all of them use this logger.
-logger.addFilter(_replace_traceback)
-
-
-# --- Give way -----------------------------------------------------------------------------------------------
-# Let a leader that cannot reach the broker give way to a beat that can.
-# 1. A message of the leader fails, and so does a new connection. The leader stores the error. 2. Each standby
-# that finds the error tries the broker. If that answers, the standby adds its name. 3. The leader finds a
-# name. If it still cannot connect, it resigns.
-# So the leadership stays where it is while the broker is down for all, and when it comes back for all.
-
-LOOK_S = 2.0
-_STANDBY_S = 5.0
-_ERROR_MAX = 300
-
-
-class GiveWay:
-    """Takes this beat's part, as the leader or as a standby. A beat without an error tries no connection."""
+    So the leadership stays where it is while the broker is down for all, and when it comes back for all.
+    """
 
     def __init__(
-        self, app: Celery, client: Client, campaign: Campaign, leader: Callable[[], Leader | None]
+        self, app: Celery, client: Client, election: BeatElection, dispatcher: Callable[[], Dispatcher | None]
     ) -> None:
-        self._app, self._client, self._campaign, self._leader = app, client, campaign, leader
+        self._app, self._client, self._election, self._dispatcher = app, client, election, dispatcher
         self._key = Keys(client.namespace).no_broker()
         self.error = ""  # why this beat could not reach the broker when it tried last
 
     def look(self) -> float:
         """Take the next step, and return the seconds until the one after it."""
-        if (leader := self._leader()) is None:
+        if (dispatcher := self._dispatcher()) is None:
             self._offer_to_lead()
             return _STANDBY_S
-        if self.error or leader.waits_for_broker():
-            self._ask_for_successor(leader)
-        return LOOK_S
+        if self.error or dispatcher.waits_for_broker():
+            self._ask_for_successor(dispatcher.store.fence)
+        return FAILOVER_S
 
-    def _ask_for_successor(self, leader: Leader) -> None:
-        fence, term = leader.fence, int(leader.fence.create_revision)
-        stored = see(self._client.get(self._key), NoBroker)
+    def _ask_for_successor(self, fence: Fence) -> None:
+        stored, term = see(self._client.get(self._key), NoBroker), int(fence.create_revision)
         # Only after reading: the broker may have come back for this beat, too, since a standby reached it.
         error = self._connect()
         if not error:
@@ -345,21 +324,17 @@ class GiveWay:
                 "jobguard: this beat cannot reach the broker, but %s can, so it resigns", successor
             )
             self._client.txn([fence.holds()], [delete_op(self._key)])
-            self._campaign.resign(fence)
+            self._election.resign(fence)
         self.error = error
 
     def _offer_to_lead(self) -> None:
         stored = see(self._client.get(self._key), NoBroker)
-        is_wanted = stored is not None and not stored.record.reached_by and not self._campaign.trouble
+        is_wanted = stored is not None and not stored.record.reached_by and not self._election.problem
         if is_wanted or self.error:
             self.error = self._connect()
         if stored and is_wanted and not self.error:
-            offer = msgspec.structs.replace(
-                stored.record, reached_by=f"{socket.gethostname()} pid {os.getpid()}"
-            )
-            self._client.txn(
-                [compare_mod(self._key, stored.mod_revision)], [put_op(self._key, encode(offer))]
-            )
+            offer = encode(msgspec.structs.replace(stored.record, reached_by=beat_name()))
+            self._client.txn([compare_mod(self._key, stored.mod_revision)], [put_op(self._key, offer)])
 
     def _connect(self) -> str:
         error = connection_error(self._app)

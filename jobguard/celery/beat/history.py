@@ -8,8 +8,8 @@ from datetime import timedelta
 
 import msgspec
 
-from jobguard.celery.beat.leader_store import Changes, LeadershipEnded, Stale
-from jobguard.celery.beat.planner import Leader
+from jobguard.celery.beat.leader_store import Changes, LeadershipEnded, LeaderStore, Stale
+from jobguard.celery.beat.planner import Planner
 from jobguard.client import Client
 from jobguard.etcd.txn import compare_mod, delete_op, prefix_end
 from jobguard.etcd.wire import KeyValue
@@ -27,7 +27,7 @@ from jobguard.runs.transaction_parts import Seen, Written, only_if, see
 from jobguard.settings import Settings
 
 _ONE_OFFS_EVERY_S = 3600.0
-_STEP = 50
+_STEP = 50  # records that the trimmer reads or deletes at a time
 _ROUND_S = 10.0
 _ALL_S = 600.0
 """While there is nothing to delete, all jobs are looked at within this time, but at most two in a second."""
@@ -43,7 +43,7 @@ class Summaries:
     It first reads the verdicts that no summary counts yet, and from then on watches for new ones.
     """
 
-    leader: Leader
+    store: LeaderStore
     _counted: Seen[Summarised] | None = None
     _changes: Changes | None = None  # None while older verdicts are being read
     _waiting: list[KeyValue] = field(default_factory=list)  # verdicts that are not counted yet
@@ -55,7 +55,7 @@ class Summaries:
             return
         self._next = time.monotonic() + _SUMMARY_ROUND_S
         if self._counted is None:
-            self._counted = last_counted(self.leader.client, self.leader.keys)
+            self._counted = last_counted(self.store.client, self.store.keys)
         if self._changes is None:
             self._read_older(self._counted.record.revision)
         else:
@@ -73,7 +73,7 @@ class Summaries:
         self._counted, self._changes, self._waiting = None, None, []
 
     def _read_older(self, counted: int) -> None:
-        keys, client = self.leader.keys, self.leader.client
+        keys, client = self.store.keys, self.store.client
         self._waiting, more, revision = read_uncounted(client, keys, counted, _PAGE)
         if more:
             self._next = 0.0
@@ -83,11 +83,11 @@ class Summaries:
 
     def _write(self, verdicts: Sequence[KeyValue]) -> None:
         assert self._counted is not None
-        keys = self.leader.keys
-        summaries, days = summed(self.leader.client, keys, verdicts)
+        keys = self.store.keys
+        summaries, days = summed(self.store.client, keys, verdicts)
         newest = verdicts[-1]
-        step = trimming.summarise(keys, self.leader.fence, self._counted, newest, summaries, days)
-        outcome = self.leader.send(step)
+        step = trimming.summarise(keys, self.store.fence, self._counted, newest, summaries, days)
+        outcome = self.store.send(step)
         if not isinstance(outcome, Written):
             raise Stale("the summaries of jobs")
         self._counted = Seen(Summarised(revision=int(newest.mod_revision)), outcome.revision)
@@ -113,10 +113,14 @@ class HistoryLimits:
 class HistoryTrimmer:
     """Trims the history during one term of leadership, in a thread beside the loop."""
 
-    leader: Leader
+    planner: Planner
     limits: HistoryLimits = HistoryLimits()
     _resume_at: dict[str, bytes] = field(default_factory=dict)  # by part of the namespace, the next key
     _others_next: float = 0.0
+
+    @property
+    def store(self) -> LeaderStore:
+        return self.planner.store
 
     def round(self) -> float:
         """Delete the oldest verdicts of the next job, and other old records. Return the seconds to pause.
@@ -134,36 +138,36 @@ class HistoryTrimmer:
                 self._forget_failed_subtasks()
             if has_deleted:
                 return 0.0
-        return min(max(_ALL_S / max(len(self.leader.jobs), 1), _PAUSE_MIN_S), _ROUND_S)
+        return min(max(_ALL_S / max(len(self.planner.jobs), 1), _PAUSE_MIN_S), _ROUND_S)
 
     def _next_page(self, part: str, limit: int = _STEP) -> Sequence[KeyValue]:
         """Return the next keys of a part of the namespace. After the last page, the first one follows."""
-        prefix = self.leader.keys.prefix(part)
+        prefix = self.store.keys.prefix(part)
         start = self._resume_at.get(part) or prefix
-        page = self.leader.client.range(start, prefix_end(prefix), limit=limit, keys_only=True).kvs
+        page = self.store.client.range(start, prefix_end(prefix), limit=limit, keys_only=True).kvs
         self._resume_at[part] = page[-1].key + b"\0" if len(page) == limit else b""
         return page
 
     def _trim_verdicts(self) -> bool:
-        """Trim the next job, even one that was removed from the schedule. Return whether a verdict went."""
-        leader, keys = self.leader, self.leader.keys
+        """Trim the next job, even one that was removed from the schedule. Return True if it deleted any."""
+        store, keys = self.store, self.store.keys
         is_first = not self._resume_at.get("done")
         if not (page := self._next_page("done", 1)):
             return not is_first and self._trim_verdicts()
         job = keys.parts(page[0].key)[1]
         prefix = keys.prefix("done", job)
         self._resume_at["done"] = prefix_end(prefix)
-        oldest = leader.client.range(prefix, prefix_end(prefix), limit=_STEP)
+        oldest = store.client.range(prefix, prefix_end(prefix), limit=_STEP)
         gone, surplus = list(oldest.kvs), oldest.count - self.limits.count
         if surplus < _STEP:
             gone = [kv for kv in oldest.kvs if self._is_past(kv)]
-            if gone and len(gone) == oldest.count and leader.client.get(keys.schedule(job)):
+            if gone and len(gone) == oldest.count and store.client.get(keys.schedule(job)):
                 gone.pop()
-        gone = gone and leader.send(trimming.needed(keys, job)).unneeded(keys, gone)
+        gone = gone and store.send(trimming.needed(keys, job)).unneeded(keys, gone)
         if gone:
             ended, forget = [keys.occurrence(kv.key) for kv in gone], len(gone) == oldest.count
-            leader.send(trimming.trim(keys, leader.fence, ended, forget_job=forget))
-            forget_completed_calls(leader.client, keys, ended)
+            store.send(trimming.trim(keys, store.fence, ended, forget_job=forget))
+            forget_completed_calls(store.client, keys, ended)
         # Take the same job again only if more is left, because a look that finds nothing leads to a pause.
         if len(gone) == _STEP and (surplus >= 2 * _STEP or self._is_past(gone[-1])):
             self._resume_at["done"] = prefix
@@ -171,51 +175,51 @@ class HistoryTrimmer:
 
     def _is_past(self, kv: KeyValue) -> bool:
         done = first_readable([kv], Done)
-        return done is not None and done.finished < self.leader.clock() - self.limits.age
+        return done is not None and done.finished < self.store.clock() - self.limits.age
 
     def _trim_audit(self) -> bool:
-        leader, prefix = self.leader, self.leader.keys.prefix("audit")
-        oldest = leader.client.range(prefix, prefix_end(prefix), limit=_STEP, keys_only=True)
+        store, prefix = self.store, self.store.keys.prefix("audit")
+        oldest = store.client.range(prefix, prefix_end(prefix), limit=_STEP, keys_only=True)
         gone = [kv.key for kv in oldest.kvs]
         if oldest.count < self.limits.audits + _STEP:
-            past = leader.keys.audit(leader.clock() - self.limits.age, "")
+            past = store.keys.audit(store.clock() - self.limits.age, "")
             gone = [key for key in gone if key < past]
         if gone:
-            leader.send(trimming.forget(leader.fence, gone))
+            store.send(trimming.forget(store.fence, gone))
         self._others_next = 0.0 if len(gone) == _STEP else time.monotonic() + _ROUND_S
         return bool(gone)
 
     def _forget_failed_subtasks(self) -> None:
         """Let jobs be healthy again whose subtasks had failed, once a later run has wholly succeeded."""
-        leader, keys = self.leader, self.leader.keys
-        for kv in leader.client.prefix(keys.prefix("failed-subtasks")).kvs:
+        store, keys = self.store, self.store.keys
+        for kv in store.client.prefix(keys.prefix("failed-subtasks")).kvs:
             with suppress(msgspec.DecodeError):  # written by newer code
-                if leader.send(subtasks.is_cured(keys, kv, leader.clock())):
-                    unchanged = leader.fence.holds(), compare_mod(kv.key, kv.mod_revision)
-                    leader.send(only_if(unchanged, delete_op(kv.key)))
+                if store.send(subtasks.is_cured(keys, kv, store.clock())):
+                    unchanged = store.fence.holds(), compare_mod(kv.key, kv.mod_revision)
+                    store.send(only_if(unchanged, delete_op(kv.key)))
 
     def _trim_orphans(self, part: str) -> None:
         """Delete these records of runs whose verdicts were trimmed, by this beat or by an older one."""
-        leader = self.leader
-        if runs := [leader.keys.occurrence(kv.key) for kv in self._next_page(part)]:
-            leader.send(checkpoints.forget_orphans(leader.keys, leader.fence, runs))
+        store = self.store
+        if runs := [store.keys.occurrence(kv.key) for kv in self._next_page(part)]:
+            store.send(checkpoints.forget_orphans(store.keys, store.fence, runs))
 
     def _trim_orphaned_calls(self) -> None:
         """Look at the next run with completed calls. An older beat may have trimmed it, or they came late."""
-        leader = self.leader
+        store = self.store
         for kv in self._next_page(SUBTASKS_ONCE, 1):
-            run = leader.keys.occurrence(kv.key)
-            self._resume_at[SUBTASKS_ONCE] = prefix_end(leader.keys.completed_within(run))
-            forget_completed_calls(leader.client, leader.keys, [run])
+            run = store.keys.occurrence(kv.key)
+            self._resume_at[SUBTASKS_ONCE] = prefix_end(store.keys.completed_within(run))
+            forget_completed_calls(store.client, store.keys, [run])
 
     def _trim_completed_calls(self) -> None:
         """Delete old records of completed calls that have no lease, because the store granted none."""
-        leader = self.leader
+        store = self.store
         for key in [kv.key for kv in self._next_page("completed") if not kv.lease]:
-            seen = see(leader.client.get(key), Completed)
+            seen = see(store.client.get(key), Completed)
             # Workers compare `until` with the store's clock, which they know to a second.
-            if seen and seen.record.until < leader.clock() - timedelta(seconds=CLOCK_LIMIT_S):
-                leader.send(trimming.forget_call(leader.keys, leader.fence, seen))
+            if seen and seen.record.until < store.clock() - timedelta(seconds=CLOCK_LIMIT_S):
+                store.send(trimming.forget_call(store.keys, store.fence, seen))
 
 
 class BudgetKeeper:

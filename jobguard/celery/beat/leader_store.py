@@ -1,8 +1,14 @@
-"""The store as a leader uses it: transactions that may end its term, and a watch for changes."""
+"""The store as the leading beat uses it: transactions that may end its term, and a watch for changes.
 
+An error concerns either the whole term, as the three exceptions here do, or one job. Then it is `isolated`.
+"""
+
+import logging
+import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from threading import Event, Thread
 from typing import TypeVar
@@ -10,9 +16,11 @@ from typing import TypeVar
 from celery.utils.log import get_logger
 
 from jobguard.client import Client
-from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
+from jobguard.errors import MAKE_ROOM, JobguardError, OutcomeUnknown, Unavailable
+from jobguard.etcd.space import is_full
 from jobguard.etcd.wire import KeyValue
-from jobguard.runs.transaction_parts import Deposed, Transaction, together
+from jobguard.runs.keys import Keys
+from jobguard.runs.transaction_parts import Deposed, Fence, Transaction, together
 from jobguard.watch import Watch
 
 logger = get_logger("jobguard.beat")
@@ -22,6 +30,9 @@ AFTER_FAILURE = timedelta(seconds=30)
 LONG_AGO = datetime.min.replace(tzinfo=UTC)
 _POLL_S = 30.0
 _AGAIN_S = 1.0
+STORE_FULL = f"jobguard: the store is full, so no run is planned and no beat is elected: {MAKE_ROOM}"
+_FULL_AGAIN_S = 300.0
+_quiet_until = 0.0
 
 
 class LeadershipEnded(Exception):
@@ -34,6 +45,32 @@ class NamespaceTaken(Exception):
 
 class Stale(Exception):
     """The store has changed since this beat read it, so the beat reads it again before the next step."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderStore:
+    """A namespace during one term of leadership. Each write compares the `fence`, which proves that term."""
+
+    client: Client
+    keys: Keys
+    fence: Fence
+    clock: Callable[[], datetime]  # raises LeadershipEnded if it disagrees with the store's
+
+    def send(self, step: Transaction[T]) -> T:
+        """Return the outcome of a transaction. Raises LeadershipEnded, Unavailable or OutcomeUnknown."""
+        outcome = step.send(self.client)
+        if isinstance(outcome, Deposed):
+            raise LeadershipEnded
+        return outcome
+
+    def send_all(self, steps: Sequence[Transaction[T]]) -> list[T]:
+        """Send independent transactions as one, and return their outcomes. Raises as `send` does."""
+        if len(steps) <= 1:
+            return [self.send(step) for step in steps]
+        outcomes = together(steps).send(self.client)
+        if any(isinstance(outcome, Deposed) for outcome in outcomes):
+            raise LeadershipEnded
+        return outcomes
 
 
 @contextmanager
@@ -50,22 +87,24 @@ def isolated(what: str) -> Iterator[None]:
         logger.exception("jobguard: %s is postponed for %d s", what, AFTER_FAILURE.total_seconds())
 
 
-def send(client: Client, step: Transaction[T]) -> T:
-    """Carry out a transaction and return its outcome. Raises LeadershipEnded, Unavailable, OutcomeUnknown."""
-    outcome = step.send(client)
-    if isinstance(outcome, Deposed):
-        raise LeadershipEnded
-    return outcome
+def log_full_store() -> None:
+    """Log one sentence while the store is full, instead of a traceback for each write that it rejects."""
+    global _quiet_until
+    if time.monotonic() >= _quiet_until:
+        _quiet_until = time.monotonic() + _FULL_AGAIN_S
+        logger.error("%s", STORE_FULL)
 
 
-def send_all(client: Client, steps: Sequence[Transaction[T]]) -> list[T]:
-    """Carry out independent transactions as one. Raises LeadershipEnded, Unavailable, OutcomeUnknown."""
-    if len(steps) == 1:
-        return [send(client, steps[0])]
-    outcomes = together(steps).send(client)
-    if any(isinstance(outcome, Deposed) for outcome in outcomes):
-        raise LeadershipEnded
-    return outcomes
+def _replace_traceback(record: logging.LogRecord) -> bool:
+    error = record.exc_info[1] if record.exc_info else None
+    if isinstance(error, JobguardError) and is_full(error):
+        log_full_store()
+        return False
+    return True
+
+
+# Each part of the beat logs its own failures, and all of them use this logger.
+logger.addFilter(_replace_traceback)
 
 
 class Changes:

@@ -7,8 +7,6 @@ Invariant: no message is published before its run is planned in the store, excep
 """
 
 import math
-import os
-import socket
 import time
 from datetime import datetime, timedelta
 from functools import partial
@@ -18,17 +16,16 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.alarms.sender import BEAT, senders
-from jobguard.celery.beat import election, monitoring, recovery, unsent_entries
+from jobguard.celery.beat import election, monitoring, recovery
 from jobguard.celery.beat.definitions import Definitions
-from jobguard.celery.beat.election import Campaign
+from jobguard.celery.beat.dispatcher import Dispatcher
 from jobguard.celery.beat.history import BudgetKeeper, HistoryLimits, HistoryTrimmer
 from jobguard.celery.beat.job_source import JobSource
-from jobguard.celery.beat.leader_store import LeadershipEnded, NamespaceTaken, Stale
-from jobguard.celery.beat.lost_messages import Fleet
+from jobguard.celery.beat.leader_store import LeadershipEnded, LeaderStore, NamespaceTaken, Stale
+from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.beat.namespace import NamespaceOwner
-from jobguard.celery.beat.planner import Leader
+from jobguard.celery.beat.planner import Planner
 from jobguard.celery.beat.publisher import Publisher
-from jobguard.celery.beat.recovery import Upkeep
 from jobguard.celery.beat.term import Term
 from jobguard.celery.beat.without_store import CutOffWorkers, OfflineSender, Promises
 from jobguard.client import Client
@@ -54,7 +51,7 @@ _WORKERS_REPORT_S = 5.0
 """After an outage of the store, workers write down within this time how their runs ended."""
 
 
-class Service(Protocol):
+class BeatService(Protocol):
     """Work beside the loop. A signal handler may call `close`, even twice, and even before `start`."""
 
     def start(self) -> None: ...
@@ -72,45 +69,48 @@ class Loop:
         self.term: Term | None = None
         self._app, self._settings, self._keys = app, settings, Keys(settings.namespace)
         self._client = Client.from_settings(settings)
-        self._owner = NamespaceOwner(app, settings, source.jobs)
+        self._registered: dict[float, datetime] = {}  # by the source's `loaded_at`
+        # Who leads:
+        self._owner = owner = NamespaceOwner(app, settings, source.jobs)
         kept = "" if source.name == CODE else source.name
-        self._campaign = Campaign(settings, self._owner.before_leading, self._owner.is_unsure, kept)
-        # It is kept from term to term.
-        self._fleet = Fleet(app, self._client, self._keys, all_guarded=settings.all_workers_guarded)
-        self._offline: OfflineSender | None = None
+        self._election = election.BeatElection(settings, owner.before_leading, owner.is_unsure, kept)
+        self._failover = election.BrokerFailover(app, self._client, self._election, self._dispatcher)
+        # What outlasts a term, because it knows of messages that may still be out:
+        all_guarded = settings.all_workers_guarded
+        self._lost_messages = LostMessages(app, self._client, self._keys, all_guarded=all_guarded)
         self._sent_offline: dict[str, set[datetime]] = {}
-        self._leftovers = unsent_entries.Leftovers(app, self._leader)
-        self._give_way = election.GiveWay(app, self._client, self._campaign, self._leader)
+        # While the store is unreachable:
+        self._error, self._unreachable_at = "", -math.inf
+        self._offline: OfflineSender | None = None
         self._promises = Promises(
-            app, settings.session_ttl, self._store_answers, lambda: self._campaign.campaigning_since
+            app, settings.session_ttl, self._store_answers, lambda: self._election.campaigning_since
         )
         self._cut_off_work = BackgroundWork("cut-off")
         self._cut_off_work.add(self._promises.renew)
-        self._pulse = Pulse(settings.namespace)
-        self._registered: dict[float, datetime] = {}  # by the source's `loaded_at`
-        self._ticks_led = 0
-        self._error, self._unreachable_at = "", -math.inf
+        # For those who monitor this beat:
+        self._pulse, self._ticks_led = Pulse(settings.namespace), 0
+        self._leftovers = monitoring.Leftovers(app, self._leader_store)
         self._services, self._has_started = self._make_services(app), False
 
-    def _make_services(self, app: Celery) -> list[Service]:
+    def _make_services(self, app: Celery) -> list[BeatService]:
         """Work gets a thread of its own if it waits for something else than the store."""
-        settings, leader = self._settings, self._leader
-        overdue = monitoring.OverdueLog(settings, leader, self._steps_down)
-        budget, callers = BudgetKeeper(settings, leader), recovery.Callers(app, leader)
-        store = BackgroundWork("store").every(monitoring.LOOK_S, overdue.look)
-        services: list[Service] = [
-            self._campaign,
+        settings, leads = self._settings, self._leader_store
+        overdue = monitoring.OverdueLog(settings, leads, self._steps_down)
+        budget, callers = BudgetKeeper(settings, leads), recovery.CallerNotifier(app, leads)
+        store = BackgroundWork("store").every(monitoring.OVERDUE_S, overdue.look)
+        services: list[BeatService] = [
+            self._election,
             store.every(1.0, budget.round).every(1.0, self._trim),
-            BackgroundWork("callers").every(recovery.ROUND_S, callers.round),
-            BackgroundWork("broker").every(election.LOOK_S, self._give_way.look),
+            BackgroundWork("callers").every(recovery.CALLERS_S, callers.round),
+            BackgroundWork("broker").every(election.FAILOVER_S, self._failover.look),
             self._cut_off_work,
-            *senders(settings, BEAT, may_send=lambda: not self._campaign.stands_back),
+            *senders(settings, BEAT, may_send=lambda: not self._election.refuses_to_lead),
         ]
         if self.source.name == CODE and self._leftovers.are_possible():
             services.append(BackgroundWork("leftovers").every(1.0, self._leftovers.look))
         if settings.heartbeat:
             calls = monitoring.Heartbeat(settings.heartbeat, lambda: self._ticks_led, self._client)
-            services.append(BackgroundWork("heartbeat").every(monitoring._HEARTBEAT_LOOK_S, calls.look))
+            services.append(BackgroundWork("heartbeat").every(monitoring.HEARTBEAT_LOOK_S, calls.look))
         return services
 
     def close(self) -> None:
@@ -119,9 +119,13 @@ class Loop:
             service.close()
         self._pulse.close()
 
-    def _leader(self) -> Leader | None:
-        term = self.term
-        return term.leader if term else None
+    # --- what the services need ---
+
+    def _leader_store(self) -> LeaderStore | None:
+        return term.store if (term := self.term) else None
+
+    def _dispatcher(self) -> Dispatcher | None:
+        return term.planner.dispatcher if (term := self.term) else None
 
     def _trim(self) -> float | None:
         term = self.term
@@ -129,10 +133,10 @@ class Loop:
 
     def _steps_down(self, client: Client) -> bool:
         """Leave the election if another project owns the namespace. Return whether this beat has left it."""
-        if not self._campaign.stands_back and self._owner.objection(client, ask_workers=False):
-            self._campaign.resign()
+        if not self._election.refuses_to_lead and self._owner.objection(client, ask_workers=False):
+            self._election.resign()
             return True
-        return self._campaign.stands_back
+        return self._election.refuses_to_lead
 
     # --- a tick ---
 
@@ -142,19 +146,16 @@ class Loop:
             self._has_started = True
             for service in self._services:
                 service.start()
-        pause, campaign = self._survive_errors(), self._campaign
-        campaign.tick_returned()
-        if self._error or campaign.trouble:
+        pause = self._survive_errors()
+        self._election.tick_returned()
+        problem = self._error or self._election.problem
+        if problem:
             self._unreachable_at = time.monotonic()
         # With two stores behind the endpoints there is no pulse, so health checks fail.
-        if not campaign.met_another_cluster:
+        if not self._election.met_another_cluster:
             role: Role = "leader" if self.term else "follower"
-            self._pulse.tick(
-                role,
-                self._error or campaign.trouble,
-                stands_back=campaign.stands_back,
-                no_broker=self._give_way.error,
-            )
+            refuses = self._election.refuses_to_lead
+            self._pulse.tick(role, problem, stands_back=refuses, no_broker=self._failover.error)
         return pause
 
     def _survive_errors(self) -> float:
@@ -180,7 +181,7 @@ class Loop:
             return self._lead(term)
         except (LeadershipEnded, NamespaceTaken):
             logger.warning("jobguard: this beat is no longer the leader")
-            self._campaign.resign(term.leader.fence)
+            self._election.resign(term.store.fence)
             self.end_term()
             return _FOLLOW_S
         except Stale as error:
@@ -190,7 +191,7 @@ class Loop:
 
     def _follow(self) -> float:
         if self._offline is None and not self._error:
-            self._campaign.wait_for_lead(_FOLLOW_S)
+            self._election.wait_for_lead(_FOLLOW_S)
             return 0.0
         if self._store_answers():
             self._offline = None  # another beat may lead by now
@@ -204,20 +205,20 @@ class Loop:
         self.source.follow(term)
         if not term.begun:
             term.begin()
-            self._offline, self.publisher.identity = None, term.leader.definitions.identity
+            self._offline, self.publisher.identity = None, term.definitions.identity
         lately = time.monotonic() - _WORKERS_REPORT_S
         pause = term.plan_and_recover(
-            after_outage=self._unreachable_at > lately, just_joined=self._campaign.campaigning_since > lately
+            after_outage=self._unreachable_at > lately, just_joined=self._election.campaigning_since > lately
         )
         self._report("")
-        self._campaign.tick_finished()
+        self._election.tick_finished()
         self._ticks_led += 1
         return pause
 
     def _send_offline(self) -> None:
         """Send the due jobs with `no_quorum: run-unguarded`, if this beat led when the store went down."""
         if self._offline is None and self.term is not None and self.term.begun:
-            self._offline = OfflineSender(self.term.leader, self._sent_offline)
+            self._offline = OfflineSender(self.term.planner, self._sent_offline)
         if self._offline is not None:
             self.publisher.without_store = True
             self._offline.send_due()
@@ -241,16 +242,16 @@ class Loop:
 
     def _current_term(self) -> Term | None:
         """Return this beat's term of leadership, a new one after each election; None if it does not lead."""
-        fence = self._campaign.fence()
+        fence = self._election.fence()
         if self.source.reload():
             self.end_term()
         if fence is None:
-            if self._campaign.may_recover():
+            if self._election.may_recover():
                 return None
             if self.term is not None:
                 logger.warning("jobguard: this beat is no longer the leader")
             self.end_term()
-        elif self.term is None or self.term.leader.fence != fence:
+        elif self.term is None or self.term.store.fence != fence:
             self.end_term()
             self.term = self._new_term(fence)
         return self.term
@@ -263,24 +264,24 @@ class Loop:
 
     def _new_term(self, fence: Fence) -> Term:
         settings, source, publisher = self._settings, self.source, self.publisher
+        store = LeaderStore(self._client, self._keys, fence, self._election.clock)
         definitions = Definitions(
-            self._client,
-            self._keys,
-            fence,
+            store,
             source.jobs(),
             version=settings.schedule_version,
             registered=self._registration(),
-            host=f"{socket.gethostname()} pid {os.getpid()}",
+            host=election.beat_name(),
             project=self._owner.project,
             source=source.name,
         )
-        publish, clock = partial(publisher.publish, source.send), self._campaign.clock
-        leader = Leader(definitions, publish, clock, self._sent_offline, publisher.queues, publisher.errors)
-        self._fleet.begin_term(fence)
-        trimmer = HistoryTrimmer(leader, HistoryLimits.of(settings))
-        cut_off = CutOffWorkers(self._app, leader, self._promises.quiet_s, self._cut_off_work.add)
-        term = Term(leader, Upkeep(leader, self._fleet, self.pace, cut_off), trimmer)
-        unsent = unsent_entries.UnsentReport(leader, source, publisher.allowed, self._leftovers)
+        publish = partial(publisher.publish, source.send)
+        dispatcher = Dispatcher(definitions, publish, publisher.queues, publisher.errors)
+        planner = Planner(definitions, dispatcher, self._sent_offline)
+        self._lost_messages.begin_term(fence)
+        trimmer = HistoryTrimmer(planner, HistoryLimits.of(settings))
+        cut_off = CutOffWorkers(self._app, store, self._promises.quiet_s, self._cut_off_work.add)
+        term = Term(planner, recovery.Recovery(planner, self._lost_messages, self.pace, cut_off), trimmer)
+        unsent = monitoring.UnsentReport(definitions, source, publisher.allowed, self._leftovers)
         term.duties["the report of entries that are not sent"] = unsent.round
         source.begin_term(term)
         return term

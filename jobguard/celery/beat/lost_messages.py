@@ -3,13 +3,13 @@
 The broker says how long a queue is. Remote control says which workers there are, whether they guard their
 tasks, and which messages they hold. A worker that cannot be asked writes the last into the store instead.
 
-Invariant: the scheduler never waits for the workers, which take a second to answer. A thread asks them, and
-the scheduler sees the last answer.
+Invariant: the loop never waits for the workers, which take a second to answer. A thread asks them, and the
+loop sees the last answer.
 """
 
 import logging
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from datetime import datetime
 from threading import Thread
@@ -60,7 +60,7 @@ MessageKey = tuple[Occurrence, int, int, datetime | None]  # run, attempt, retry
 
 
 @dataclass(frozen=True, slots=True)
-class FleetAnswer:
+class _Answer:
     """Sums up what all workers on the broker have answered."""
 
     at: float = float("-inf")
@@ -72,7 +72,7 @@ class FleetAnswer:
     failed: bool = False  # at the broker
 
 
-class Fleet:
+class LostMessages:
     """Asks the workers on the broker which messages they have, and keeps their answers for ten seconds."""
 
     def __init__(self, app: Celery, client: Client, keys: Keys, *, all_guarded: bool = False) -> None:
@@ -81,24 +81,20 @@ class Fleet:
         self._client = client
         self._keys = keys
         self._asking: Thread | None = None
-        self._answer = FleetAnswer()
+        self._answer = _Answer()
         self._trails: dict[MessageKey, Trail] = {}
         self._unanswered_since = float("inf")  # the first question since the last answer
         self._refused_since: float | None = None
         self._routes: dict[str, tuple[Job, Route]] = {}
         self._listed: dict[str, Worker | None] = {}  # all workers that the store has listed so far
         self._nodes: dict[str, WorkerNode] = {}  # what each guarded worker answered last
-        self._unguarded: dict[str, tuple[float, WorkerNode]] = {}  # when each unguarded worker answered last
-        self._unclear: dict[str, tuple[float, WorkerNode]] = {}  # when each unclear worker was first asked
-        self._in_touch_since = float("inf")  # the first question since the broker last failed
-        self._named: frozenset[str] = frozenset()
+        self._unguarded = _UnguardedNodes(app, client, keys)
         self._said: set[str] = set()
         self._fence: Fence | None = None  # of the present term
-        self._recorded: tuple[Fence | None, UnguardedWorkers] | None = None  # in which term, and what
 
     def begin_term(self, fence: Fence) -> None:
         """Forget the last answer, because another beat may have led since, and has met other workers."""
-        self._fence, self._answer, self._unanswered_since = fence, FleetAnswer(), float("inf")
+        self._fence, self._answer, self._unanswered_since = fence, _Answer(), float("inf")
 
     @property
     def a_worker_stops(self) -> bool:
@@ -181,8 +177,8 @@ class Fleet:
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
             if not before.failed and self._refused_since is None:
                 logger.warning("jobguard: the workers could not be asked: %s", error)
-            self._in_touch_since = float("inf")
-            answer = FleetAnswer(
+            self._unguarded.lose_touch()
+            answer = _Answer(
                 time.monotonic(), unguarded=before.unguarded, failed=not isinstance(error, JobguardError)
             )
         if fence == self._fence:  # or else another term has begun since
@@ -192,10 +188,9 @@ class Fleet:
 
     def _ask_everyone(
         self, routes: Collection[Route], messages: Sequence[tuple[Open, Route]], fence: Fence | None
-    ) -> FleetAnswer:
+    ) -> _Answer:
         listed, asked = self._list_guarded_workers(), time.monotonic()
-        if self._recorded is None or self._recorded[0] != fence:
-            self._recorded = fence, self._recall_unguarded()
+        self._unguarded.recall(fence)
         nodes, can_ask = self._find_workers(listed.keys(), routes)
         guarded = {
             node.name: node
@@ -208,17 +203,15 @@ class Fleet:
         state = Workers.UNASKED if guarded or blind or self._all_guarded else Workers.NONE
         if messages and state is Workers.UNASKED:
             self._look_for(messages, listed, guarded.keys(), can_ask=can_ask)
-        self._note_unguarded(nodes, routes, asked)
-        unguarded = tuple(node for _, node in self._unguarded.values())
-        self._warn_of_unguarded(unguarded, routes)
-        self._record_unguarded(unguarded, fence)
+        self._unguarded.note(nodes, routes, asked, guarded_before=self._listed.keys() | self._nodes.keys())
+        self._unguarded.report(routes, fence)
         for route in routes:
             for node in nodes:
                 if node.throws_away(route):
                     self._warn_of_thrown_away(node, route)
-        unclear = tuple(node for _, node in self._unclear.values())
+        unguarded, unclear = self._unguarded.nodes, self._unguarded.unclear
         stops = any(each and each.shutting_down for each in listed.values())
-        return FleetAnswer(time.monotonic(), state, blind, stops, unguarded, unclear)
+        return _Answer(time.monotonic(), state, blind, stops, unguarded, unclear)
 
     def _find_workers(
         self, listed: Collection[str], routes: Collection[Route]
@@ -244,58 +237,6 @@ class Fleet:
     def _without_remote_control(self, why: str) -> str:
         text = f"there is no remote control, because {why}"
         return text if self._all_guarded else f"{text}. {UNSEEN_WORKERS}: {SAY_ALL_GUARDED}"
-
-    def _note_unguarded(self, nodes: Collection[WorkerNode], routes: Collection[Route], asked: float) -> None:
-        """Note which workers take our messages and do not guard their tasks, or have yet to say so.
-
-        A worker may stop or freeze after it has named its queues, and before it names its tasks. It is
-        unclear until it answers. It may be an old worker that has one of our messages, which must not run
-        twice. So it counts as unguarded if it stays silent, or if another process answers under its name.
-        """
-        for node in nodes:
-            if node.guards or not any(node.takes(route) for route in routes):
-                continue
-            if node.tasks is None:
-                if node.name in self._listed or node.name in self._nodes:
-                    continue  # it has guarded its tasks before
-                if node.name not in self._unguarded:
-                    self._unclear.setdefault(node.name, (asked, node))
-                    continue
-                node = self._unguarded[node.name][1]
-            self._unguarded[node.name] = time.monotonic(), node
-        guarding = [node.name for node in nodes if node.guards and node.name in self._unclear]
-        stats, now = ask(self._app, "stats", guarding), time.monotonic()
-        for name, (since, node) in tuple(self._unclear.items()):
-            if name in stats and now - stats[name]["uptime"] - 0.5 <= since:  # Celery rounds it to seconds
-                del self._unclear[name]
-            elif name in stats or name in self._unguarded or now - since >= _GONE_S:
-                del self._unclear[name]
-                self._unguarded.setdefault(name, (now, node))
-        # A worker cannot answer while the broker is down, and connects again some time later.
-        self._in_touch_since = min(self._in_touch_since, asked)
-        self._unguarded = {
-            name: (met, node)
-            for name, (met, node) in self._unguarded.items()
-            if now - max(met, self._in_touch_since) < _GONE_S
-        }
-
-    def _recall_unguarded(self) -> UnguardedWorkers:
-        """Remember the unguarded workers of the last leading beat, as if this beat had just met them."""
-        kv, now = self._client.get(self._keys.unguarded()), time.monotonic()
-        recorded = first_readable([kv], UnguardedWorkers) or UnguardedWorkers()
-        for name, queues in recorded.queues.items():
-            _, node = self._unguarded.get(name, (now, WorkerNode(name, frozenset(queues))))
-            self._unguarded[name] = now, node
-        self._named |= recorded.queues.keys()  # that beat has warned of them
-        return recorded
-
-    def _record_unguarded(self, unguarded: Collection[WorkerNode], fence: Fence | None) -> None:
-        """Record the unguarded workers for the beat that leads next."""
-        queues = {node.name: tuple(sorted(node.queues)) for node in unguarded if node.name in self._named}
-        now = UnguardedWorkers(queues=queues)
-        if fence is not None and self._recorded != (fence, now):
-            self._client.txn_until_known([fence.holds()], [put_op(self._keys.unguarded(), encode(now))])
-            self._recorded = fence, now
 
     def _list_guarded_workers(self) -> dict[str, Worker | None]:
         """Map each worker's name to its record. If that cannot be read, the worker still guards."""
@@ -323,7 +264,9 @@ class Fleet:
         unaskable = {name for name, each in staying.items() if each and each.is_unaskable}
         able = {name for name in answering if (each := self._listed.get(name)) and RECEIVED in each.answers}
         answers = self._ask_for_deliveries(sorted(able - stopping), ids, routes)
-        told = {name: each.deliveries for name, each in staying.items() if each and each.deliveries} | answers
+        deliveries = {
+            name: each.deliveries for name, each in staying.items() if each and each.deliveries
+        } | answers
         silent = (staying.keys() - answering - unaskable) | (able - stopping - answers.keys())
         now, on_sqs, looks = time.monotonic(), broker_kind(self._app) == "sqs", {}
         for route in routes:
@@ -332,14 +275,14 @@ class Fleet:
             looks[route] = Look(
                 at=now,
                 length=lengths[route.queue],
-                taken=self._taken(route, told),
+                taken=self._taken(route, deliveries),
                 silent=any(self._may_hold(name, route) for name in silent),
                 sees_all=all_answer or self._all_guarded,
                 length_lag_s=SQS_LAG_S if on_sqs else 0.0,
                 # A worker needs a moment to note what it holds, or to requeue it when it shuts down.
                 held_lag_s=0.0 if all_answer and not stopping else 2 * HELD_S,
             )
-        held = b"".join(each.held for each in told.values())
+        held = b"".join(each.held for each in deliveries.values())
         trails = {key: trail for key, trail in self._trails.items() if now - trail.last.at < _TRAIL_S}
         for (record, route), id in zip(messages, ids, strict=True):
             key = _message_key(record)
@@ -359,7 +302,7 @@ class Fleet:
             for name, answer in answers.items()
         }
 
-    def _taken(self, route: Route, told: Mapping[str, Deliveries]) -> dict[str, int]:
+    def _taken(self, route: Route, deliveries: Mapping[str, Deliveries]) -> dict[str, int]:
         if route.queue is None:
             return {}
         rank = urgency(self._app, route.queue)
@@ -368,7 +311,7 @@ class Fleet:
             name: sum(
                 count for key, priority, count in each.taken if key == route.key and rank(priority) <= ours
             )
-            for name, each in told.items()
+            for name, each in deliveries.items()
         }
 
     def _may_hold(self, name: str, route: Route) -> bool:
@@ -377,11 +320,103 @@ class Fleet:
         worker = self._listed.get(name)
         return not (worker and worker.queues) or WorkerNode(name, frozenset(worker.queues)).takes(route)
 
-    # --- warnings ---
+    def _warn_of_thrown_away(self, node: WorkerNode, route: Route) -> None:
+        self._say_once(
+            logging.WARNING,
+            f"worker {node.name} takes messages from queue {route.queue} and does not know task "
+            f"{route.task}. It discards them, and they are sent again. Deploy the task there, or give "
+            "each project queues of its own",
+        )
 
-    def _warn_of_unguarded(self, unguarded: Collection[WorkerNode], routes: Collection[Route]) -> None:
+    def _say_once(self, level: int, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            logger.log(level, "jobguard: %s", text)
+
+
+class _UnguardedNodes:
+    """Remembers the workers that take our messages without guarding them. Only the asking thread uses it."""
+
+    def __init__(self, app: Celery, client: Client, keys: Keys) -> None:
+        self._app, self._client, self._keys = app, client, keys
+        self._met: dict[str, tuple[float, WorkerNode]] = {}  # when each unguarded worker answered last
+        self._unclear: dict[str, tuple[float, WorkerNode]] = {}  # when each unclear worker was first asked
+        self._in_touch_since = float("inf")  # the first question since the broker last failed
+        self._named: frozenset[str] = frozenset()
+        self._recorded: tuple[Fence | None, UnguardedWorkers] | None = None  # in which term, and what
+
+    @property
+    def nodes(self) -> tuple[WorkerNode, ...]:
+        return tuple(node for _, node in self._met.values())
+
+    @property
+    def unclear(self) -> tuple[WorkerNode, ...]:
+        return tuple(node for _, node in self._unclear.values())
+
+    def lose_touch(self) -> None:
+        """Note that the broker has failed, so that the workers' silence proves nothing."""
+        self._in_touch_since = float("inf")
+
+    def note(
+        self, nodes: Collection[WorkerNode], routes: Collection[Route], asked: float, guarded_before: Set[str]
+    ) -> None:
+        """Note which workers take our messages and do not guard their tasks, or have yet to say so.
+
+        A worker may stop or freeze after it has named its queues, and before it names its tasks. It is
+        unclear until it answers. It may be an old worker that has one of our messages, which must not run
+        twice. So it counts as unguarded if it stays silent, or if another process answers under its name.
+        """
+        for node in nodes:
+            if node.guards or not any(node.takes(route) for route in routes):
+                continue
+            if node.tasks is None:
+                if node.name in guarded_before:
+                    continue
+                if node.name not in self._met:
+                    self._unclear.setdefault(node.name, (asked, node))
+                    continue
+                node = self._met[node.name][1]
+            self._met[node.name] = time.monotonic(), node
+        guarding = [node.name for node in nodes if node.guards and node.name in self._unclear]
+        stats, now = ask(self._app, "stats", guarding), time.monotonic()
+        for name, (since, node) in tuple(self._unclear.items()):
+            if name in stats and now - stats[name]["uptime"] - 0.5 <= since:  # Celery rounds it to seconds
+                del self._unclear[name]
+            elif name in stats or name in self._met or now - since >= _GONE_S:
+                del self._unclear[name]
+                self._met.setdefault(name, (now, node))
+        # A worker cannot answer while the broker is down, and connects again some time later.
+        self._in_touch_since = min(self._in_touch_since, asked)
+        self._met = {
+            name: (met, node)
+            for name, (met, node) in self._met.items()
+            if now - max(met, self._in_touch_since) < _GONE_S
+        }
+
+    def recall(self, fence: Fence | None) -> None:
+        """In a new term, take over the unguarded workers of the last leader, as if they had just answered."""
+        if self._recorded is not None and self._recorded[0] == fence:
+            return
+        kv, now = self._client.get(self._keys.unguarded()), time.monotonic()
+        recorded = first_readable([kv], UnguardedWorkers) or UnguardedWorkers()
+        for name, queues in recorded.queues.items():
+            _, node = self._met.get(name, (now, WorkerNode(name, frozenset(queues))))
+            self._met[name] = now, node
+        self._named |= recorded.queues.keys()  # that beat has warned of them
+        self._recorded = fence, recorded
+
+    def report(self, routes: Collection[Route], fence: Fence | None) -> None:
+        """Warn of new unguarded workers, and record all of them for the beat that leads next."""
+        self._warn(routes)
+        queues = {node.name: tuple(sorted(node.queues)) for node in self.nodes if node.name in self._named}
+        now = UnguardedWorkers(queues=queues)
+        if fence is not None and self._recorded != (fence, now):
+            self._client.txn_until_known([fence.holds()], [put_op(self._keys.unguarded(), encode(now))])
+            self._recorded = fence, now
+
+    def _warn(self, routes: Collection[Route]) -> None:
         ours = [route for route in routes if not route.task.startswith("celery.")]  # every worker knows those
-        nodes = {node.name: node for node in unguarded if any(node.may_run(route) for route in ours)}
+        nodes = {node.name: node for node in self.nodes if any(node.may_run(route) for route in ours)}
         named = frozenset(nodes)
         for name in sorted(named - self._named):
             if nodes[name].tasks is None:
@@ -399,19 +434,6 @@ class Fleet:
         if self._named and not named:
             logger.info("jobguard: no unguarded worker answers any more")
         self._named = named
-
-    def _warn_of_thrown_away(self, node: WorkerNode, route: Route) -> None:
-        self._say_once(
-            logging.WARNING,
-            f"worker {node.name} takes messages from queue {route.queue} and does not know task "
-            f"{route.task}. It discards them, and they are sent again. Deploy the task there, or give "
-            "each project queues of its own",
-        )
-
-    def _say_once(self, level: int, text: str) -> None:
-        if text not in self._said:
-            self._said.add(text)
-            logger.log(level, "jobguard: %s", text)
 
 
 def _message_key(record: Open) -> MessageKey:

@@ -1,20 +1,29 @@
-"""Make it noticeable if jobs are not sent: log those that are overdue, and call `jobguard_heartbeat`.
+"""Make it noticeable if jobs are not sent, or are sent twice.
 
-While another beat leads, the thread logs the jobs that are overdue. While this beat leads, it looks for beats
-without jobguard, which send every job a second time.
+    OverdueLog     a standby logs the jobs that are overdue, and the leader logs beats without jobguard
+    Heartbeat      the leader calls a URL, so that silence is an alarm
+    UnsentReport   the leader stores which entries no beat sends, so that `jobguard status` names them
+    Leftovers      finds such entries in the tables of schedulers that jobguard has replaced
 
-Invariant: this thread never delays the scheduler, so it has a client of its own.
+Invariant: whatever may wait here runs in a thread beside the loop, and so delays no job.
 """
 
-import os
-import socket
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 
+import msgspec
+from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.alarms.call_url import NotTaken, call
+from jobguard.celery.beat.allowed_tasks import AllowedTasks
+from jobguard.celery.beat.definitions import Definitions
+from jobguard.celery.beat.election import beat_name
+from jobguard.celery.beat.job_source import JobSource
+from jobguard.celery.beat.leader_store import LeaderStore
+from jobguard.celery.scheduler_tables import RedbeatKeys, enabled_django_rows, has_django_table
 from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.observe.facts.beats import other_beats
@@ -22,16 +31,32 @@ from jobguard.observe.health.overdue import Late, Lateness
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Delivery
 from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.schedule import CLEAN_UP, CODE, DJANGO_CELERY_BEAT, Unsent
+from jobguard.runs.transaction_parts import put_as_leader
 from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
 
-LOOK_S = 10.0
+OVERDUE_S = 10.0
 _NAMED_MAX = 10
+HEARTBEAT_S = 60.0
+HEARTBEAT_LOOK_S = 1.0
+_LEFTOVERS_S = 10.0
+_ROW = (
+    "it is a row of django-celery-beat, which the beats do not read: start them with JOBGUARD_ENABLED=1 and "
+    "its DatabaseScheduler, or disable the row"
+)
+_KEY = (
+    "it is a key of redbeat, which the beats do not read: import it with celery -A proj jobguard schedules "
+    "import redbeat"
+)
 
 
 class OverdueLog:
-    """`steps_down` leaves the election and returns True if another project owns the namespace."""
+    """Logs what goes wrong with the jobs. It has a client of its own, so that it never holds up the loop.
+
+    `steps_down` leaves the election and returns True if another project owns the namespace.
+    """
 
     def __init__(
         self,
@@ -44,7 +69,7 @@ class OverdueLog:
         self._lateness = Lateness(self._client)
         self._reported: set[tuple[str, str]] = set()
         self._leader = ""
-        self._here = f"{socket.gethostname()} pid {os.getpid()}"
+        self._here = beat_name()
         self._others: set[str] = set()
 
     def look(self) -> None:
@@ -89,19 +114,15 @@ def _text(late: Late) -> str:
     return f"{run} is {late.state}, {late.seconds} s behind: {late.why}"
 
 
-# --- Heartbeat ----------------------------------------------------------------------------------------------
-# Call `jobguard_heartbeat` each minute while this beat leads, so that silence is an alarm.
-# A service such as Healthchecks raises the alarm if no call comes. So it also notices that all beats, the
-# store or the whole network are gone.
-# Invariant: each call follows a tick that the leader has just finished. A beat that hangs, or that does not
-# reach the store, is silent.
-
-EVERY_S = 60.0
-_HEARTBEAT_LOOK_S = 1.0
-
-
 class Heartbeat:
-    """Calls the URL if the number of ticks that this beat has finished as the leader has grown."""
+    """Calls `jobguard_heartbeat` each minute while the number of `ticks` that this beat has led grows.
+
+    A service such as Healthchecks raises the alarm if no call comes. So it also notices that all beats, the
+    store or the whole network are gone.
+
+    Invariant: each call follows a tick that the leader has just finished. A beat that hangs, or that does not
+    reach the store, is silent.
+    """
 
     def __init__(self, url: str, ticks: Callable[[], int], client: Client) -> None:
         self._url, self._ticks, self._client = url, ticks, client
@@ -111,7 +132,7 @@ class Heartbeat:
     def look(self) -> None:
         before, self._seen = self._seen, self._ticks()
         if self._seen != before and time.monotonic() >= self._next_call:
-            self._next_call = time.monotonic() + EVERY_S
+            self._next_call = time.monotonic() + HEARTBEAT_S
             self._call()
 
     def _call(self) -> None:
@@ -133,3 +154,82 @@ class Heartbeat:
         with suppress(JobguardError):  # the next call records itself
             record = Delivery(at=self._client.store_time(), error=error)
             self._client.put(Keys(self._client.namespace).heartbeat(), encode(record))
+
+
+class UnsentReport:
+    """Keeps the record `Unsent` true during one term of leadership. The loop often calls `round`."""
+
+    def __init__(
+        self, definitions: Definitions, source: JobSource, allowed: AllowedTasks, left: "Leftovers"
+    ) -> None:
+        self._definitions, self._source, self._allowed, self._left = definitions, source, allowed, left
+        self._written = Unsent()
+
+    def _refused(self) -> Iterator[tuple[str, str]]:
+        jobs, source = self._definitions.jobs, self._source
+        for name, why in self._allowed.refused(jobs, source.jobs()).items():
+            # A project's own scheduler sends its own entry instead of the stored message.
+            if source.name == CODE or name not in jobs or jobs[name].source != source.name:
+                yield name, why
+
+    def round(self) -> None:
+        store, (reasons, unreadable) = self._definitions.store, self._source.unsent()
+        left_out = self._definitions.left_out
+        unsent = Unsent.of({**self._left.found, **reasons, **dict(self._refused()), **left_out})
+        unsent = msgspec.structs.replace(unsent, unreadable=unreadable)
+        if unsent == self._written:
+            return
+        signed = msgspec.structs.replace(unsent, leader=int(store.fence.create_revision))
+        store.send(put_as_leader(store.fence, store.keys.unsent(), signed, ()))
+        for name, why in unsent.reasons.items():
+            if self._written.reasons.get(name) != why:
+                logger.error("jobguard: %s is not sent: %s", name, why)
+        self._written = unsent
+
+
+class Leftovers:
+    """Looks for rows and keys of schedulers that this beat has replaced, while it leads.
+
+    Applications write rows of django-celery-beat and keys of redbeat whether or not a beat reads them.
+    """
+
+    def __init__(self, app: Celery, store: Callable[[], LeaderStore | None]) -> None:
+        self._app, self._store = app, store
+        self.found: Mapping[str, str] = {}  # why each is not sent, by name, as of the last look
+        self._has_failed = False
+
+    def are_possible(self) -> bool:
+        return has_django_table() or "redbeat" in sys.modules
+
+    def look(self) -> float | None:
+        if (store := self._store()) is None:
+            self.found = {}
+            return None
+        try:
+            self.found = leftovers(self._app, store.client)
+        except Exception as error:  # noqa: BLE001 - each database has errors of its own
+            if not self._has_failed:
+                logger.warning("jobguard: cannot look for entries that no beat sends: %s", error)
+            self._has_failed = True
+        if database := sys.modules.get("django.db"):
+            database.connections.close_all()  # of this thread
+        return _LEFTOVERS_S
+
+
+def leftovers(app: Celery, client: Client) -> dict[str, str]:
+    """Return the enabled rows and keys that are neither jobs nor were imported, each with what to do."""
+    keys = Keys(client.namespace)
+    found: dict[str, str] = {}
+
+    def names(*parts: str) -> set[str]:
+        return {keys.parts(kv.key)[-1] for kv in client.prefix(keys.prefix(*parts), keys_only=True).kvs}
+
+    def known(scheduler: str) -> set[str]:
+        return {CLEAN_UP, *app.conf.beat_schedule, *names("schedules"), *names("imported", scheduler)}
+
+    if has_django_table():
+        rows = {row.name for row in enabled_django_rows()}
+        found |= dict.fromkeys(rows - known(DJANGO_CELERY_BEAT), _ROW)
+    if "redbeat" in sys.modules:
+        found |= dict.fromkeys(RedbeatKeys(app).enabled(but=known("redbeat")), _KEY)
+    return found

@@ -1,14 +1,9 @@
-"""Plan each due run in the store, and only then publish its message, while this beat leads.
+"""Plan each due run in the store, and only then have its message published, while this beat leads.
 
-One transaction writes the run, and moves the job's cursor: the time up to which the job is planned. Then the
-leader publishes the message, and notes that in the run's record.
-
-If the leader dies before it publishes, its successor finds the open run and publishes it. If it dies before
-it writes the note, its successor may publish a second message. Workers start only one of the two.
+One transaction writes the run, and moves the job's cursor: the time up to which the job is planned. If the
+leader dies after that, its successor finds the open run and publishes it.
 
 Jobs that are due together are planned and published part by part, so workers start while the leader plans.
-Before it publishes a run, its nonce, a random id, is in the record's field `planner`. If that field is empty,
-a successor knows that the message was never sent.
 """
 
 import heapq
@@ -17,124 +12,37 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
-from enum import Enum, auto
-from typing import TypeVar
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 
 import msgspec
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.definitions import READ_TOGETHER, Definitions, Installation
+from jobguard.celery.beat.dispatcher import Dispatcher
 from jobguard.celery.beat.entries import Job, occurrence_text
-from jobguard.celery.beat.leader_store import AFTER_FAILURE, LONG_AGO, Stale, isolated, send, send_all
-from jobguard.client import Client
+from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, Stale, isolated
 from jobguard.errors import ServerError
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.times import DAY, Due, next_look, period_after
 from jobguard.runs import beat_transactions
-from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.restore import RESTORED, is_from_backup, may_have_run_until
 from jobguard.runs.state import RunState, states_of
-from jobguard.runs.transaction_parts import TOGETHER, Fence, Led, Seen, Transaction, Written
+from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Written
 
 logger = get_logger("jobguard.beat")
-T = TypeVar("T")
 
 
-# --- Backlog ------------------------------------------------------------------------------------------------
-# Decide how a new run waits if no worker was free for the earlier runs of its job.
-# With a long `expires`, several runs of a job may wait for a worker. If all their messages were in the queue,
-# several pool processes would get them at once, and the policy `overlap: skip` would drop all but one. So
-# only the first is published, and the others wait for their turn in the store.
-# By default, a run is dropped after one period. If its queue stays longer than that, the job *starves*,
-# whereas plain Celery would run it late. So one of its runs at a time may wait for a day.
-
-_PERIOD_MIN = timedelta(seconds=2)
-"""The leader publishes at most two waiting runs of a job per second, so a faster job would never catch up."""
-
-
-def keeps_backlog(job: Job, nominal: datetime) -> bool:
-    """Return whether runs of this job line up while no worker starts them."""
-    return (
-        job.policy.overlap == "skip"
-        and job.outwaits_period(nominal)
-        and period_after(job.times, nominal) >= _PERIOD_MIN
-    )
-
-
-def joins_backlog(job: Job, nominal: datetime, now: datetime, others: Collection[RunState]) -> bool:
-    """Return whether the run that is due at `nominal` waits for `others`, the open runs of its job."""
-    period, behind = period_after(job.times, nominal), False
-    for each in others:
-        if each.open is None or each.gave_way:
-            continue
-        record = each.open.record
-        if record.unguarded:
-            return False  # a worker without jobguard never reports that the next run's turn has come
-        if record.claimed or (each.running and now - each.running.record.since >= period):
-            return False  # this is a real overlap, and the backlog of a slow job would grow without end
-        behind = behind or not each.begun or record.overlap == "wait"
-    return behind
-
-
-def starving(runs: Iterable[RunState], is_held_up: Callable[[Open], bool], now: datetime) -> set[str]:
-    """Return the jobs with a run that busy workers have held up for half its time, and none with a day."""
-    found: set[str] = set()
-    served: set[str] = set()
-    for record in (each.open.record for each in runs if each.open and not each.begun):
-        if record.deadline is None or record.claimed:
-            continue
-        if record.deadline - record.nominal >= DAY:
-            served.add(record.job)
-        elif record.deadline - now <= now - record.nominal and is_held_up(record):
-            found.add(record.job)
-    return found - served
-
-
-# --- Leader -------------------------------------------------------------------------------------------------
-
-MessageKey = tuple[str, datetime, int, int]  # job, planned time, attempt, retry
-
-_WITHOUT_BROKER = timedelta(seconds=5)
 _TICK = 1000
 """Jobs planned in one tick. Ten thousand may be due after a downtime, and a leader whose tick takes too long
 resigns."""
 _TICK_S = 5.0
 """After so long, a tick takes up no further job. A schedule that can only be polled may take seconds."""
 _UNSURE_AGAIN = timedelta(seconds=0.25)
-
-
-class Sent(Enum):
-    """What became of a message that the leader tried to publish."""
-
-    YES = auto()
-    NO = auto()  # there is no connection to the broker
-    NOT_YET = auto()  # not tried, for a reason that concerns this job alone
-    REJECTED = auto()  # by Celery or by the broker, so it has not arrived
-    MAYBE = auto()
-    UNANSWERED = auto()  # perhaps sent, but the broker is silent or gone, so the next message has to wait
-
-
-@dataclass(frozen=True, slots=True)
-class OwnMessage:
-    """What a project's own scheduler did with a run: it sent it under `task_id`, or it is `unguarded`.
-
-    A broadcast is `unguarded`, too, whichever scheduler sent it.
-
-    No beat sends such a run again. That would repeat whatever else the scheduler does for a message.
-    """
-
-    task_id: str = ""
-    unguarded: str = ""  # why no worker can claim the run
-    refused: str = ""  # why this beat must not send any message for the run
-
-
-def has_left(sent: Sent | OwnMessage) -> bool:
-    """Return whether a run counts as sent, with or without our header."""
-    return not sent.refused if isinstance(sent, OwnMessage) else sent is Sent.YES
+_PERIOD_MIN = timedelta(seconds=2)
+"""The leader publishes at most two waiting runs of a job per second, so a faster job would never catch up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,46 +86,29 @@ class _Agenda:
 
 
 @dataclass
-class Leader:
-    """Plans and publishes the jobs during one term of leadership."""
+class Planner:
+    """Plans the jobs during one term of leadership, and gives their new runs to the `dispatcher`."""
 
     definitions: Definitions
-    publish: Callable[[Open, Job], Sent | OwnMessage]
-    clock: Callable[[], datetime]
-    # Planned times, by job, of runs that were sent while the store was unreachable, and are not published
-    # again.
+    dispatcher: Dispatcher
+    # By job, the planned times of the runs that were sent while the store was unreachable.
     sent_offline: Mapping[str, Collection[datetime]] = field(default_factory=dict)
-    queues: Mapping[str, str] = field(default_factory=dict)  # by job, where its last message went
-    errors: Mapping[str, str] = field(default_factory=dict)  # by job, why its last message failed
-    nonce: str = field(default_factory=lambda: secrets.token_hex(8))
     starving: set[str] = field(default_factory=set)  # jobs whose next run may wait for a day
     _agenda: _Agenda = field(default_factory=_Agenda)
-    _attempted: set[MessageKey] = field(default_factory=set)  # messages that may be out
-    _paused: dict[MessageKey, datetime] = field(default_factory=dict)  # not to be sent again before then
-    _broker_down_until: datetime = LONG_AGO
 
     @property
-    def client(self) -> Client:
-        return self.definitions.client
-
-    @property
-    def keys(self) -> Keys:
-        return self.definitions.keys
-
-    @property
-    def fence(self) -> Fence:
-        return self.definitions.fence
+    def store(self) -> LeaderStore:
+        return self.definitions.store
 
     @property
     def jobs(self) -> dict[str, Job]:
         return self.definitions.jobs
 
-    def send(self, step: Transaction[T]) -> T:
-        return send(self.client, step)
+    # --- which jobs to plan ---
 
     def begin(self) -> None:
         """Continue where the last leader stopped, and install this beat's definitions if they are newer."""
-        now, self._agenda = self.clock(), _Agenda()
+        now, self._agenda = self.store.clock(), _Agenda()
         self._choose_definitions(self.definitions.begin(), now)
 
     def reload_jobs(self, *names: str) -> None:
@@ -225,7 +116,7 @@ class Leader:
         for position in range(0, len(names), READ_TOGETHER):
             part = names[position : position + READ_TOGETHER]
             self.definitions.read_again(part)
-            self._choose_definitions(part, self.clock())
+            self._choose_definitions(part, self.store.clock())
 
     def _choose_definitions(self, names: Iterable[str], now: datetime) -> None:
         waiting: list[Installation] = []
@@ -264,11 +155,11 @@ class Leader:
         with isolated(name):
             yield
             return
-        self._agenda.put(name, self.clock() + AFTER_FAILURE)
+        self._agenda.put(name, self.store.clock() + AFTER_FAILURE)
 
     def _set_aside(self, name: str) -> None:
         logger.exception("jobguard: %s is postponed for %d s", name, AFTER_FAILURE.total_seconds())
-        self._agenda.put(name, self.clock() + AFTER_FAILURE)
+        self._agenda.put(name, self.store.clock() + AFTER_FAILURE)
 
     def _put_on_agenda(self, name: str) -> None:
         with self._isolated(name):
@@ -281,7 +172,7 @@ class Leader:
         if is_from_backup(cursor.record, self.definitions.cluster):
             # The first planning after a restore starts no run that is due by then, because it may have run
             # before. So plan at once. At the next due time, that run would be left out, too.
-            return self.clock()
+            return self.store.clock()
         job = self.jobs[name]
         due = next_look(job.times, cursor.record.nominal)
         return due and due + job.delay
@@ -290,7 +181,7 @@ class Leader:
 
     def plan_due(self, *, after_outage: bool = False) -> datetime | None:
         """Plan and publish due runs of a limited number of jobs. Return when the next job is due."""
-        now, until = self.clock(), time.monotonic() + _TICK_S
+        now, until = self.store.clock(), time.monotonic() + _TICK_S
         unsure = self._jobs_with_claims() if after_outage else ()
         due = deque[str]()
         for name in self._agenda.take(now, _TICK):
@@ -301,7 +192,7 @@ class Leader:
         while due:
             planned = self._plan_part(due, now, until)
             for position in range(0, len(planned), TOGETHER):
-                self._publish_part(planned[position : position + TOGETHER])
+                self.dispatcher.dispatch_all(planned[position : position + TOGETHER])
             if time.monotonic() >= until:
                 break
         for name in due:
@@ -309,18 +200,18 @@ class Leader:
         return self._agenda.next()
 
     def _jobs_with_claims(self) -> set[str]:
-        claims = self.client.prefix(self.keys.prefix("active"), keys_only=True).kvs
-        names = {self.keys.parts(kv.key)[1] for kv in claims} & self.jobs.keys()
+        claims = self.store.client.prefix(self.store.keys.prefix("active"), keys_only=True).kvs
+        names = {self.store.keys.parts(kv.key)[1] for kv in claims} & self.jobs.keys()
         return {name for name in names if self.jobs[name].policy.overlap == "skip"}
 
     def _plan_part(self, due: deque[str], now: datetime, until: float) -> list[Seen[Open]]:
         """Take the next jobs from `due`, and write their runs. Return those that wait for no other run."""
         plans: list[Plan] = []
-        planner = self.nonce if self._broker_down_until <= self.clock() else ""
+        intent = self.dispatcher.intent()
         while due and len(plans) < TOGETHER:
             name = due.popleft()
             with self._isolated(name):
-                if plan := self._plan_job(name, now, planner):
+                if plan := self._plan_job(name, now, intent):
                     plans.append(plan)
                 else:
                     self._put_on_agenda(name)
@@ -328,7 +219,8 @@ class Leader:
                 break
         return [planned for part in _split_by_transaction(plans) for planned in self._write(part)]
 
-    def _plan_job(self, name: str, now: datetime, planner: str) -> Plan | None:
+    def _plan_job(self, name: str, now: datetime, intent: str) -> Plan | None:
+        """Return the plan for a job's due runs; None if there is nothing to write."""
         definitions = self.definitions
         if name not in definitions.cursors:  # it was set aside before it was understood
             definitions.reload(name, now)
@@ -338,7 +230,7 @@ class Leader:
         # Ask only once. If the client finds a restored store before this plan is written, the runs in it must
         # still count as from the old one, because they may have happened there.
         cluster = definitions.cluster
-        seen, ahead = self.client.store_replaced_at, self.client.clock_offset()
+        seen, ahead = self.store.client.store_replaced_at, self.store.client.clock_offset()
         older = is_from_backup(cursor.record, cluster)
         elsewhere = may_have_run_until(cursor.record, cluster, replaced_at=seen, clock_offset=ahead, now=now)
         until = elsewhere if older and elsewhere else now
@@ -353,14 +245,14 @@ class Leader:
         if elsewhere:
             found = found.not_started(RESTORED, elsewhere)
         control = definitions.controls[name]
-        opens, dones = self._open_or_end(job, found, control.record if control else Control(), now, planner)
+        opens, dones = self._open_or_end(job, found, control.record if control else Control(), now, intent)
         opens = [msgspec.structs.replace(each, cluster=cluster) for each in opens]
         following = Cursor(
             nominal=reached, nonce=secrets.token_hex(8), cluster=cluster, not_due_at=not_due_at
         )
         step = beat_transactions.plan(
-            self.keys,
-            self.fence,
+            self.store.keys,
+            self.store.fence,
             name,
             following,
             cursor.mod_revision,
@@ -378,30 +270,28 @@ class Leader:
         return sent[-1] + self.jobs[name].delay if sent else now
 
     def _open_or_end(
-        self, job: Job, found: Due, control: Control, now: datetime, planner: str
+        self, job: Job, found: Due, control: Control, now: datetime, intent: str
     ) -> tuple[list[Open], list[Done]]:
         """Return the records of the due runs that start, and of those that do not, with the reason."""
         opens: list[Open] = []
         dones: list[Done] = []
-        how = {"finished": now, "nonce": self.nonce}
-        sent = self.sent_offline.get(job.name, ())
+        nonce, sent = self.dispatcher.nonce, self.sent_offline.get(job.name, ())
+        how = {"finished": now, "nonce": nonce}
         for missed in found.missed:
             # If a worker ran it without the store that was here before, this store never hears of that.
             if missed.count == 1 and missed.nominal in sent and missed.reason != RESTORED:
-                opens.append(job.opened_offline(missed.nominal, now, self.nonce))
+                opens.append(job.opened_offline(missed.nominal, now, nonce))
             else:
-                dones.append(job.missed(missed, now, self.nonce))
+                dones.append(job.missed(missed, now, nonce))
         waiting = job.policy.overlap == "queue-one" and self._has_waiting_run(job.name)
         for nominal in found.starts:
             several = len(found.starts) > 1
             behind = not several and self._is_behind(job, nominal, now)
             starves = job.name in self.starving
-            record = job.opened(
-                nominal, now, several=several, planner=planner, behind=behind, starves=starves
-            )
+            record = job.opened(nominal, now, several=several, planner=intent, behind=behind, starves=starves)
             self.starving.discard(job.name)
             if nominal in sent:
-                opens.append(job.opened_offline(nominal, now, self.nonce))
+                opens.append(job.opened_offline(nominal, now, nonce))
             elif control.skips(nominal + job.delay):
                 reason = f"the job was paused by {control.by}: {control.why}"
                 dones.append(record.ended(Verdict.SKIPPED, reason=reason, **how))
@@ -416,12 +306,12 @@ class Leader:
         return opens, dones
 
     def _is_behind(self, job: Job, nominal: datetime, now: datetime) -> bool:
-        return keeps_backlog(job, nominal) and joins_backlog(job, nominal, now, self._open_runs(job.name))
+        return _keeps_backlog(job, nominal) and _joins_backlog(job, nominal, now, self._open_runs(job.name))
 
     def _open_runs(self, name: str) -> Collection[RunState]:
-        opened = self.client.prefix(self.keys.prefix("open", name)).kvs
-        running = self.client.prefix(self.keys.prefix("running", name)).kvs
-        return states_of(self.keys, opened, running, unreadable=lambda *_: None).values()
+        opened = self.store.client.prefix(self.store.keys.prefix("open", name)).kvs
+        running = self.store.client.prefix(self.store.keys.prefix("running", name)).kvs
+        return states_of(self.store.keys, opened, running, unreadable=lambda *_: None).values()
 
     def _has_waiting_run(self, name: str) -> bool:
         unstarted = [each for each in self._open_runs(name) if not each.begun and not each.gave_way]
@@ -430,7 +320,7 @@ class Leader:
 
     def _write(self, plans: Sequence[Plan]) -> list[Seen[Open]]:
         try:
-            outcomes = send_all(self.client, [plan.step for plan in plans])
+            outcomes = self.store.send_all([plan.step for plan in plans])
         except ServerError:
             # One job may be at fault. Write the plans one by one, so that only that job is postponed.
             if len(plans) > 1:
@@ -452,137 +342,13 @@ class Leader:
         self.definitions.cursors[plan.job] = Seen(plan.cursor, revision)
         self._put_on_agenda(plan.job)
         for done in plan.dones:
-            logger.warning(
-                "jobguard: %s: %s, %s", occurrence_text(done.occurrence), done.verdict, done.reason
-            )
+            run = occurrence_text(done.occurrence)
+            logger.warning("jobguard: %s: %s, %s", run, done.verdict, done.reason)
         return [
             Seen(record, revision, revision)
             for record in plan.opens
             if record.overlap != "wait" and not record.published
         ]
-
-    # --- publishing ---
-
-    def publish_planned(self, planned: Seen[Open]) -> bool:
-        """Publish a run's message. Return whether the broker took it, and note that in the run's record."""
-        sent = self._hand_over(planned)
-        self._note_published([sent] if sent else [])
-        return sent is not None
-
-    def _publish_part(self, part: Sequence[Seen[Open]]) -> None:
-        sent = []
-        for planned in self.declare_intent(part):
-            with isolated(occurrence_text(planned.record.occurrence)):
-                if each := self._hand_over(planned):
-                    sent.append(each)
-        self._note_published(sent)
-
-    def declare_intent(self, part: Sequence[Seen[Open]]) -> list[Seen[Open]]:
-        """Write this leader's nonce, a random id, into the records of runs that it is about to publish.
-
-        If the leader dies, its successor knows from the nonce that the messages may have been sent. Returns
-        the runs, without those that must wait because the broker has just failed to answer.
-        """
-        part = [planned for planned in part if not self._is_held_back(planned.record)]
-        unsigned = [planned for planned in part if planned.record.planner != self.nonce]
-        if not unsigned:
-            return part
-        known = self.definitions.revisions
-        steps = [
-            beat_transactions.intend(self.keys, self.fence, each, self.nonce, known.get(each.record.job, 0))
-            for each in unsigned
-        ]
-        outcomes = send_all(self.client, steps)
-        return [each for each in part if each.record.planner == self.nonce] + [
-            Seen(
-                msgspec.structs.replace(each.record, planner=self.nonce),
-                outcome.revision,
-                each.create_revision,
-            )
-            for each, outcome in zip(unsigned, outcomes, strict=True)
-            if isinstance(outcome, Written)
-        ]
-
-    def waits_for_broker(self) -> bool:
-        """Return whether the broker has just failed to answer. Any thread may call this."""
-        return self._broker_down_until > datetime.now(UTC)
-
-    def _is_held_back(self, record: Open) -> bool:
-        return max(self._paused.get(_message_key(record), LONG_AGO), self._broker_down_until) > self.clock()
-
-    def _hand_over(self, planned: Seen[Open]) -> Seen[Open] | None:
-        """Publish a run's message. If the broker took it, return the record to note as published."""
-        record, message = planned.record, _message_key(planned.record)
-        if self._is_held_back(record):
-            self._note_failure(planned, record.send_error)
-            return None
-        job = self.definitions.job_of(planned)
-        assert job is not None, "callers publish only jobs that this beat knows"
-        sent = OwnMessage(refused=job.refusal) if job.refusal else self.publish(record, job)
-        if sent in (Sent.NO, Sent.UNANSWERED):
-            self._broker_down_until = self.clock() + _WITHOUT_BROKER  # each try may take seconds
-        if sent is Sent.NOT_YET:
-            self._paused[message] = self.clock() + _WITHOUT_BROKER
-        elif sent not in (Sent.NO, Sent.REJECTED):
-            self._attempted.add(message)
-        if sent in (Sent.REJECTED, Sent.MAYBE, Sent.UNANSWERED):
-            self._paused[message] = self.clock() + AFTER_FAILURE
-        if sent in (Sent.NO, Sent.REJECTED, Sent.MAYBE):
-            self._note_failure(planned, self.errors.get(record.job, ""))
-        if not isinstance(sent, OwnMessage):
-            return planned if sent is Sent.YES else None
-        if sent.refused:
-            self._end(planned, Verdict.FAILED, reason="its message was not sent", error=sent.refused)
-            return None
-        if sent.unguarded:
-            self._end(planned, Verdict.UNCLAIMED, reason=sent.unguarded)
-            return None
-        return replace(planned, record=msgspec.structs.replace(record, own_call=True, task_id=sent.task_id))
-
-    def _note_failure(self, planned: Seen[Open], error: str) -> None:
-        """Store why a message has failed. If it is certainly unsent, the next leader must know that."""
-        record = planned.record
-        planner = record.planner if self.maybe_sent(record) else ""
-        noted = msgspec.structs.replace(record, send_error=error, planner=planner)
-        if noted != record and not record.published:
-            self.send(beat_transactions.note(self.keys, self.fence, planned, noted))
-
-    def _end(self, planned: Seen[Open], verdict: Verdict, *, reason: str, error: str = "") -> None:
-        done = planned.record.ended(
-            verdict, reason=reason, error=error, finished=self.clock(), nonce=self.nonce
-        )
-        self.send(beat_transactions.close(self.keys, self.fence, planned, done))
-        logger.warning("jobguard: %s: %s, %s", occurrence_text(done.occurrence), verdict, error or reason)
-
-    def _note_published(self, sent: Sequence[Seen[Open]]) -> None:
-        now = self.clock()
-        steps = []
-        for each in sent:
-            job = self.definitions.job_of(each)
-            expires = job.timing.expiry(now) if job else None
-            queue = self.queues.get(each.record.job, "")
-            steps.append(beat_transactions.mark_published(self.keys, self.fence, each, now, expires, queue))
-        if steps:
-            send_all(self.client, steps)
-
-    def maybe_sent(self, record: Open) -> bool:
-        """Return whether this or an earlier leader may have sent the message of the run's present attempt."""
-        if record.published or record.planner not in ("", self.nonce):
-            return True
-        # Without a planner, none is out: no beat has sent one, or a worker has used it up (`claims.wait`).
-        return record.planner == self.nonce and _message_key(record) in self._attempted
-
-    def forget_closed(self, opened: Collection[Seen[Open]]) -> None:
-        """Forget which messages were sent, except for the runs that are still open."""
-        self.definitions.originals.forget_closed(opened, self.fence, self.clock())
-        messages = {_message_key(each.record) for each in opened}
-        self._attempted &= messages
-        for closed in self._paused.keys() - messages:
-            del self._paused[closed]
-
-
-def _message_key(record: Open) -> MessageKey:
-    return record.job, record.nominal, record.n, record.r
 
 
 def _split_by_transaction(plans: Iterable[Plan]) -> Iterator[list[Plan]]:
@@ -597,3 +363,51 @@ def _split_by_transaction(plans: Iterable[Plan]) -> Iterator[list[Plan]]:
             part = []
     if part:
         yield part
+
+
+# --- backlogs: how a new run waits if no worker was free for the earlier runs of its job ---
+#
+# With a long `expires`, several runs of a job may wait for a worker. If all their messages were in the queue,
+# several pool processes would get them at once, and the policy `overlap: skip` would drop all but one. So
+# only the first is published, and the others wait in the store.
+#
+# By default, a run is dropped after one period. If its queue stays longer than that, the job *starves*,
+# whereas plain Celery would run it late. So one of its runs at a time may wait for a day.
+
+
+def _keeps_backlog(job: Job, nominal: datetime) -> bool:
+    """Return whether runs of this job line up while no worker starts them."""
+    return (
+        job.policy.overlap == "skip"
+        and job.outwaits_period(nominal)
+        and period_after(job.times, nominal) >= _PERIOD_MIN
+    )
+
+
+def _joins_backlog(job: Job, nominal: datetime, now: datetime, others: Collection[RunState]) -> bool:
+    """Return whether the run that is due at `nominal` waits for `others`, the open runs of its job."""
+    period, behind = period_after(job.times, nominal), False
+    for each in others:
+        if each.open is None or each.gave_way:
+            continue
+        record = each.open.record
+        if record.unguarded:
+            return False  # a worker without jobguard never reports that the next run may start
+        if record.claimed or (each.running and now - each.running.record.since >= period):
+            return False  # this is a real overlap, and the backlog of a slow job would grow without end
+        behind = behind or not each.begun or record.overlap == "wait"
+    return behind
+
+
+def starving(runs: Iterable[RunState], is_held_up: Callable[[Open], bool], now: datetime) -> set[str]:
+    """Return the jobs with a run that busy workers have held up for half its time, and none with a day."""
+    found: set[str] = set()
+    served: set[str] = set()
+    for record in (each.open.record for each in runs if each.open and not each.begun):
+        if record.deadline is None or record.claimed:
+            continue
+        if record.deadline - record.nominal >= DAY:
+            served.add(record.job)
+        elif record.deadline - now <= now - record.nominal and is_held_up(record):
+            found.add(record.job)
+    return found - served

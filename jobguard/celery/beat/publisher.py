@@ -26,8 +26,8 @@ from kombu.exceptions import OperationalError
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import connection_error
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
+from jobguard.celery.beat.dispatcher import OwnMessage, Sent
 from jobguard.celery.beat.entries import Job, stored_entry
-from jobguard.celery.beat.planner import OwnMessage, Sent
 from jobguard.celery.message_header import header_kept
 from jobguard.inputs.masking import error_text
 from jobguard.runs.keys import Occurrence, task_id
@@ -47,7 +47,7 @@ _ERROR_MAX = 300
 
 
 @dataclass
-class _Dispatch:
+class _Sending:
     """The run whose message is being published, and what became of the message."""
 
     record: Open
@@ -55,6 +55,24 @@ class _Dispatch:
     sent: Sent = Sent.MAYBE
     calls: int = 0  # of `apply_async`
     broadcast: str = ""  # if the message was one, the reason for the run's verdict
+
+
+class _SentQueues:
+    """Notes to which queue each job's message went, so that operators can see why no worker starts a run.
+
+    Routers and hooks may choose the queue at the last moment. So this listens to what Celery has really sent.
+    """
+
+    def __init__(self) -> None:
+        self.by_job: dict[str, str] = {}  # empty for a message whose queue only the broker knows
+        self.count = 0  # of all messages of runs that the broker has taken
+        after_task_publish.connect(self._note)  # a weak reference, which ends with this object
+
+    def _note(self, headers: dict[str, Any], exchange: Any = None, routing_key: Any = None, **_: Any) -> None:
+        if job := (headers.get(HEADER) or {}).get("job"):
+            self.count += 1
+            # Only the default exchange delivers by the queue's name. Celery uses it for direct queues.
+            self.by_job[job] = "" if exchange else str(routing_key or "")
 
 
 class Publisher:
@@ -67,12 +85,12 @@ class Publisher:
         self.without_store = False
         self._secret = secrets.token_bytes(32)  # from which all copies of a message get the same `result_key`
         self.errors: dict[str, str] = {}  # by job, why its last message failed
-        self._sent_queues = SentQueues()
+        self._sent_queues = _SentQueues()
         self.queues = self._sent_queues.by_job
-        self._dispatch: _Dispatch | None = None
+        self._sending: _Sending | None = None
         self._broker_failed = False  # at the last message
         self._sent_before = 0  # the count of `_sent_queues` before this message
-        # Runs that had unguarded messages, with `_Dispatch.broadcast`. The store may not know of them.
+        # Runs that had unguarded messages, with `_Sending.broadcast`. The store may not know of them.
         self._sent_unguarded: dict[Occurrence, str] = {}
 
     def publish(self, send: Send, record: Open, job: Job) -> Sent | OwnMessage:
@@ -112,39 +130,39 @@ class Publisher:
         entry = copy.copy(entry)
         entry.options = _copied(entry.options)
         is_repeat = before is not None or (record.published, record.n, record.r) != (0, 1, 0)
-        dispatch = self._dispatch = _Dispatch(record, is_repeat)
+        sending = self._sending = _Sending(record, is_repeat)
         try:
             scheduler.apply_entry(entry, producer=scheduler.producer)
         finally:
-            self._dispatch = None
-        if dispatch.sent is not Sent.YES:
-            return dispatch.sent
-        if dispatch.broadcast or dispatch.calls > 1:
-            self._sent_unguarded[record.occurrence] = dispatch.broadcast
+            self._sending = None
+        if sending.sent is not Sent.YES:
+            return sending.sent
+        if sending.broadcast or sending.calls > 1:
+            self._sent_unguarded[record.occurrence] = sending.broadcast
             if len(self._sent_unguarded) > _REMEMBERED_MAX:
                 del self._sent_unguarded[next(iter(self._sent_unguarded))]
-        return OwnMessage(unguarded=dispatch.broadcast) if dispatch.broadcast else Sent.YES
+        return OwnMessage(unguarded=sending.broadcast) if sending.broadcast else Sent.YES
 
     def apply(self, entry: Any, apply_async: Callable[..., Any]) -> Any:
         """Call Celery's `apply_async` for an entry, with the options of the run that is being sent."""
-        dispatch = self._dispatch
+        sending = self._sending
         # A beat reads no results. Otherwise Celery would subscribe to each, and wait while Redis is down.
         with denied_join_result():
-            if dispatch is None:
+            if sending is None:
                 return apply_async(entry)
-            dispatch.calls += 1
-            is_run = dispatch.calls == 1
+            sending.calls += 1
+            is_run = sending.calls == 1
             # If the run's own message has failed, the run is sent again, and further messages leave then.
-            if not is_run and (dispatch.is_repeat or dispatch.sent is not Sent.YES):
+            if not is_run and (sending.is_repeat or sending.sent is not Sent.YES):
                 return None
             entry = copy.copy(entry)
             # Only now, because hooks may have changed the options until here.
-            entry.options = self._options(dispatch.record, entry.options, is_run=is_run)
+            entry.options = self._options(sending.record, entry.options, is_run=is_run)
             return (
-                self._apply_run(dispatch, entry, apply_async) if is_run else apply_async(entry, advance=False)
+                self._apply_run(sending, entry, apply_async) if is_run else apply_async(entry, advance=False)
             )
 
-    def _apply_run(self, dispatch: _Dispatch, entry: Any, apply_async: Callable[..., Any]) -> Any:
+    def _apply_run(self, sending: _Sending, entry: Any, apply_async: Callable[..., Any]) -> Any:
         ours = entry.options
         try:
             with (
@@ -153,9 +171,9 @@ class Publisher:
             ):
                 result = apply_async(entry, advance=False)
         except Exception as error:
-            dispatch.sent = self.after_failure(dispatch.record.job, error)
+            sending.sent = self.after_failure(sending.record.job, error)
             raise
-        dispatch.sent, dispatch.broadcast = Sent.YES, reasons[0] if reasons else ""
+        sending.sent, sending.broadcast = Sent.YES, reasons[0] if reasons else ""
         return result
 
     def after_failure(self, job: str, error: Exception) -> Sent:
@@ -238,10 +256,7 @@ def _now() -> datetime:
     return datetime.now(UTC)
 
 
-# --- Broadcast ----------------------------------------------------------------------------------------------
-# Recognise a message that the broker gives to several workers.
-# All of them get the same task id and header, so only one could claim the run. Such a message therefore
-# leaves without our header, as an ordinary call. Its run ends as `unclaimed`, so that no beat sends it again.
+# --- broadcasts ---
 
 
 def why_unguarded(app: Any, exchange: Any, declare: Sequence[Any] | None) -> str:
@@ -268,7 +283,11 @@ def why_unguarded(app: Any, exchange: Any, declare: Sequence[Any] | None) -> str
 
 @contextmanager
 def unguarded_if_broadcast(app: Any, header: dict[str, Any]) -> Iterator[list[str]]:
-    """Clear `header` in a broadcast that is published meanwhile. The list then has the reason."""
+    """Clear `header` in a broadcast that is published meanwhile. The list then has the reason.
+
+    All workers get the same task id and header, so only one could claim the run. Such a message therefore
+    leaves as an ordinary call. Its run ends as `unclaimed`, so that no beat sends it again.
+    """
     found: list[str] = []
 
     def look(headers: dict[str, Any], exchange: Any = None, declare: Any = None, **_: Any) -> None:
@@ -282,21 +301,3 @@ def unguarded_if_broadcast(app: Any, header: dict[str, Any]) -> Iterator[list[st
         yield found
     finally:
         before_task_publish.disconnect(look)
-
-
-# --- Sent queues --------------------------------------------------------------------------------------------
-# Note to which queue each job's message went, so that operators can see why no worker starts a run.
-# Routers and hooks may choose the queue at the last moment. So this listens to what Celery has really sent.
-
-
-class SentQueues:
-    def __init__(self) -> None:
-        self.by_job: dict[str, str] = {}  # empty for a message whose queue only the broker knows
-        self.count = 0  # of all messages of runs that the broker has taken
-        after_task_publish.connect(self._note)  # a weak reference, which ends with this object
-
-    def _note(self, headers: dict[str, Any], exchange: Any = None, routing_key: Any = None, **_: Any) -> None:
-        if job := (headers.get(HEADER) or {}).get("job"):
-            self.count += 1
-            # Only the default exchange delivers by the queue's name. Celery uses it for direct queues.
-            self.by_job[job] = "" if exchange else str(routing_key or "")

@@ -21,9 +21,9 @@ from celery.app.task import Context
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.entries import Job, occurrence_text
-from jobguard.celery.beat.leader_store import AFTER_FAILURE, isolated
-from jobguard.celery.beat.lost_messages import Fleet
-from jobguard.celery.beat.planner import Leader, starving
+from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, isolated
+from jobguard.celery.beat.lost_messages import LostMessages
+from jobguard.celery.beat.planner import Planner, starving
 from jobguard.celery.beat.without_store import CutOffWorkers
 from jobguard.celery.task.saved_results import store_revoked
 from jobguard.etcd.txn import get_op, get_prefix_op
@@ -60,6 +60,8 @@ logger = get_logger("jobguard.beat")
 _ROUND_S = 5.0
 """After so long, a round takes up no further run, because nothing is planned meanwhile. Thousands of runs may
 have waited for the broker."""
+CALLERS_S = 4.0  # between two rounds of `CallerNotifier`
+_CALLERS_AFTER_FAILURE_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -102,11 +104,11 @@ class OpenRuns:
 
 
 @dataclass
-class Upkeep:
-    """Looks after the open runs during one term of leadership. The scheduler often calls `round`."""
+class Recovery:
+    """Looks after the open runs during one term of leadership. The loop often calls `round`."""
 
-    leader: Leader
-    fleet: Fleet
+    planner: Planner
+    lost_messages: LostMessages
     pace: Pace = PACE
     cut_off: CutOffWorkers | None = None
     open_runs: Collection[Occurrence] = ()  # in the last round
@@ -117,6 +119,10 @@ class Upkeep:
     _unclear: list[Seen[Open]] = field(default_factory=list)  # to ask the workers whether they have these
     _reran: bool = False
     _after_outage: bool = False
+
+    @property
+    def store(self) -> LeaderStore:
+        return self.planner.store
 
     def round(self, *, after_outage: bool = False) -> None:
         """Do what each open run needs, such as a rerun. If time runs out, the next round continues.
@@ -131,18 +137,20 @@ class Upkeep:
             self._advance_all(self._read(), until)
         # The job says in which queue to look for a message, and may be gone from the schedule.
         theirs = {job.name: job for job in map(self._job, self._unclear) if job}
-        self.fleet.ask_about(ChainMap(theirs, self.leader.jobs), [each.record for each in self._unclear])
+        unclear = [each.record for each in self._unclear]
+        self.lost_messages.ask_about(ChainMap(theirs, self.planner.jobs), unclear)
         if self.cut_off:
             self.cut_off.ask(runs.stops)
 
     def _advance_all(self, runs: OpenRuns, until: float) -> None:
-        now = self.leader.clock()
+        now = self.store.clock()
         self.open_runs = runs.opened.keys()
-        self.leader.forget_closed(runs.opened.values())
-        self.leader.starving = starving(runs.states.values(), self.fleet.is_held_up, now)
+        self.planner.definitions.originals.forget_closed(runs.opened.values())
+        self.planner.dispatcher.forget_closed(runs.opened.values())
+        self.planner.starving = starving(runs.states.values(), self.lost_messages.is_held_up, now)
         self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
         self._received_at = {each: at for each, at in self._received_at.items() if each in runs.opened}
-        for position, occurrence in enumerate(self._in_turn(runs)):
+        for position, occurrence in enumerate(self._in_order(runs)):
             if position and time.monotonic() > until:
                 self._resume_from = occurrence
                 return
@@ -152,7 +160,7 @@ class Upkeep:
                     continue
                 self._set_aside[occurrence] = now + AFTER_FAILURE
 
-    def _in_turn(self, runs: OpenRuns) -> list[Occurrence]:
+    def _in_order(self, runs: OpenRuns) -> list[Occurrence]:
         """Return all open runs, beginning with the one at which the last round ran out of time."""
         known = sorted(runs.opened)
         start = bisect_left(known, self._resume_from) if self._resume_from else 0
@@ -160,9 +168,9 @@ class Upkeep:
 
     def _advance(self, occurrence: Occurrence, runs: OpenRuns) -> None:
         opened, state = runs.opened[occurrence], runs.states[occurrence]
-        keys, job, checkpoint, tally = self.leader.keys, self._job(opened), None, None
+        keys, job, checkpoint, tally = self.store.keys, self._job(opened), None, None
         if key := state.missing_attempt(keys):
-            answer = self.leader.client.txn(success=(get_op(key), get_op(keys.checkpoint(occurrence))))
+            answer = self.store.client.txn(success=(get_op(key), get_op(keys.checkpoint(occurrence))))
             state = state.with_attempt(first(answer, 0))
             checkpoint = checkpoints.of_run(first(answer, 1), opened.create_revision)
         attempt = state.attempt.record if state.attempt else None
@@ -175,35 +183,35 @@ class Upkeep:
         if opened.record.waiting:
             if self._after_outage:  # workers are about to report its subtasks
                 return
-            tally = see(self.leader.client.get(keys.subtasks(occurrence)), Tally)
-        workers = self.fleet.state_for(opened.record, job)
+            tally = see(self.store.client.get(keys.subtasks(occurrence)), Tally)
+        workers = self.lost_messages.state_for(opened.record, job)
         if workers is Workers.RECEIVED:
-            self._received_at[occurrence] = self.leader.clock()
+            self._received_at[occurrence] = self.store.clock()
         step = decide(
             state,
-            from_backup=is_from_backup(opened.record, self.leader.definitions.cluster),
+            from_backup=is_from_backup(opened.record, self.planner.definitions.cluster),
             busy=opened.record.overlap == "wait" and runs.must_wait(occurrence),
-            maybe_sent=self.leader.maybe_sent(opened.record),
+            maybe_sent=self.planner.dispatcher.maybe_sent(opened.record),
             workers=workers,
-            now=self.leader.clock(),
+            now=self.store.clock(),
             received_at=self._received_at.get(occurrence),
             pace=self.pace,
             checkpoint=checkpoint,
-            a_worker_stops=self.fleet.a_worker_stops,
+            a_worker_stops=self.lost_messages.a_worker_stops,
             fail_chosen=job is not None and job.policy.on_lost == 0,
             tally=tally.record if tally else None,
         )
         if step == Publish(first=True) and runs.is_behind_lapsed(opened.record):
             return
         if attempt is not None:
-            ended, error = attempt.ended or self.leader.clock(), attempt.error or LEASE_EXPIRED
+            ended, error = attempt.ended or self.store.clock(), attempt.error or LEASE_EXPIRED
             attempt = msgspec.structs.replace(attempt, outcome=Outcome.LOST, ended=ended, error=error)
         self._carry_out(step, opened, attempt)
 
     def _read(self) -> OpenRuns:
-        keys = self.leader.keys
+        keys = self.store.keys
         prefixes = [keys.prefix(part) for part in ("open", "running", "active", "stops")]
-        answer = self.leader.client.txn(success=[get_prefix_op(prefix) for prefix in prefixes])
+        answer = self.store.client.txn(success=[get_prefix_op(prefix) for prefix in prefixes])
         *found, stops = (kvs(answer, position) for position in range(len(prefixes)))
         return OpenRuns(states_of(keys, *found, unreadable=self._leave_alone), stops)
 
@@ -218,6 +226,8 @@ class Upkeep:
         if about not in self._warned:
             self._warned.add(about)
             logger.warning("%s", text)
+
+    # --- the steps ---
 
     def _carry_out(self, step: Step, opened: Seen[Open], attempt: Attempt | None) -> None:
         match step:
@@ -239,10 +249,10 @@ class Upkeep:
                 self._end(opened, attempt, step)
 
     def _job(self, opened: Seen[Open]) -> Job | None:
-        return self.leader.definitions.job_of(opened)
+        return self.planner.definitions.job_of(opened)
 
     def _unguarded_workers(self, opened: Seen[Open]) -> str:
-        names = ", ".join(self.fleet.who_may_have_run(opened.record, self._job(opened)))
+        names = ", ".join(self.lost_messages.who_may_have_run(opened.record, self._job(opened)))
         return opened.record.unguarded or names or "a worker that the beat cannot see"
 
     def _note_unguarded(self, opened: Seen[Open]) -> None:
@@ -251,14 +261,14 @@ class Upkeep:
         extended = job and record.trigger != "manual" and job.outwaits_period(record.nominal)
         if record.deadline and job and (record.overlap == "wait" or extended or record.trigger == "schedule"):
             # Later runs of the job may wait until this one ends, and an unguarded worker never reports that.
-            start = max(self.leader.clock(), record.eta or record.nominal)
+            start = max(self.store.clock(), record.eta or record.nominal)
             deadline = min(record.deadline, job.latest_start(record.nominal, start))
             noted = msgspec.structs.replace(noted, deadline=deadline)
-        self.leader.send(beat_transactions.note(self.leader.keys, self.leader.fence, opened, noted))
+        self.store.send(beat_transactions.note(self.store.keys, self.store.fence, opened, noted))
 
     def _give_way(self, opened: Seen[Open]) -> None:
-        step = beat_transactions.give_way(self.leader.keys, self.leader.fence, opened)
-        if isinstance(self.leader.send(step), Written):
+        step = beat_transactions.give_way(self.store.keys, self.store.fence, opened)
+        if isinstance(self.store.send(step), Written):
             logger.warning(
                 "jobguard: %s, %s: its message is gone, and cannot be sent again. Later runs of the job "
                 "start without waiting for it",
@@ -267,11 +277,10 @@ class Upkeep:
 
     def _publish_first(self, opened: Seen[Open]) -> None:
         if self._knows_job(opened):
-            for signed in self.leader.declare_intent([opened]):
-                self.leader.publish_planned(signed)
+            self.planner.dispatcher.dispatch_first(opened)
 
     def _resend(self, opened: Seen[Open]) -> None:
-        if self._knows_job(opened) and self.leader.publish_planned(opened):
+        if self._knows_job(opened) and self.planner.dispatcher.dispatch(opened):
             name, attempt = occurrence_text(opened.record.occurrence), attempt_text(opened.record)
             logger.warning("jobguard: %s, %s: not claimed yet; sent again", name, attempt)
 
@@ -283,65 +292,61 @@ class Upkeep:
         return True
 
     def _rerun(self, opened: Seen[Open], lost: Attempt | None, not_before: datetime, reason: str) -> None:
-        leader, keys, fence = self.leader, self.leader.keys, self.leader.fence
+        store, keys, fence = self.store, self.store.keys, self.store.fence
         step = beat_transactions.reopen(keys, fence, opened, attempt=lost, not_before=not_before)
-        if isinstance(leader.send(step), Written):
+        if isinstance(store.send(step), Written):
             name = occurrence_text(opened.record.occurrence)
             logger.warning("jobguard: %s: %s; attempt %d follows", name, reason, opened.record.n + 1)
-            self._reran = self._reran or not_before <= leader.clock()
+            self._reran = self._reran or not_before <= store.clock()
 
     def _end(self, opened: Seen[Open], lost: Attempt | None, end: End) -> None:
-        leader, verdict, reason = self.leader, end.verdict, end.reason
+        store, verdict, reason = self.store, end.verdict, end.reason
         if verdict is Verdict.UNCLAIMED:
             reason += f" ({self._unguarded_workers(opened)})"
-        at, nonce = end.at or leader.clock(), secrets.token_hex(8)
+        at, nonce = end.at or store.clock(), secrets.token_hex(8)
         done = opened.record.ended(verdict, reason=reason, error=end.error, finished=at, nonce=nonce)
-        step = beat_transactions.close(leader.keys, leader.fence, opened, done, lost)
-        if isinstance(leader.send(step), Written):
+        step = beat_transactions.close(store.keys, store.fence, opened, done, lost)
+        if isinstance(store.send(step), Written):
             log = logger.info if verdict is Verdict.RAN else logger.warning
             why = reason or end.error or "its subtasks have ended"
             log("jobguard: %s: %s, %s", occurrence_text(opened.record.occurrence), verdict, why)
 
 
-# --- Answer callers -----------------------------------------------------------------------------------------
-# Tell the callers of a task that it gives no result, because a beat has given up its attempt of a run.
-# A worker notifies them, too, if it gets the message after the run has ended. But the message may be gone,
-# for example with its worker. So the transaction that gives up an attempt also writes a key for its callers.
-# The key stays until a leading beat has notified them, even if that is another beat.
-# Invariant: the scheduler never waits for the result backend. A thread does.
+class CallerNotifier:
+    """Notifies the callers of a task that it gives no result, because a beat has given up its attempt.
 
-ROUND_S = 4.0
-_AFTER_FAILURE_S = 30.0
+    A worker notifies them, too, if it gets the message after the run has ended. But the message may be gone,
+    for example with its worker. So the transaction that gives up an attempt also writes a key for its
+    callers. The key stays until a leading beat has notified them, even if that is another beat.
 
+    Invariant: the loop never waits for the result backend. A thread does.
+    """
 
-class Callers:
-    """Notifies callers while this beat leads."""
-
-    def __init__(self, app: Celery, leader: Callable[[], Leader | None]) -> None:
-        self._app, self._leader = app, leader
+    def __init__(self, app: Celery, store: Callable[[], LeaderStore | None]) -> None:
+        self._app, self._store = app, store
         self._seen: set[bytes] = set()
         self._error = ""
 
     def round(self) -> float:
         """Notify the waiting callers, and return the seconds until the next round."""
-        if (leader := self._leader()) is None:
-            return ROUND_S
-        found = leader.client.prefix(leader.keys.prefix("unanswered")).kvs
+        if (store := self._store()) is None:
+            return CALLERS_S
+        found = store.client.prefix(store.keys.prefix("unanswered")).kvs
         # The worker may be about to store an error that says more. So each key waits for one more round.
         due = [kv for kv in found if kv.key in self._seen]
         self._seen, error = {kv.key for kv in found}, ""
         for kv in due:
             try:
                 given_up = decode(kv.value, Unanswered)
-                if leader.clock() - given_up.at <= DAY:  # after that, no caller waits any more
-                    self._notify(leader.keys.parts(kv.key)[1], given_up)
-                leader.client.delete(kv.key)
+                if store.clock() - given_up.at <= DAY:  # after that, no caller waits any more
+                    self._notify(store.keys.parts(kv.key)[1], given_up)
+                store.client.delete(kv.key)
             except Exception as failure:  # noqa: BLE001 - each result backend has errors of its own
                 error = str(failure)
         if error and not self._error:
             logger.warning("jobguard: callers of runs without a result cannot be notified yet: %s", error)
         self._error = error
-        return _AFTER_FAILURE_S if error else ROUND_S
+        return _CALLERS_AFTER_FAILURE_S if error else CALLERS_S
 
     def _notify(self, task_id: str, given_up: Unanswered) -> None:
         # A beat can also send tasks that only the workers know.

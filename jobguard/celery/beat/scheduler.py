@@ -1,7 +1,8 @@
 """The scheduler that `celery beat` runs. It adapts Celery's interface to jobguard's loop.
 
-    Scheduler ─▶ Loop ─▶ Term ─▶ Leader ─▶ JobSource.send ─▶ Publisher ─▶ Celery's apply_entry
-                  └─▶ services, each in a thread of its own
+    Scheduler ─▶ Loop ─▶ Term ─┬─▶ Planner ──┬─▶ Dispatcher ─▶ JobSource.send ─▶ Publisher ─▶ Celery
+                  │            └─▶ Recovery ─┘
+                  └─▶ the election and other services, in threads of their own
 
 Invariants:
 - the constructor starts no thread and does not touch the store, because beat makes a second scheduler for its

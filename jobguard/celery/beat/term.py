@@ -8,13 +8,13 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.beat.history import HistoryTrimmer, Summaries
 from jobguard.celery.beat.leader_store import Changes, isolated
-from jobguard.celery.beat.planner import Leader
-from jobguard.celery.beat.recovery import Upkeep
+from jobguard.celery.beat.planner import Planner
+from jobguard.celery.beat.recovery import Recovery
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 
 logger = get_logger("jobguard.beat")
 
-_UPKEEP_S, _UPKEEP_S_MAX = 0.5, 5.0
+_RECOVERY_S, _RECOVERY_S_MAX = 0.5, 5.0
 _OPEN_RUNS_PER_S = 250
 _IDLE_S = 1.0
 
@@ -26,32 +26,33 @@ class Term:
     were sent.
     """
 
-    def __init__(self, leader: Leader, upkeep: Upkeep, trimmer: HistoryTrimmer) -> None:
-        self.leader, self.upkeep, self.trimmer = leader, upkeep, trimmer
+    def __init__(self, planner: Planner, recovery: Recovery, trimmer: HistoryTrimmer) -> None:
+        self.planner, self.recovery, self.trimmer = planner, recovery, trimmer
+        self.definitions, self.store = planner.definitions, planner.store
         self.begun = False  # False: read the store before the next step
-        self._summaries = Summaries(leader)
-        # Short steps that follow each round of the upkeep, by what they keep up to date.
+        self._summaries = Summaries(self.store)
+        # Short steps that follow each round of the recovery, by what they keep up to date.
         self.duties: dict[str, Callable[[], None]] = {"the summaries of the jobs": self._summaries.round}
-        self._changes = Changes(leader.client)
-        self._upkeep_at = 0.0
+        self._changes = Changes(self.store.client)
+        self._recovery_at = 0.0
 
     def begin(self) -> None:
         """Read the whole schedule from the store, and watch it from then on."""
-        leader, keys = self.leader, self.leader.keys
+        definitions, keys = self.definitions, self.store.keys
         self.end()
-        leader.begin()
+        self.planner.begin()
         watched = {
             keys.prefix("schedules"): True,
             keys.prefix("controls"): True,  # `OfflineSender` cannot ask whether a job is paused
             keys.deploy(): False,
         }
-        self._changes = Changes(leader.client)
-        self._changes.start(watched, leader.definitions.revision)
-        self.begun, count = True, len(leader.jobs)
+        self._changes = Changes(self.store.client)
+        self._changes.start(watched, definitions.revision)
+        self.begun, count = True, len(definitions.jobs)
         logger.info("jobguard: this beat leads and plans %d %s", count, "job" if count == 1 else "jobs")
         if count > JOBS_MAX:
             logger.warning("jobguard: the schedule has %d jobs. %s: %s", count, TOO_MANY_JOBS, SPLIT_THE_JOBS)
-        if leader.definitions.is_code_current and not leader.jobs.keys() - {CLEAN_UP}:
+        if definitions.is_code_current and not definitions.jobs.keys() - {CLEAN_UP}:
             logger.warning(
                 "jobguard: the schedule has no jobs; is this the right app, and the right scheduler?"
             )
@@ -64,7 +65,7 @@ class Term:
         """Apply the pauses and definitions that have changed in the store."""
         if not self.begun:
             return
-        new, definitions, keys = [], self.leader.definitions, self.leader.keys
+        new, definitions, keys = [], self.definitions, self.store.keys
         for kv in self._changes.take():
             if kv.key.startswith(keys.prefix("controls")):
                 definitions.note_control(kv)
@@ -73,7 +74,7 @@ class Term:
         if self._changes.missed_some() or any(kv.key == keys.deploy() for kv in new):
             self.begun = False
         else:
-            self.leader.reload_jobs(*dict.fromkeys(keys.parts(kv.key)[1] for kv in new))
+            self.planner.reload_jobs(*dict.fromkeys(keys.parts(kv.key)[1] for kv in new))
 
     def plan_and_recover(self, *, after_outage: bool, just_joined: bool) -> float:
         """Plan and publish due runs, and look after the open ones. Return the seconds until more is due.
@@ -81,19 +82,19 @@ class Term:
         `after_outage` says that the store was unreachable until a moment ago. A beat that has `just_joined`
         the election may have missed an outage. So it gives up no run yet, but plans without delay.
         """
-        upcoming = self.leader.plan_due(after_outage=after_outage)
-        if time.monotonic() >= self._upkeep_at:
-            self.upkeep.round(after_outage=after_outage or just_joined)
-            self._upkeep_at = time.monotonic() + _upkeep_pause_s(len(self.upkeep.open_runs))
+        upcoming = self.planner.plan_due(after_outage=after_outage)
+        if time.monotonic() >= self._recovery_at:
+            self.recovery.round(after_outage=after_outage or just_joined)
+            self._recovery_at = time.monotonic() + _recovery_pause_s(len(self.recovery.open_runs))
             for name, duty in self.duties.items():
                 with isolated(name):
                     duty()
-        pause = self._upkeep_at - time.monotonic()
+        pause = self._recovery_at - time.monotonic()
         if upcoming is not None:
             pause = min(pause, (upcoming - datetime.now(UTC)).total_seconds())
         return max(pause, 0.0)
 
 
-def _upkeep_pause_s(open_runs: int) -> float:
+def _recovery_pause_s(open_runs: int) -> float:
     """A round reads all open runs. After a large burst, frequent rounds would slow the workers down."""
-    return min(max(_UPKEEP_S, open_runs / _OPEN_RUNS_PER_S), _UPKEEP_S_MAX) if open_runs else _IDLE_S
+    return min(max(_RECOVERY_S, open_runs / _OPEN_RUNS_PER_S), _RECOVERY_S_MAX) if open_runs else _IDLE_S

@@ -1,17 +1,16 @@
-"""What a beat does without the store: talk to workers that are cut off, and send jobs that may run unguarded.
+"""What a beat does when the store is unreachable, for itself or for a worker.
 
-While this beat has no store either, it promises them to start no rerun. While it has the store and leads, it
-asks a worker whose lease has expired whether it is dead. If the worker answers, this beat does in the store
-what the worker cannot. It holds the claim for another TTL, so the job's `overlap` policy still applies, or it
-records how the body has ended.
+    Promises        this beat has no store either, so it promises the workers to start no rerun
+    CutOffWorkers   this beat leads, and asks a worker whose lease has expired whether it is dead
+    OfflineSender   this beat has lost the store while it led, and sends the jobs that may run unguarded
 
-Invariant: an attempt is given up only after its body must have stopped. Either its worker has been asked in
-vain for `Active.spared_s`, or the body needed this beat's promise, and has not had it for so long.
+The workers' side of the first two is in worker/lease_keeper.py.
+
+Invariant: an attempt is given up only after its body must have stopped. Either its worker has not answered
+for `Active.spared_s`, or the body needed this beat's promise, and has not had it for so long.
 """
 
 import math
-import os
-import socket
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -22,9 +21,11 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.celery.ask_workers import PATIENCE_S, ask, can_be_asked
+from jobguard.celery.beat.dispatcher import Sent
+from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.entries import Job, occurrence_text
-from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeadershipEnded
-from jobguard.celery.beat.planner import Leader, OwnMessage, Sent
+from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeadershipEnded, LeaderStore
+from jobguard.celery.beat.planner import Planner
 from jobguard.celery.worker.lease_keeper import CLOCK, PROMISE, SPARED
 from jobguard.errors import JobguardError, ServerError
 from jobguard.etcd import wire
@@ -42,7 +43,7 @@ _IF_UNASKED = 0.1  # how much the time counts in which the broker took no questi
 
 
 class Promises:
-    """Tells workers that this beat has no store either, so it starts no rerun for a TTL."""
+    """Informs the workers that this beat has no store either, so it starts no rerun for a TTL."""
 
     def __init__(
         self, app: Celery, ttl: float, store_answers: Callable[[float], bool], joined_at: Callable[[], float]
@@ -72,9 +73,9 @@ class Promises:
 
     def _promise(self) -> None:
         answers = ask(self._app, "ping", None, **{CLOCK: True})
-        if clocks := {worker: told[CLOCK] for worker, told in answers.items() if CLOCK in told}:
+        if clocks := {worker: answer[CLOCK] for worker, answer in answers.items() if CLOCK in answer}:
             self._promised_at = time.monotonic()
-            arguments = {"beat": f"{socket.gethostname()} pid {os.getpid()}", "clocks": clocks}
+            arguments = {"beat": beat_name(), "clocks": clocks}
             self._app.control.broadcast(PROMISE, arguments=arguments, destination=sorted(clocks))
 
 
@@ -87,12 +88,20 @@ class _Question:
 
 
 class CutOffWorkers:
-    """Hands its questions to `in_background`, so that planning never waits for the broker."""
+    """Asks workers about their lapsed attempts, `in_background`, so the loop never waits for the broker.
+
+    If a worker answers, this beat does in the store what the worker cannot. It holds the claim for another
+    TTL, so the job's `overlap` policy still applies, or it records how the body has ended.
+    """
 
     def __init__(
-        self, app: Celery, leader: Leader, quiet_s: Callable[[], float], in_background: Callable[[Work], None]
+        self,
+        app: Celery,
+        store: LeaderStore,
+        quiet_s: Callable[[], float],
+        in_background: Callable[[Work], None],
     ) -> None:
-        self._app, self._client, self._keys, self._fence = app, leader.client, leader.keys, leader.fence
+        self._app, self._client, self._keys, self._fence = app, store.client, store.keys, store.fence
         self._quiet_s, self._in_background = quiet_s, in_background
         self._asked: dict[str, _Question] = {}  # by nonce, in the last round
         self._wanted: dict[str, _Question] = {}  # in this round
@@ -131,12 +140,12 @@ class CutOffWorkers:
             answers, weight = {}, _IF_UNASKED
         now = time.monotonic()
         for each in questions:
-            told = answers.get(each.claim.worker, {}).get(each.claim.nonce)
+            answer = answers.get(each.claim.worker, {}).get(each.claim.nonce)
             silent_s = each.silent_s + weight * min(now - each.since, _SILENCE_MAX_S)
-            each.since, each.silent_s = now, 0.0 if told == "" and each.run else silent_s
-            if told is not None and each.run:
+            each.since, each.silent_s = now, 0.0 if answer == "" and each.run else silent_s
+            if answer is not None and each.run:
                 try:
-                    self._stand_in(each.run, each.claim, told)
+                    self._stand_in(each.run, each.claim, answer)
                 except (JobguardError, ValueError) as error:
                     logger.warning("jobguard: cannot record the answer of %s: %s", each.claim.worker, error)
 
@@ -166,28 +175,22 @@ def _keys_written(step: wire.TxnRequest) -> Iterator[bytes]:
             yield from _keys_written(op.request_txn)
 
 
-# --- Send without store -------------------------------------------------------------------------------------
-# Send the jobs with `no_quorum: run-unguarded` while the store has no quorum.
-# Only the beat that led last does this. It continues after the last run that it planned, and does not send
-# the jobs that were paused then.
-# If only this beat is cut off, another one leads and sends the same runs under the same task ids. A worker
-# that reaches the store starts each run once. A worker that does not reach it runs every message it gets.
-
-
 class OfflineSender:
-    """Sends the runs that fall due during one outage of the store.
+    """Sends the runs of the jobs with `no_quorum: run-unguarded` that fall due during one outage.
 
-    It adds their planned times to `sent`, by job, so that this beat does not send them again after the
-    outage.
+    It continues after the last run that this beat planned, and does not send the jobs that were paused then.
+    It adds the planned times to `sent`, by job, so that this beat does not send them again after the outage.
+
+    If only this beat is cut off, another one leads and sends the same runs under the same task ids. A worker
+    that reaches the store starts each run once. A worker that does not reach it runs every message it gets.
     """
 
-    def __init__(self, leader: Leader, sent: dict[str, set[datetime]]) -> None:
-        self._publish: Callable[[Open, Job], Sent | OwnMessage] = leader.publish
-        self._clock, self._nonce, self._sent = leader.clock, leader.nonce, sent
-        cursors, controls = leader.definitions.cursors, leader.definitions.controls
+    def __init__(self, planner: Planner, sent: dict[str, set[datetime]]) -> None:
+        self._dispatcher, self._clock, self._sent = planner.dispatcher, planner.store.clock, sent
+        cursors, controls = planner.definitions.cursors, planner.definitions.controls
         self._jobs = {
             name: job
-            for name, job in leader.jobs.items()
+            for name, job in planner.jobs.items()
             if job.policy.no_quorum == "run-unguarded" and name in cursors
         }
         self._after = {name: cursors[name].record.nominal for name in self._jobs}
@@ -198,7 +201,7 @@ class OfflineSender:
         """Send the message of each run that is due by now, once. Never raises."""
         try:
             now = self._clock()
-        except LeadershipEnded:  # this host's clock is wrong, so it cannot tell which runs are due
+        except LeadershipEnded:  # this host's clock is wrong, so it does not know which runs are due
             return
         for name, job in self._jobs.items():
             if self._set_aside_until.get(name, now) > now:
@@ -214,7 +217,7 @@ class OfflineSender:
         for nominal in found.starts:
             control = self._controls.get(name)
             if control is None or not control.skips(nominal + job.delay):
-                self._send(job, job.opened(nominal, now, several=False, planner=self._nonce))
+                self._send(job, job.opened(nominal, now, several=False, planner=self._dispatcher.nonce))
         if found.upto is not None:
             self._after[name] = found.upto
 
@@ -222,5 +225,5 @@ class OfflineSender:
         logger.warning(
             "jobguard: %s is sent without the store, unguarded", occurrence_text(record.occurrence)
         )
-        if self._publish(record, job) not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED):
+        if self._dispatcher.publish(record, job) not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED):
             self._sent.setdefault(job.name, set()).add(record.nominal)

@@ -21,11 +21,11 @@ from celery.result import denied_join_result
 from celery.signals import after_task_publish, before_task_publish
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.definitions import OTHER_CALL
+from jobguard.celery.beat.definitions import OTHER_CALL, Definitions
+from jobguard.celery.beat.dispatcher import OwnMessage, Sent, has_left
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.beat.job_source import JobSource
-from jobguard.celery.beat.leader_store import Stale, send_all
-from jobguard.celery.beat.planner import Leader, OwnMessage, Sent, has_left
+from jobguard.celery.beat.leader_store import LeaderStore, Stale
 from jobguard.celery.beat.publisher import Publisher, timed_options, unguarded_if_broadcast
 from jobguard.celery.beat.term import Term
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, copy_of
@@ -78,11 +78,11 @@ class KeptJobs(JobSource):
     def begin_term(self, term: Term) -> None:
         self._term_number, self._counter = self._main.begin_term(_FIRST_READING_S), RunCounter(self._main)
         self._snapshot, self._has_taken_copies, self._tidy_at = None, False, 0.0
-        term.duties["the counts of the runs"] = partial(self._after_upkeep, term)
+        term.duties["the counts of the runs"] = partial(self._after_recovery, term)
 
-    def _after_upkeep(self, term: Term) -> None:
-        self._drop_slow_messages(but=term.upkeep.open_runs)
-        self._counter.round(term.leader, term.upkeep.open_runs)
+    def _after_recovery(self, term: Term) -> None:
+        self._drop_slow_messages(but=term.recovery.open_runs)
+        self._counter.round(term.definitions, term.recovery.open_runs)
 
     def _drop_slow_messages(self, but: Container[Occurrence] = ()) -> None:
         for key in [key for key in self._slow if key[0] not in but]:
@@ -93,7 +93,7 @@ class KeptJobs(JobSource):
         self._drop_slow_messages()
 
     def follow(self, term: Term) -> None:
-        snapshot, definitions = self._main.snapshot, term.leader.definitions
+        snapshot, definitions = self._main.snapshot, term.definitions
         changed: list[str] = []
         if snapshot is not self._snapshot:
             old, new, is_current = definitions.code, snapshot.reading.jobs, snapshot.term == self._term_number
@@ -104,15 +104,14 @@ class KeptJobs(JobSource):
                 term.begun = False
             self._snapshot, definitions.code, definitions.is_code_current = snapshot, new, is_current
         if definitions.is_code_current and not self._has_taken_copies:
-            _take_over_copies(term.leader, self.name)
+            _take_over_copies(term.store, self.name)
             self._has_taken_copies = True
         if time.monotonic() >= self._tidy_at:
             self._tidy_at = time.monotonic() + _TIDY_S
-            changed += definitions.finished_long_ago(term.leader.clock())
+            changed += definitions.finished_long_ago(term.store.clock())
         if term.begun:  # a renamed row's new name comes first, because it takes over from the old one
-            term.leader.reload_jobs(
-                *sorted(set(changed), key=lambda name: (name not in definitions.code, name))
-            )
+            in_order = sorted(set(changed), key=lambda name: (name not in definitions.code, name))
+            term.planner.reload_jobs(*in_order)
 
     # --- sending ---
 
@@ -169,31 +168,31 @@ class KeptJobs(JobSource):
 # --- taking back imported jobs ---
 
 
-def _take_over_copies(leader: Leader, source: str) -> None:
+def _take_over_copies(store: LeaderStore, source: str) -> None:
     """Give the jobs that were imported from the scheduler `source` back to it. Raises Stale.
 
     Each gets the scheduler as its source. The leader then changes or withdraws it like any other row, and the
     job keeps its history and its next planned time.
     """
-    client, keys = leader.client, leader.keys
+    client, keys = store.client, store.keys
     notes = client.prefix(keys.prefix("imported", source)).kvs
     if not notes:
         return
     ranges = read_parts(client, "schedules", "controls").ranges
     stored = {kv.key: kv for kvs in ranges for kv in kvs}
-    steps = [_take_over(leader, source, note, stored) for note in notes]
+    steps = [_take_over(store, source, note, stored) for note in notes]
     for position in range(0, len(steps), TOGETHER):
-        written: list[bool] = send_all(client, steps[position : position + TOGETHER])
+        written: list[bool] = store.send_all(steps[position : position + TOGETHER])
         if not all(written):
             raise Stale("an imported schedule")
 
 
 def _take_over(
-    leader: Leader, source: str, note: KeyValue, stored: dict[bytes, KeyValue]
+    store: LeaderStore, source: str, note: KeyValue, stored: dict[bytes, KeyValue]
 ) -> Transaction[bool]:
-    keys, job = leader.keys, leader.keys.parts(note.key)[2]
+    keys, job = store.keys, store.keys.parts(note.key)[2]
     copy, pause = stored.get(keys.schedule(job)), stored.get(keys.control(job))
-    seen, writes = [leader.fence.holds()], [delete_op(note.key)]
+    seen, writes = [store.fence.holds()], [delete_op(note.key)]
     if copy and (record := first_readable([copy], StoredSchedule)) and record.made_at_run_time:
         seen.append(compare_mod(copy.key, copy.mod_revision))
         writes.append(put_op(copy.key, encode(msgspec.structs.replace(record, source=source))))
@@ -232,17 +231,18 @@ class RunCounter:
         else:  # no successor could make up for it, so it does not wait
             self._main.note_run(record.job, record.nominal)
 
-    def round(self, leader: Leader, open_runs: Container[Occurrence]) -> None:
+    def round(self, definitions: Definitions, open_runs: Container[Occurrence]) -> None:
         """Hand in the runs that have ended. `open_runs` was read after the last message was sent."""
-        if not self._knows_earlier_runs and leader.definitions.is_code_current:
+        if not self._knows_earlier_runs and definitions.is_code_current:
             if self._main.source.reads_table:  # earlier leaders may have sent runs that their rows lack
-                self._sent.extend([each for job in leader.jobs.values() for each in _uncounted(leader, job)])
+                jobs = definitions.jobs.values()
+                self._sent.extend([each for job in jobs for each in _uncounted(definitions, job)])
             self._knows_earlier_runs = True
         now, waiting = time.monotonic(), set()
         while self._sent:
             self._held.setdefault(self._sent.popleft(), now + _HOLD_S)
         for run in sorted(self._held) if self._knows_earlier_runs else ():
-            job = leader.jobs.get(run.job)
+            job = definitions.jobs.get(run.job)
             is_one_off = job is not None and job.row is not None and job.row.once
             if run.job in waiting or (run in open_runs and now < self._held[run] and not is_one_off):
                 waiting.add(run.job)
@@ -251,18 +251,19 @@ class RunCounter:
                 del self._held[run]
 
 
-def _uncounted(leader: Leader, job: Job) -> Iterator[Occurrence]:
+def _uncounted(definitions: Definitions, job: Job) -> Iterator[Occurrence]:
     if job.row is None or job.since is None:
         return
-    keys, counted = leader.keys, max(job.row.last_run or job.row.changed or job.since, job.since)
-    if leader.definitions.cursors[job.name].record.nominal <= counted:
+    client, keys = definitions.store.client, definitions.store.keys
+    counted = max(job.row.last_run or job.row.changed or job.since, job.since)
+    if definitions.cursors[job.name].record.nominal <= counted:
         return
     ended = RangeRequest(
         key=keys.key("done", job.name, _second_of(counted)),
         range_end=prefix_end(keys.prefix("done", job.name)),
     )
     asked = [ended, under(keys.prefix("open", job.name)), under(keys.prefix("running", job.name))]
-    dones, opens, claims = read(leader.client, asked).ranges
+    dones, opens, claims = read(client, asked).ranges
     claimed = {keys.occurrence(kv.key) for kv in claims}
     sent: list[Open | Done] = [*filter(_was_sent, readable(dones, Done))]
     for each in readable(opens, Open):

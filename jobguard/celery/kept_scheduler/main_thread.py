@@ -89,7 +89,7 @@ class MainThread:
                 raise SystemExit  # the one from beat's signal handler was swallowed
             if not self._planner.is_alive():
                 raise RuntimeError("jobguard's planner has ended")
-            self._turn()
+            self._serve_planner()
             return 0.0
 
         scheduler.tick, scheduler.close = tick, close
@@ -103,13 +103,13 @@ class MainThread:
 
     # --- for the planner ---
 
-    def begin_term(self, patience_s: float) -> int:
+    def begin_term(self, timeout_s: float) -> int:
         """Ask for a complete reading, and wait a moment for it. Return the number that it will have."""
         self._term, self._leads = self._term + 1, True
         self._read_well_at = time.monotonic()
         self._calls.put(self._read_from_scratch)
         with self._new_snapshot:
-            self._new_snapshot.wait_for(lambda: self.snapshot.term == self._term, patience_s)
+            self._new_snapshot.wait_for(lambda: self.snapshot.term == self._term, timeout_s)
         return self._term
 
     def end_term(self) -> None:
@@ -141,7 +141,7 @@ class MainThread:
 
     # --- in the main thread ---
 
-    def _turn(self) -> None:
+    def _serve_planner(self) -> None:
         due = min(self._round_at, self._note_at) if self._unnoted else self._round_at
         with suppress(Empty):
             self._calls.get(timeout=max(due - time.monotonic(), 0.0))()

@@ -13,8 +13,10 @@ import pytest
 from celery import Celery
 
 from jobguard.celery.beat.definitions import Definitions
+from jobguard.celery.beat.dispatcher import Dispatcher, Sent
 from jobguard.celery.beat.entries import Job
-from jobguard.celery.beat.planner import Leader, Sent
+from jobguard.celery.beat.leader_store import LeaderStore
+from jobguard.celery.beat.planner import Planner
 from jobguard.celery.beat.recovery import OpenRuns
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client
@@ -88,9 +90,10 @@ class Stage:
     now: datetime = START
     sent: list[str] = field(default_factory=list)
 
-    def leader(self) -> Leader:
-        definitions = Definitions(self.store, KEYS, Fence(b"lead", 1), self.store.jobs, registered=START)  # type: ignore[arg-type]
-        leader = Leader(definitions, self.publish, lambda: self.now)
+    def leader(self) -> Planner:
+        store = LeaderStore(self.store, KEYS, Fence(b"lead", 1), lambda: self.now)  # type: ignore[arg-type]
+        definitions = Definitions(store, self.store.jobs, registered=START)
+        leader = Planner(definitions, Dispatcher(definitions, self.publish))
         leader.begin()
         return leader
 
@@ -235,8 +238,10 @@ def test_a_thousand_that_are_due_at_once_are_planned_in_few_requests(
         client.put(b"lead", b"")
         lead = client.get(b"lead")
         assert lead
-        definitions = Definitions(client, KEYS, Fence(b"lead", lead.create_revision), jobs)
-        leader = Leader(definitions, publish, lambda: now)
+        definitions = Definitions(
+            LeaderStore(client, KEYS, Fence(b"lead", lead.create_revision), lambda: now), jobs
+        )
+        leader = Planner(definitions, Dispatcher(definitions, publish))
         leader.begin()
         now += timedelta(minutes=1)
         with patch.object(client.endpoints, "ask", wraps=client.endpoints.ask) as ask:
@@ -245,4 +250,4 @@ def test_a_thousand_that_are_due_at_once_are_planned_in_few_requests(
     assert ask.call_count <= 2 * math.ceil(1000 / TOGETHER) < 40  # to plan a part, and to note its messages
     assert len(opened) == len(set(sent)) == len(sent) == 1000
     assert {each.published for each in opened} == {1}
-    assert {each.planner for each in opened} == {leader.nonce}
+    assert {each.planner for each in opened} == {leader.dispatcher.nonce}

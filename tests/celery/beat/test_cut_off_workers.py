@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from jobguard.celery.beat import without_store
-from jobguard.celery.beat.recovery import Upkeep
+from jobguard.celery.beat.recovery import Recovery
 from jobguard.celery.beat.without_store import CutOffWorkers
 from jobguard.etcd import wire
 from jobguard.etcd.txn import delete_op, put_op
@@ -39,8 +39,8 @@ class Lapsed:
         monkeypatch.setattr(without_store, "time", SimpleNamespace(monotonic=itertools.count().__next__))
         monkeypatch.setattr(without_store, "ask", lambda *_, **__: self.answer())
         self.quiet_s = math.inf
-        self.asking = CutOffWorkers(None, self.leader, lambda: self.quiet_s, self._at_once)
-        self.upkeep = Upkeep(self.leader, stage.fleet, cut_off=self.asking)  # type: ignore[arg-type]
+        self.asking = CutOffWorkers(None, self.leader.store, lambda: self.quiet_s, self._at_once)
+        self.upkeep = Recovery(self.leader, stage.fleet, cut_off=self.asking)  # type: ignore[arg-type]
 
     def _at_once(self, work: Work) -> None:
         work()

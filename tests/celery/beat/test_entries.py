@@ -17,7 +17,7 @@ from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 import jobguard
 from jobguard import observe
 from jobguard.celery.beat.entries import Job, jobs
-from jobguard.celery.beat.planner import Leader
+from jobguard.celery.beat.planner import Planner
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.polled import PollAnswer, Polled
 from jobguard.jobs.times import At, due, next_look, times_of
@@ -192,7 +192,7 @@ class Flag(BaseSchedule):  # type: ignore[misc]
         return "<flag>"
 
 
-def led(stage: Stage, leader: Leader, seconds: float) -> None:
+def led(stage: Stage, leader: Planner, seconds: float) -> None:
     """Let a beat lead for so long, and wake up whenever it wants to."""
     end = stage.now + timedelta(seconds=seconds)
     while stage.now < end:

@@ -8,7 +8,7 @@ import pytest
 
 from jobguard import schedules
 from jobguard.celery.beat.entries import Job, PlainMessage
-from jobguard.celery.beat.planner import Leader
+from jobguard.celery.beat.planner import Planner
 from jobguard.jobs.message_times import timing_of
 from jobguard.runs import claims
 from jobguard.runs.records.run import Verdict
@@ -29,7 +29,7 @@ def at(seconds: float) -> datetime:
     return START + timedelta(seconds=seconds)
 
 
-def lead(stage: Stage, leader: Leader, *minutes: int) -> None:
+def lead(stage: Stage, leader: Planner, *minutes: int) -> None:
     for minute in minutes:
         stage.at(60 * minute)
         leader.plan_due()

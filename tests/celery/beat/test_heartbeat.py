@@ -23,7 +23,7 @@ def service() -> Iterator[Receiver]:
 def test_each_call_follows_a_finished_turn(
     bench: Bench, service: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(monitoring, "EVERY_S", 0.0)
+    monkeypatch.setattr(monitoring, "HEARTBEAT_S", 0.0)
     beat = Heartbeat(f"{service.url}/ping/secret", iter([0, 1, 1, 1, 3, 4]).__next__, bench.client)
     for calls in (0, 1, 1, 1, 2, 3):
         beat.look()

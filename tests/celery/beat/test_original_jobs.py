@@ -17,8 +17,9 @@ from jobguard.body.checkpoints import StoredProgress
 from jobguard.celery.at import at
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.definitions import OTHER_CALL, Definitions
+from jobguard.celery.beat.dispatcher import Sent
 from jobguard.celery.beat.entries import Job, job_of
-from jobguard.celery.beat.planner import Leader, Sent
+from jobguard.celery.beat.planner import Planner
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import prefix_end
 from jobguard.jobs.policy import policy_of
@@ -52,7 +53,7 @@ class Project:
     stage: Stage
     sent: list[Job] = field(default_factory=list)
     version: int = 0
-    leader: Leader = field(init=False)
+    leader: Planner = field(init=False)
 
     def __post_init__(self) -> None:
         self.operator = operators(self.stage)
@@ -61,7 +62,7 @@ class Project:
         self.version += 1
         self.stage.now = datetime.now(UTC)
         self.leader = self.stage.term(entry(name="other"), *jobs, version=self.version)
-        self.leader.publish = self._publish
+        self.leader.dispatcher.publish = self._publish
 
     def _publish(self, _: Open, job: Job) -> Sent:
         self.sent.append(job)
@@ -306,7 +307,7 @@ ROWS = {
 def test_a_row_that_is_renamed_when_it_is_due_runs_once(
     stage: Stage, times: Any, row: Row, after_s: int, planned: bool
 ) -> None:
-    def lead(name: str) -> Leader:
+    def lead(name: str) -> Planner:
         return stage.term(replace(entry(name=name, times=times), row=row, source="rows"), source="rows")
 
     leader = lead("old")
@@ -325,7 +326,7 @@ def test_a_row_that_is_renamed_when_it_is_due_runs_once(
 def test_a_leader_that_dies_in_the_middle_of_a_rename_repeats_no_run(
     stage: Stage, times: Any, row: Row, steps: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def lead(name: str) -> Leader:
+    def lead(name: str) -> Planner:
         return stage.term(replace(entry(name=name, times=times), row=row, source="rows"), source="rows")
 
     leader = lead("old")

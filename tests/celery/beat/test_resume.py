@@ -9,7 +9,7 @@ from jobguard import schedules
 from jobguard.body.checkpoints import StoredProgress, last_success
 from jobguard.celery.beat.entries import stored_job
 from jobguard.celery.beat.history import HistoryTrimmer
-from jobguard.celery.beat.planner import Leader
+from jobguard.celery.beat.planner import Planner
 from jobguard.observe import run_id
 from jobguard.operate.audited import Actor
 from jobguard.operate.definition import Definition
@@ -26,14 +26,14 @@ ANN = Actor(by="ann", via="test", reason="why not")
 RUN = Occurrence("work", START + timedelta(minutes=1))
 
 
-def begin(stage: Stage, **policy: object) -> Leader:
+def begin(stage: Stage, **policy: object) -> Planner:
     leader = stage.term(job(**policy))  # type: ignore[arg-type]
     stage.at(60)
     leader.plan_due()
     return leader
 
 
-def die_at(stage: Stage, leader: Leader, value: int, *, reads: bool = True) -> float | None:
+def die_at(stage: Stage, leader: Planner, value: int, *, reads: bool = True) -> float | None:
     """Let the open attempt store a checkpoint and die. Return the pause before the next, if one follows."""
     claimed = stage.claim(1, n=stage.open()[0].n)
     progress = StoredProgress(

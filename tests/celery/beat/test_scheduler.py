@@ -22,8 +22,8 @@ from celery.utils.imports import load_extension_class_names
 from kombu.exceptions import OperationalError
 from redis.exceptions import ResponseError
 
+from jobguard.celery.beat.dispatcher import Sent
 from jobguard.celery.beat.loop import Loop
-from jobguard.celery.beat.planner import Sent
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.compat import confirm_option
 from jobguard.errors import Unavailable
@@ -154,7 +154,7 @@ def test_no_exception_leaves_a_tick(
 def test_only_a_turn_that_succeeded_counts_as_work(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
     worked: list[bool] = []
     monkeypatch.setattr(
-        "jobguard.celery.beat.election.Campaign.tick_finished", lambda self: worked.append(True)
+        "jobguard.celery.beat.election.BeatElection.tick_finished", lambda self: worked.append(True)
     )
     scheduler = Scheduler(app)
     turns = iter([0.1, ZeroDivisionError("a bug"), Unavailable("no quorum"), 0.1])
@@ -375,7 +375,7 @@ def test_a_beat_that_needs_a_restart_has_no_pulse(app: Celery, monkeypatch: pyte
     monkeypatch.setattr(scheduler._loop._pulse, "tick", lambda *said, **_: ticks.append(said))
     monkeypatch.setattr(scheduler._loop, "_services", [])
     scheduler.tick()
-    scheduler._loop._campaign.met_another_cluster = True
+    scheduler._loop._election.met_another_cluster = True
     scheduler.tick()
     assert ticks == [("follower", "")]
 

@@ -12,7 +12,7 @@ from celery.signals import after_task_publish
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
-from jobguard.celery.beat.planner import OwnMessage, Sent
+from jobguard.celery.beat.dispatcher import OwnMessage, Sent
 from jobguard.celery.beat.publisher import why_unguarded
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.kept_jobs import send_through

@@ -15,7 +15,9 @@ import time_machine
 from celery import Celery
 
 from jobguard.celery.beat.definitions import Definitions
-from jobguard.celery.beat.planner import Leader, Sent
+from jobguard.celery.beat.dispatcher import Dispatcher, Sent
+from jobguard.celery.beat.leader_store import LeaderStore
+from jobguard.celery.beat.planner import Planner
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler
 from jobguard.celery.kept_scheduler.django_rows import DjangoRows, has_django_rows, with_all_rows
 from jobguard.client import Client
@@ -222,8 +224,9 @@ def jobguard_beat(kind, send):
     client = Client.from_settings(Settings.from_app(app))
     keys, sent = Keys(client.namespace), []
     fence = Fence(keys.key("fence"), client.put(keys.key("fence"), b"").revision)
-    definitions = Definitions(client, keys, fence, {}, source=source.name)
-    leader = Leader(definitions, lambda record, _: sent.append(record) or Sent.YES, lambda: datetime.now(UTC))
+    store = LeaderStore(client, keys, fence, lambda: datetime.now(UTC))
+    definitions = Definitions(store, {}, source=source.name)
+    leader = Planner(definitions, Dispatcher(definitions, lambda record, _: sent.append(record) or Sent.YES))
     leader.begin()
 
     def tick():

@@ -290,7 +290,7 @@ def test_a_leading_beat_knows_of_a_pause_before_the_job_is_due(stage: Stage) -> 
             scheduler.tick()
             if (term := scheduler._loop.term) is None or not term.begun:
                 return None
-            control = term.leader.definitions.controls["work"]
+            control = term.definitions.controls["work"]
             return control is not None and control.record.paused
 
         ann = schedules.Actor(by="ann", via="test", reason="mail moves")

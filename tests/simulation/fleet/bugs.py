@@ -251,7 +251,7 @@ _BUGS = [
         "No beat led during a pause. The next one starts the runs that were due in it.",
         "9559461 Skip what was due during a pause also if no beat led until it was over",
         "jobguard.celery.beat.planner",
-        "Leader._open_or_end",
+        "Planner._open_or_end",
         r"""
 -            elif control.skips(nominal + job.delay):
 +            elif control.pauses(nominal):
@@ -309,7 +309,7 @@ _BUGS = [
         "is skipped.",
         "",
         "jobguard.celery.beat.planner",
-        "Leader._has_waiting_run",
+        "Planner._has_waiting_run",
         r"""
 -        return any(not (each.open and each.open.record.unguarded) for each in unstarted)
 +        return bool(self._open_runs(name))
@@ -431,7 +431,7 @@ _BUGS = [
         "A worker and its host die, or a message is lost, and the run ends. `get()` waits forever.",
         "c9db958 Tell the callers of a run that is late or lost, although its message is gone",
         "jobguard.celery.beat.recovery",
-        "Callers.round",
+        "CallerNotifier.round",
         r"""
 -        for kv in due:
 +        for kv in ():

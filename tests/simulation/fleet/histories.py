@@ -26,7 +26,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from jobguard.celery.beat import recovery as recover_runs
+from jobguard.celery.beat import recovery as beat_recovery
 from jobguard.celery.task import rejected
 from jobguard.runs import claims, recovery
 from jobguard.runs.claims import Rejected, RejectionReason
@@ -86,7 +86,7 @@ def prepare() -> None:
     warnings.showwarning = lambda message, *_: logging.getLogger("warnings").warning("%s", message)
     _watch(claims, "_read_claim", _count_rejection)
     _watch(rejected, "Rejected", _count_rejection)  # without a claim, for a message of another namespace
-    _watch(recover_runs, "decide", _count_step)
+    _watch(beat_recovery, "decide", _count_step)
     gc.collect()
     gc.freeze()
 

@@ -10,11 +10,11 @@ import pytest
 
 from jobguard import observe, schedules
 from jobguard.celery.beat import definitions
+from jobguard.celery.beat.dispatcher import Sent
 from jobguard.celery.beat.entries import Job, PlainMessage
 from jobguard.celery.beat.history import HistoryLimits, HistoryTrimmer, Summaries
 from jobguard.celery.beat.leader_store import LeadershipEnded, Stale
-from jobguard.celery.beat.planner import Sent
-from jobguard.celery.beat.recovery import Upkeep
+from jobguard.celery.beat.recovery import Recovery
 from jobguard.celery.worker.reaper import lose_unstarted
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
@@ -95,7 +95,7 @@ def test_a_turn_ends_though_jobs_are_due_again_meanwhile(stage: Stage) -> None:
             pytest.fail("the turn does not end")
         return publish(record, job)
 
-    leader.publish = slowly
+    leader.dispatcher.publish = slowly
     stage.at(1)
     assert leader.plan_due() == stage.now
     assert leader.plan_due() == stage.now
@@ -519,7 +519,7 @@ def test_a_run_released_by_hand_starts_again_by_the_stores_clock(
 
 def test_no_resend_is_logged_while_the_broker_is_away(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     leader = stage.term(job(start_deadline=3600))
-    upkeep = Upkeep(leader, stage.fleet)  # type: ignore[arg-type]
+    upkeep = Recovery(leader, stage.fleet)  # type: ignore[arg-type]
     stage.at(60)
     leader.plan_due()
     stage.fleet.state, stage.broker = Workers.GUARDED, Sent.NO
@@ -633,8 +633,8 @@ def test_a_run_whose_upkeep_fails_stops_no_other(
             raise ValueError("kwargs that nobody can encode")
         return stage._publish(record, job)
 
-    monkeypatch.setattr(leader, "publish", publish)
-    upkeep = Upkeep(leader, stage.fleet)  # type: ignore[arg-type]
+    monkeypatch.setattr(leader.dispatcher, "publish", publish)
+    upkeep = Recovery(leader, stage.fleet)  # type: ignore[arg-type]
     for _ in range(3):
         upkeep.round()
     assert stage.sent == [("02:01:00", 1, 0)]
@@ -668,7 +668,7 @@ def test_a_successor_knows_which_of_many_messages_were_never_sent(stage: Stage) 
     def die(record: Open, job: Job) -> Sent:
         raise KeyboardInterrupt
 
-    leader.publish = die
+    leader.dispatcher.publish = die
     stage.at(60)
     with pytest.raises(KeyboardInterrupt):
         leader.plan_due()
@@ -787,7 +787,7 @@ def test_a_round_that_runs_out_of_time_is_continued_by_the_next_one(
     """After a broker was away, nine thousand messages once took half a minute, and the leader resigned."""
     monkeypatch.setattr("jobguard.celery.beat.recovery._ROUND_S", 0)
     leader = stage.term(job("a"), job("b"), job("c"))
-    upkeep = Upkeep(leader, stage.fleet)  # type: ignore[arg-type]
+    upkeep = Recovery(leader, stage.fleet)  # type: ignore[arg-type]
     stage.broker = Sent.NO
     stage.at(60)
     leader.plan_due()
@@ -1034,7 +1034,7 @@ def test_a_retry_is_not_lost_when_the_worker_that_had_it_for_days_restarts(stage
     stage.at(60)
     leader.plan_due()
     stage.retry(stage.claim(1), eta_s=60)
-    upkeep = Upkeep(leader, stage.fleet)  # type: ignore[arg-type]
+    upkeep = Recovery(leader, stage.fleet)  # type: ignore[arg-type]
     for hours, state in ((50, Workers.RECEIVED), (51, Workers.NONE), (52, Workers.GUARDED)):
         stage.fleet.state = state
         stage.at(hours * 3600)
@@ -1292,7 +1292,7 @@ def test_a_removed_definition_is_kept_while_a_run_of_it_is_open(stage: Stage) ->
     stage.upkeep(stage.term())
     assert [each.verdict for each in stage.done("made")] == [Verdict.LATE]
     stage.now += timedelta(days=1)
-    summaries = Summaries(stage.term())
+    summaries = Summaries(stage.term().store)
     summaries.round()
     summaries.close()
     trimmed(stage, age=timedelta(0))

@@ -60,7 +60,7 @@ def test_each_verdict_is_counted_once_also_by_the_next_leader(stage: Stage) -> N
     for minute in range(20):
         end(stage, ("a", minute), ("b", minute))
     assert counted(stage) == {"a": 20, "b": 20}  # no beat has led yet
-    first = Summaries(stage.term())
+    first = Summaries(stage.term().store)
     while first._changes is None:
         round_(first)
         assert counted(stage) == {"a": 20, "b": 20}
@@ -70,7 +70,7 @@ def test_each_verdict_is_counted_once_also_by_the_next_leader(stage: Stage) -> N
     assert counted(stage) == {"a": 21, "b": 20, "c": 1}
     first.close()
     end(stage, ("c", 21))
-    second = Summaries(stage.term())
+    second = Summaries(stage.term().store)
     round_(second)
     assert counted(stage) == {"a": 21, "b": 20, "c": 2}
     second.close()
@@ -80,7 +80,7 @@ def test_a_summary_that_cannot_be_written_makes_no_other_count_twice(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("jobguard.history.summarise.TOGETHER", 1)
-    summaries, write = Summaries(stage.term()), Summaries._write
+    summaries, write = Summaries(stage.term().store), Summaries._write
     end(stage, ("a", 0))
     last = end(stage, ("b", 0))
 
@@ -100,7 +100,7 @@ def test_a_summary_that_cannot_be_written_makes_no_other_count_twice(
 
 def test_verdicts_that_a_restored_store_never_had_are_not_counted(stage: Stage) -> None:
     """The same beat may go on leading, with verdicts in its memory."""
-    summaries = Summaries(stage.term())
+    summaries = Summaries(stage.term().store)
     round_(summaries)
     last = end(stage, ("a", 0))
     eventually(lambda: summaries._changes and summaries._changes._changes, 10, "the watched verdict")
@@ -113,7 +113,7 @@ def test_verdicts_that_a_restored_store_never_had_are_not_counted(stage: Stage) 
 
 def test_a_failure_stays_known_after_thousands_of_other_runs(stage: Stage) -> None:
     end(stage, ("digest", 0))
-    summaries = Summaries(stage.term())
+    summaries = Summaries(stage.term().store)
     round_(summaries)
     for minute in range(0, 1200, 60):
         end(stage, *(("other", minute + each) for each in range(60)), verdict=Verdict.RAN)
@@ -133,7 +133,7 @@ def test_at_the_end_of_a_day_the_last_week_is_compared_with_the_month_before(sta
     for late in (0 * night, night):
         done = Done(job="digest", nominal=START + late, verdict=Verdict.RAN, nonce="n", finished=START + late)
         stage.client.put(keys.done(done.occurrence), encode(done))
-    summaries = Summaries(stage.term())
+    summaries = Summaries(stage.term().store)
     round_(summaries)
     kv = stage.client.get(keys.summary("digest"))
     assert kv

@@ -8,8 +8,8 @@ from celery.exceptions import TaskRevokedError
 from celery.result import AsyncResult
 
 from jobguard import observe
-from jobguard.celery.beat.planner import Leader
-from jobguard.celery.beat.recovery import Callers
+from jobguard.celery.beat.planner import Planner
+from jobguard.celery.beat.recovery import CallerNotifier
 from jobguard.operate.audited import Actor
 from jobguard.operate.release_holders import release
 from jobguard.runs.keys import Occurrence, task_id
@@ -31,13 +31,13 @@ def call(app: Celery, stage: Stage, n: int = 1) -> AsyncResult:
     return AsyncResult(task_id(stage.keys.namespace, first, n), app=app)
 
 
-def answer(app: Celery, leader: Leader) -> None:
-    callers = Callers(app, lambda: leader)
+def answer(app: Celery, leader: Planner) -> None:
+    callers = CallerNotifier(app, lambda: leader.store)
     for _ in range(2):
         callers.round()
 
 
-def lose(stage: Stage, leader: Leader) -> None:
+def lose(stage: Stage, leader: Planner) -> None:
     """Let the worker's host die while it runs the first run."""
     stage.at(60)
     leader.plan_due()

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from jobguard.celery.beat.election import IDLE_LIMIT_S, Campaign
+from jobguard.celery.beat.election import IDLE_LIMIT_S, BeatElection
 from jobguard.celery.beat.leader_store import LeadershipEnded
 from jobguard.client import Client
 from jobguard.runs.transaction_parts import Fence
@@ -25,7 +25,7 @@ TTL_S = 20
 
 
 @contextmanager
-def candidate(bench: Bench, ttl_s: float = TTL_S) -> Iterator[Campaign]:
+def candidate(bench: Bench, ttl_s: float = TTL_S) -> Iterator[BeatElection]:
     settings = Settings(
         endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=ttl_s, beat_ttl=ttl_s
     )
@@ -36,7 +36,7 @@ def candidate(bench: Bench, ttl_s: float = TTL_S) -> Iterator[Campaign]:
         campaign.close()
 
 
-def wait_for_lead(campaign: Campaign) -> Fence:
+def wait_for_lead(campaign: BeatElection) -> Fence:
     return until(campaign.fence, "it leads")
 
 
@@ -64,7 +64,7 @@ def test_a_beat_whose_endpoints_lead_to_two_clusters_does_not_lead(
         campaign._client._cluster_id = 1
         campaign.resign()
         until(lambda: campaign.met_another_cluster, "it notices")
-        until(lambda: "belong together" in campaign.trouble, "it says so")
+        until(lambda: "belong together" in campaign.problem, "it says so")
         assert campaign.fence() is None
         patch.setattr(Client, "_is_replaced_by", lambda *_: True)
         assert wait_for_lead(campaign).create_revision > fence.create_revision
@@ -100,7 +100,7 @@ def test_a_leader_that_is_unsure_of_its_namespace_soon_checks_again(
     settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace, session_ttl=TTL_S)
     campaign = campaigning(settings, lambda _: next(answers, "another store"), lambda: True)
     try:
-        until(lambda: campaign.stands_back, "it has found the other store")
+        until(lambda: campaign.refuses_to_lead, "it has found the other store")
         assert campaign.fence() is None
     finally:
         campaign.close()
@@ -286,7 +286,7 @@ def test_closing_does_not_wait_for_a_call_that_hangs(monkeypatch: pytest.MonkeyP
         released.wait(PATIENCE_S)
         returned.set()
 
-    campaign = Campaign(Settings(endpoints=(f"http://127.0.0.1:{refusing_port()}",), timeout=0.2))
+    campaign = BeatElection(Settings(endpoints=(f"http://127.0.0.1:{refusing_port()}",), timeout=0.2))
     monkeypatch.setattr(campaign._client, "ping", ping)
     campaign.start()
     assert hangs.wait(PATIENCE_S)

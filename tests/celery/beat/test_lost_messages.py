@@ -21,7 +21,7 @@ from jobguard.celery import ask_workers
 from jobguard.celery.ask_workers import Route, WorkerNode, ask, can_be_asked, queue_lengths, route_of, urgency
 from jobguard.celery.beat import lost_messages
 from jobguard.celery.beat.entries import Job
-from jobguard.celery.beat.lost_messages import Fleet
+from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request
 from jobguard.runs.keys import Keys, Occurrence
@@ -59,7 +59,7 @@ def run(minute: int = 0, task: str = WORK) -> Open:
     return Open(n=1, r=0, job="work", nominal=DUE + timedelta(minutes=minute), task=task)
 
 
-def answered(fleet: Fleet, work: Job | None = None, minute: int = 0) -> Workers:
+def answered(fleet: LostMessages, work: Job | None = None, minute: int = 0) -> Workers:
     """Ask the workers, and return what is then known of those that may have the message."""
     work = work or planned()
     record = run(minute, work.task)
@@ -81,7 +81,7 @@ def test_a_project_that_answers_in_pickle_can_be_kept_apart_by_a_setting(
         raise ContentDisallowed("Refusing to deserialize untrusted content of type pickle")
 
     monkeypatch.setattr(app.control, "broadcast", refuse)
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     for _ in range(2):
         assert answered(fleet) is Workers.UNKNOWN
     assert caplog.text.count("set control_exchange") == 1
@@ -92,7 +92,7 @@ def test_a_guarded_worker_whose_lease_expired_still_counts_as_guarded(
 ) -> None:
     """After an outage of the store all leases have expired, and no message would ever be sent again."""
     monkeypatch.setattr("jobguard.celery.ask_workers.PATIENCE_S", 5.0)  # a silent worker might be an old one
-    fleet = Fleet(app, bench.client, Keys("elsewhere"))
+    fleet = LostMessages(app, bench.client, Keys("elsewhere"))
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     state = until(lambda: found if (found := answered(fleet)) is not Workers.NONE else None, "it answers")
     assert state is Workers.GUARDED
@@ -122,9 +122,9 @@ def test_a_guarded_worker_that_dies_without_its_lease_counts_as_guarded(
         return [replace(silent, guards=silent.name in listed)]
 
     monkeypatch.setattr(lost_messages, "find_workers", find_workers)
-    fleet, listed = Fleet(app, bench.client, bench.keys), bench.keys.key("workers", "w1@test")
+    fleet, listed = LostMessages(app, bench.client, bench.keys), bench.keys.key("workers", "w1@test")
     assert answered(fleet) is Workers.UNKNOWN, "one that was never listed may be an old one"
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     bench.client.put(listed, b"{}")
     assert answered(fleet) is Workers.GUARDED
     bench.client.delete(listed)
@@ -136,7 +136,7 @@ def test_a_worker_that_has_yet_to_name_its_tasks_is_asked_again(
 ) -> None:
     """Its host stood still between two questions. No store lists the worker, because it had just started."""
     monkeypatch.setattr("jobguard.celery.ask_workers.PATIENCE_S", 5.0)
-    fleet = Fleet(app, bench.client, Keys("elsewhere"))
+    fleet = LostMessages(app, bench.client, Keys("elsewhere"))
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     until(lambda: "w1@test" in (app.control.inspect().ping() or {}), "it answers")
     with monkeypatch.context() as patch:
@@ -154,17 +154,17 @@ def test_a_worker_that_never_names_its_tasks_counts_as_unguarded(
     upgraded = replace(silent, tasks=frozenset({WORK}), guards=True)
     nodes = [silent]
     monkeypatch.setattr(lost_messages, "find_workers", lambda *_: nodes)
-    gone, replaced = (Fleet(app, bench.client, bench.keys) for _ in range(2))
+    gone, replaced = (LostMessages(app, bench.client, bench.keys) for _ in range(2))
     assert answered(gone) is answered(replaced) is Workers.UNKNOWN
     nodes = []
     assert answered(gone) is Workers.UNKNOWN
-    gone._unclear["w1@test"] = time.monotonic() - 30, silent
+    gone._unguarded._unclear["w1@test"] = time.monotonic() - 30, silent
     assert answered(gone) is Workers.MIXED
 
     def ask(_app: Celery, command: str, *_: Any, **__: Any) -> dict[str, Any]:
         return {"w1@test": {"uptime": 0}} if command == "stats" else {}
 
-    replaced._unclear["w1@test"] = time.monotonic() - 5, silent
+    replaced._unguarded._unclear["w1@test"] = time.monotonic() - 5, silent
     nodes = [upgraded]
     monkeypatch.setattr(lost_messages, "ask", ask)
     assert answered(replaced) is Workers.MIXED
@@ -175,7 +175,7 @@ def test_a_worker_that_never_names_its_tasks_counts_as_unguarded(
 def test_an_unguarded_worker_counts_for_a_while_after_it_has_stopped(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fleet, old = Fleet(app, bench.client, bench.keys), bench.worker(app="tests.celery.beat_app")
+    fleet, old = LostMessages(app, bench.client, bench.keys), bench.worker(app="tests.celery.beat_app")
     until(lambda: answered(fleet) is Workers.MIXED, "it answers")
     old.stop()
     assert answered(fleet) is Workers.MIXED
@@ -198,11 +198,11 @@ def test_an_unguarded_worker_is_remembered_while_the_broker_is_away(
         return nodes
 
     monkeypatch.setattr(lost_messages, "find_workers", find_workers)
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     assert answered(fleet) is Workers.MIXED
     nodes = None
     assert answered(fleet) is Workers.UNKNOWN
-    fleet._unguarded["w1@test"] = time.monotonic() - 40, old
+    fleet._unguarded._met["w1@test"] = time.monotonic() - 40, old
     nodes = []
     assert answered(fleet) is Workers.MIXED, "it may have a message, and has yet to answer"
 
@@ -213,7 +213,7 @@ def test_the_next_leading_beat_remembers_an_unguarded_worker_that_has_stopped(
     """The leader published a run and died. The last old worker ran it and stopped. It must not run again."""
     nodes = [WorkerNode("w1@test", TAKEN, tasks=frozenset({WORK}))]
     monkeypatch.setattr(lost_messages, "find_workers", lambda *_: nodes)
-    leaders = [Fleet(app, bench.client, bench.keys) for _ in range(3)]
+    leaders = [LostMessages(app, bench.client, bench.keys) for _ in range(3)]
     for number, fleet in enumerate(leaders):
         key = f"leader-{number}".encode()
         fleet.begin_term(Fence(key, bench.client.put(key, b"").revision))
@@ -234,11 +234,11 @@ def test_a_beat_that_leads_again_remembers_an_unguarded_worker_that_has_stopped(
     old = WorkerNode("w1@test", TAKEN, tasks=frozenset({WORK}))
     nodes = [old]
     monkeypatch.setattr(lost_messages, "find_workers", lambda *_: nodes)
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     fleet.begin_term(Fence(b"first", bench.client.put(b"first", b"").revision))
     assert answered(fleet) is Workers.MIXED
-    nodes, fleet._in_touch_since = [], time.monotonic() - 100
-    fleet._unguarded["w1@test"] = time.monotonic() - 40, old
+    nodes, fleet._unguarded._in_touch_since = [], time.monotonic() - 100
+    fleet._unguarded._met["w1@test"] = time.monotonic() - 40, old
     fleet.begin_term(Fence(b"second", bench.client.put(b"second", b"").revision))
     assert answered(fleet) is Workers.MIXED
 
@@ -250,11 +250,11 @@ def test_a_worker_of_another_project_keeps_no_message_from_being_sent_again(
     bench: Bench, app: Celery, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Every worker on the broker answers. This one knows `beats.work`, and takes messages from one queue."""
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     bench.worker("-Q", "theirs", app="tests.celery.beat_app")
     until(lambda: answered(fleet, planned(queue="theirs")) is Workers.MIXED, "it answers")
     assert "w1@test answers but does not guard" in caplog.text
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     caplog.clear()
     assert answered(fleet, planned()) is Workers.NONE
     assert caplog.text == ""
@@ -295,7 +295,7 @@ def test_a_jobs_queue_is_found_as_celery_finds_it() -> None:
 
 def test_a_worker_says_which_runs_it_has_received(bench: Bench, app: Celery) -> None:
     """That includes runs that wait for their time. A silent worker may have any message."""
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     worker = bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     bench.send(Occurrence("work", DUE), WORK, countdown=600)
     until(lambda: answered(fleet) is Workers.RECEIVED, "it has it")
@@ -356,7 +356,7 @@ def test_a_worker_does_not_have_a_message_whose_process_hangs(
 
 def test_a_message_that_a_guarded_worker_has_is_not_with_an_unguarded_one(bench: Bench, app: Celery) -> None:
     """During a roll-out, a retry that waited in a new worker ended as unclaimed, and was then dropped."""
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     bench.send(Occurrence("work", DUE), WORK, countdown=600)
     until(lambda: answered(fleet) is Workers.RECEIVED, "it has it")
@@ -370,7 +370,7 @@ def test_a_message_that_a_guarded_worker_has_is_not_with_an_unguarded_one(bench:
 @WORLDS
 def test_a_message_waits_until_its_queue_has_moved_past_it(bench: Bench, app: Celery) -> None:
     """The queue is never empty. The first run's message is in it, and the second run's was lost."""
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
 
     def send(gate: str, count: int) -> None:
         for _ in range(count):
@@ -392,7 +392,7 @@ def test_a_message_waits_until_its_queue_has_moved_past_it(bench: Bench, app: Ce
 
 def test_a_message_is_looked_for_in_the_queue_to_which_it_went(bench: Bench, app: Celery) -> None:
     fleet, record = (
-        Fleet(app, bench.client, bench.keys, all_guarded=True),
+        LostMessages(app, bench.client, bench.keys, all_guarded=True),
         structs.replace(run(), queue="slow"),
     )
     bench.send(record.occurrence, WORK, queue="slow")
@@ -412,7 +412,7 @@ def test_a_retry_or_replacement_says_to_which_queue_it_went(bench: Bench) -> Non
 
 def test_messages_that_overtake_ours_do_not_count(bench: Bench, app: Celery) -> None:
     """On Redis, 0 is the highest priority, and 3 to 5 share a list."""
-    fleet, route = Fleet(app, bench.client, bench.keys), route_of(app, WORK, {"priority": 5})
+    fleet, route = LostMessages(app, bench.client, bench.keys), route_of(app, WORK, {"priority": 5})
     taken = ("celery", 0, 1000), ("celery", 3, 1), ("celery", 9, 10), ("mail", 5, 100)
     assert fleet._taken(route, {"w1": Deliveries(taken=taken)}) == {"w1": 11}
     with Celery("ranked", broker="amqp://", set_as_current=False) as rabbit:
@@ -444,14 +444,14 @@ def test_another_worker_gets_the_runs_that_a_stopping_worker_has_prefetched(
     assert bench.verdict(run).worker == "w2@test"
     until(lambda: bench.advertised()["w1@test"].shutting_down, "it says that it is shutting down")
     assert old.process.poll() is None
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     until(lambda: answered(fleet, minute=1) is Workers.GUARDED, "its silence holds up no other run")
     assert fleet.a_worker_stops
 
 
 def test_a_stopping_worker_that_still_answers_counts_as_holding_nothing(bench: Bench, app: Celery) -> None:
     """With gevent, the worker waits for a free greenlet, and notices the signal only then."""
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     worker = bench.worker(
         "-P", "gevent", "--prefetch-multiplier", "4", app="tests.celery.beat_app", TEST_GUARD="1"
     )
@@ -474,8 +474,8 @@ def test_without_remote_control_nothing_is_sent_to_the_workers(
     monkeypatch.setattr(app.control, "broadcast", pytest.fail)
     monkeypatch.setattr(lost_messages, "HELD_S", 0.0)
     assert ask(app, "ping") == {}
-    assert answered(Fleet(app, bench.client, bench.keys)) is Workers.VANISHED
-    assert answered(Fleet(app, bench.client, bench.keys, all_guarded=True)) is Workers.GUARDED
+    assert answered(LostMessages(app, bench.client, bench.keys)) is Workers.VANISHED
+    assert answered(LostMessages(app, bench.client, bench.keys, all_guarded=True)) is Workers.GUARDED
 
 
 def test_a_lasting_refusal_means_that_there_is_no_remote_control(
@@ -484,7 +484,7 @@ def test_a_lasting_refusal_means_that_there_is_no_remote_control(
     with redis.Redis.from_url(bench.broker) as server:
         server.execute_command("ACL SETUSER no-channels on >secret ~* +@all resetchannels")
     app.conf.broker_url = bench.broker.replace("//", "//no-channels:secret@")
-    fleet = Fleet(app, bench.client, bench.keys)
+    fleet = LostMessages(app, bench.client, bench.keys)
     assert answered(fleet) is answered(fleet) is Workers.UNKNOWN
     monkeypatch.setattr(lost_messages, "_LASTING_S", 0.0)
     monkeypatch.setattr(lost_messages, "HELD_S", 0.0)
@@ -516,7 +516,7 @@ def test_a_lost_connection_is_no_refusal_even_if_the_broker_is_back_at_once(
 def test_a_verdict_does_not_wait_for_a_broker_that_stays_down(bench: Bench) -> None:
     with Celery("beats", broker=f"redis://127.0.0.1:{refusing_port()}", set_as_current=False) as app:
         app.conf.broker_transport_options = {"max_retries": 0}
-        fleet = Fleet(app, bench.client, bench.keys)
+        fleet = LostMessages(app, bench.client, bench.keys)
         assert answered(fleet) is Workers.UNKNOWN
         fleet._unanswered_since -= 30
         assert answered(fleet) is Workers.NONE

@@ -178,7 +178,7 @@ def test_many_new_schedules_are_read_together(
     leader, names = stage.term(job("work")), [f"customer {number}" for number in range(40)]
     for name in names:
         schedules.add(operator, name, Definition(task="t", every_seconds=60, args=[name]), actor=ANN)
-    monkeypatch.setattr(leader.client, "txn", txn := Mock(wraps=leader.client.txn))
+    monkeypatch.setattr(leader.store.client, "txn", txn := Mock(wraps=leader.store.client.txn))
     leader.reload_jobs(*names)
     assert txn.call_count == 2
     assert [getattr(leader.jobs[name].stored, "args", None) for name in names] == [[name] for name in names]
@@ -289,7 +289,7 @@ def text_after_lead(
 def registered_in_term(scheduler: Scheduler) -> datetime | None:
     scheduler.tick()
     term = scheduler._loop.term
-    return term.leader.definitions.registered if term and term.begun else None
+    return term.definitions.registered if term and term.begun else None
 
 
 @pytest.mark.covers("B9")
@@ -353,7 +353,7 @@ def test_a_deploy_is_rolled_back_and_stays_so(stage: Stage) -> None:
 def test_a_leader_that_missed_a_rollback_installs_nothing(stage: Stage) -> None:
     stage.term(job("work", every_s=10), version=5)
     leader = stage.term(job("work", every_s=30), version=6)
-    leader.client.delete(stage.keys.schedule("work"))
+    leader.store.client.delete(stage.keys.schedule("work"))
     with operators(stage) as operator:
         schedules.install(operator, 5, actor=ANN, force=True)
     with pytest.raises(Stale):

@@ -23,7 +23,7 @@ Start = Callable[[str], Scheduler]
 @pytest.fixture
 def start(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Start a beat with this broker, and wait until it stands for election."""
-    monkeypatch.setattr(election, "LOOK_S", 0.1)
+    monkeypatch.setattr(election, "FAILOVER_S", 0.1)
     monkeypatch.setattr(election, "_STANDBY_S", 0.1)
     monkeypatch.setattr(tempfile, "tempdir", str(bench.directory))
     started: list[Scheduler] = []
@@ -65,14 +65,14 @@ def test_while_the_broker_is_down_for_all_the_leader_stays_and_the_error_is_show
 ) -> None:
     beats, tries = [start(DOWN), start(DOWN)], []
     first = beats[0]._loop
-    fence, connect = until(first._campaign.fence, "it leads"), first._give_way._connect
-    tick_until(beats, lambda: beats[1]._loop._give_way.error, "the standby has tried, too")
-    monkeypatch.setattr(first._give_way, "_connect", lambda: tries.append(1) or connect())
+    fence, connect = until(first._election.fence, "it leads"), first._failover._connect
+    tick_until(beats, lambda: beats[1]._loop._failover.error, "the standby has tried, too")
+    monkeypatch.setattr(first._failover, "_connect", lambda: tries.append(1) or connect())
     tick_until(beats, lambda: len(tries) > 3, "the leader has tried again and again")
-    assert first._campaign.fence() == fence
+    assert first._election.fence() == fence
     assert "refused" in error_in_status(bench)
     tick_until(beats, lambda: told(bench, 6, "no broker") and told(bench, 6, "refused"), "health says so")
 
     monkeypatch.setattr(election, "connection_error", lambda app: None)
     tick_until(beats, lambda: not error_in_status(bench) and told(bench, 0, "pid"), "the broker is back")
-    assert first._campaign.fence() == fence
+    assert first._election.fence() == fence
