@@ -7,6 +7,8 @@ JSON:
 * Bytes are padded standard base64, as msgspec writes them.
 * A zero value is left out, and a missing or null field reads as zero.
 * A request may spell a field `range_end` or `rangeEnd`.
+
+Invariant: fields keep the order of etcd's .proto files, because the store derives their gRPC numbers from it.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""The flags of a node, under etcd's names, checked before anything is opened."""
+"""The flags of a node, under etcd's names: where they come from, and how they are checked before a start."""
 
 from __future__ import annotations
 
@@ -253,6 +253,9 @@ class NodeConfig:
             raise StartupError(f"--initial-cluster has both http and https peer URLs: {', '.join(peers)}.")
 
 
+# --- checks of single flags ---------------------------------------------------------------------------------
+
+
 def parse_cluster(text: str) -> tuple[Voter, ...]:
     """Parse `name=url,name=url`. A member that is named twice has two URLs. Raises StartupError."""
     urls: dict[str, list[str]] = {}
@@ -352,9 +355,9 @@ def _check_timing(heartbeat_ms: int, election_ms: int) -> None:
         raise StartupError(f"--election-timeout {election_ms} must be at most {ELECTION_TIMEOUT_MS_MAX}.")
 
 
-# --- Config dir option --------------------------------------------------------------------------------------
-# The option --config-dir, which takes a command's defaults from a folder of `jobguard cluster init`.
-# Flags and environment variables come before the folder.
+# --- flags from variables and folders -----------------------------------------------------------------------
+# --config-dir takes a command's defaults from a folder of `jobguard cluster init`. Flags and environment
+# variables come before the folder.
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -417,8 +420,7 @@ def _option(
     )
 
 
-# --- Open ports ---------------------------------------------------------------------------------------------
-# Say at a node's start which of its ports other hosts can use without proving who they are.
+# --- ports that other hosts can use without proving who they are --------------------------------------------
 
 _MEANS = "read all data and run any task on the workers"
 _FIX = "`jobguard cluster init` sets up a secure cluster"

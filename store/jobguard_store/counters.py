@@ -10,6 +10,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from time import perf_counter
 
+from jobguard_store.errors import GrpcCode
 from jobguard_store.machine.results import (
     Applied,
     DeleteResult,
@@ -20,8 +21,6 @@ from jobguard_store.machine.results import (
     RevokeResult,
     TxnResult,
 )
-
-GRPC_CODES = 17
 
 clock = perf_counter
 """The clock for durations, in seconds. The event loop's own is frozen while the loop works."""
@@ -49,7 +48,7 @@ class Calls:
 
     def __init__(self) -> None:
         self.started = 0
-        self.handled = [0] * GRPC_CODES
+        self.handled = [0] * len(GrpcCode)
 
 
 class Traffic:
@@ -130,3 +129,21 @@ class Counts:
             case _:
                 self.ranges += 1
         return 1
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """The numbers for this member's metrics: current ones, and counts since its start."""
+
+    keys: int
+    compact_revision: int
+    watchers: int
+    slow_watchers: int  # watchers that read history, because they are behind
+    pending_events: int  # queued for watchers
+    proposals: int
+    proposals_failed: int
+    reads_slow: int
+    reads_failed: int
+    leases_renewed: int
+    fsyncs: Histogram
+    commits: Histogram

@@ -1,13 +1,36 @@
 """The errors of a node, named for what the caller does next.
 
-The texts are exactly etcd's, because clients compare them. Any other exception is a bug and ends the process.
-A restart then recovers the state from the log.
+The texts and gRPC codes are exactly etcd's, because clients compare them. Any other exception is a bug and
+ends the process. A restart then recovers the state from the log.
 """
+
+from enum import IntEnum
+
+
+class GrpcCode(IntEnum):
+    OK = 0
+    CANCELED = 1
+    UNKNOWN = 2
+    INVALID_ARGUMENT = 3
+    DEADLINE_EXCEEDED = 4
+    NOT_FOUND = 5
+    ALREADY_EXISTS = 6
+    PERMISSION_DENIED = 7
+    RESOURCE_EXHAUSTED = 8
+    FAILED_PRECONDITION = 9
+    ABORTED = 10
+    OUT_OF_RANGE = 11
+    UNIMPLEMENTED = 12
+    INTERNAL = 13
+    UNAVAILABLE = 14
+    DATA_LOSS = 15
+    UNAUTHENTICATED = 16
 
 
 class StoreError(Exception):
     """The request was not carried out, and will not be."""
 
+    code: GrpcCode  # each subclass has one, or inherits it
     text = ""
 
     def __init__(self, text: str | None = None) -> None:
@@ -16,6 +39,8 @@ class StoreError(Exception):
 
 class InvalidRequest(StoreError):
     """The request can never succeed in this form."""
+
+    code = GrpcCode.INVALID_ARGUMENT
 
 
 class KeyNotProvided(InvalidRequest):
@@ -58,11 +83,15 @@ class RequestTooLarge(InvalidRequest):
 class MessageTooLarge(StoreError):
     """The request is too large to be read. The text is from etcd's gRPC layer."""
 
+    code = GrpcCode.RESOURCE_EXHAUSTED
+
     def __init__(self, size: int, limit: int) -> None:
         super().__init__(f"grpc: received message larger than max ({size} vs. {limit})")
 
 
 class NotAllKnow(StoreError):
+    code = GrpcCode.FAILED_PRECONDITION
+
     def __init__(self, *members: str) -> None:
         super().__init__(
             "jobguard: not every member of the cluster can read what this request writes: "
@@ -71,10 +100,12 @@ class NotAllKnow(StoreError):
 
 
 class LeaseNotFound(StoreError):
+    code = GrpcCode.NOT_FOUND
     text = "etcdserver: requested lease not found"
 
 
 class MemberNotFound(StoreError):
+    code = GrpcCode.NOT_FOUND
     text = "etcdserver: member not found"
 
 
@@ -84,6 +115,8 @@ class BadMemberURLs(InvalidRequest):
 
 class ReconfigurationRefused(StoreError):
     """A change of the member list was rejected."""
+
+    code = GrpcCode.FAILED_PRECONDITION
 
 
 class MemberExists(ReconfigurationRefused):
@@ -113,20 +146,24 @@ class LearnerNotReady(ReconfigurationRefused):
 class UnhealthyCluster(ReconfigurationRefused):
     """The leader does not reach a majority of the voters that the cluster would have after the change."""
 
+    code = GrpcCode.UNAVAILABLE
     text = "etcdserver: unhealthy cluster"
 
 
 class LeaseExists(StoreError):
+    code = GrpcCode.FAILED_PRECONDITION
     text = "etcdserver: lease already exists"
 
 
 class LeaseTTLTooLarge(StoreError):
+    code = GrpcCode.OUT_OF_RANGE
     text = "etcdserver: too large lease TTL"
 
 
 class Compacted(StoreError):
     """The revision asked for was compacted. Revisions before `compact_revision` can no longer be read."""
 
+    code = GrpcCode.OUT_OF_RANGE
     text = "etcdserver: mvcc: required revision has been compacted"
 
     def __init__(self, compact_revision: int = 0) -> None:
@@ -135,51 +172,62 @@ class Compacted(StoreError):
 
 
 class FutureRevision(StoreError):
+    code = GrpcCode.OUT_OF_RANGE
     text = "etcdserver: mvcc: required revision is a future revision"
 
 
 class TooManyRequests(StoreError):
+    code = GrpcCode.RESOURCE_EXHAUSTED
     text = "etcdserver: too many requests"
 
 
 class NoSpace(StoreError):
     """This node's disk is full, or a member exceeds its quota. Writes that take space are rejected."""
 
+    code = GrpcCode.RESOURCE_EXHAUSTED
     text = "etcdserver: mvcc: database space exceeded"
 
 
 class CorruptCluster(StoreError):
     """A member's data differs from the others'. Writes are rejected until an operator clears the alarm."""
 
+    code = GrpcCode.DATA_LOSS
     text = "etcdserver: corrupt cluster"
 
 
 class NoLeader(StoreError):
     """No leader is known. Nothing was proposed, so it is safe to try again."""
 
+    code = GrpcCode.UNAVAILABLE
     text = "etcdserver: no leader"
 
 
 class NotTheLeader(StoreError):
+    code = GrpcCode.FAILED_PRECONDITION
     text = "etcdserver: not leader"
 
 
 class BadTransferee(StoreError):
+    code = GrpcCode.FAILED_PRECONDITION
     text = "etcdserver: bad leader transferee"
 
 
 class LeaderChanged(StoreError):
     """The write was lost when the leader changed, and is never applied."""
 
+    code = GrpcCode.UNAVAILABLE
     text = "etcdserver: leader changed"
 
 
 class ServerStopped(StoreError):
+    code = GrpcCode.UNAVAILABLE
     text = "etcdserver: server stopped"
 
 
 class RecipeRefused(StoreError):
-    """A lock or an election rejected the request. The caller gets the gRPC code UNKNOWN."""
+    """A lock or an election rejected the request."""
+
+    code = GrpcCode.UNKNOWN
 
 
 class SessionExpired(RecipeRefused):
@@ -209,11 +257,14 @@ class WrongDowngradeFormat(InvalidRequest):
 
 
 class NoDowngrade(StoreError):
+    code = GrpcCode.FAILED_PRECONDITION
     text = "etcdserver: no inflight downgrade job"
 
 
 class AuthRefused(StoreError):
     """A change of users or roles was rejected."""
+
+    code = GrpcCode.FAILED_PRECONDITION
 
 
 class AuthNotEnabled(AuthRefused):
@@ -286,21 +337,26 @@ class AuthRevisionOld(InvalidRequest):
 
 
 class NoPasswordUser(StoreError):
+    code = GrpcCode.UNKNOWN
     text = "auth: authentication failed, password was given for no password user"
 
 
 class PermissionDenied(StoreError):
+    code = GrpcCode.PERMISSION_DENIED
     text = "etcdserver: permission denied"
 
 
 class InvalidAuthToken(StoreError):
     """The token is unknown or expired, or ended with a restart of this node or a change of the password."""
 
+    code = GrpcCode.UNAUTHENTICATED
     text = "etcdserver: invalid auth token"
 
 
 class OutcomeUnknown(Exception):
     """The request may or may not have been carried out."""
+
+    code = GrpcCode.UNAVAILABLE  # clients assume just that when a write ends with this code
 
 
 class RequestTimedOut(OutcomeUnknown):
@@ -310,6 +366,8 @@ class RequestTimedOut(OutcomeUnknown):
 
 class DeadlineExceeded(OutcomeUnknown):
     """The time that the client set in the Grpc-Timeout header is over."""
+
+    code = GrpcCode.DEADLINE_EXCEEDED
 
     def __init__(self) -> None:
         super().__init__("context deadline exceeded")

@@ -21,6 +21,10 @@ from jobguard_store.errors import StartupError
 
 log = logging.getLogger("jobguard_store.doors")
 
+HANDSHAKE_S = 5.0
+HANDSHAKES_MAX = 1024  # one more ends the oldest, so clients that stay silent cannot block the port
+ACCEPT_AGAIN_S = 1.0
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFiles:
@@ -120,16 +124,7 @@ def tls_files(
     return TlsFiles(cert=cert, key=key, cacert=cacert, allowed_cn=allowed_cn)
 
 
-# --- Listener -----------------------------------------------------------------------------------------------
-# Listen for TLS connections, and hand each to its protocol once the handshake has succeeded.
-# Unlike asyncio's own server, this one uses the newest TLS context for each handshake. So a replaced
-# certificate or authority takes effect with the next connection, and no earlier session is resumed.
-# Invariant: a client that does not finish its handshake delays no other, and is disconnected after
-# HANDSHAKE_S.
-
-HANDSHAKE_S = 5.0
-HANDSHAKES_MAX = 1024  # one more ends the oldest, so clients that stay silent cannot block the port
-ACCEPT_AGAIN_S = 1.0
+# --- listening ----------------------------------------------------------------------------------------------
 
 
 def bound(host: str, port: int) -> socket.socket:
@@ -155,7 +150,14 @@ def bound(host: str, port: int) -> socket.socket:
 
 
 class TlsListener:
-    """A server for TLS connections. Creating it raises OSError if it cannot listen."""
+    """A server for TLS connections. Creating it raises OSError if it cannot listen.
+
+    Unlike asyncio's own server, it uses the newest TLS context for each handshake. So a replaced certificate
+    or authority takes effect with the next connection, and no earlier session is resumed.
+
+    Invariant: a client that does not finish its handshake delays no other, and is disconnected after
+    HANDSHAKE_S.
+    """
 
     def __init__(
         self,
@@ -197,9 +199,7 @@ class TlsListener:
             connection, remote = self._listener.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return
-        except (
-            OSError
-        ) as error:  # probably too many open files; without a pause this would run in a busy loop
+        except OSError as error:  # probably too many open files; without a pause this would be a busy loop
             log.warning("cannot accept a connection: %s", error.strerror)
             self._loop.remove_reader(self._listener)
             self._loop.call_later(ACCEPT_AGAIN_S, self._listen)
@@ -213,13 +213,11 @@ class TlsListener:
 
     def _ended(self, connection: socket.socket, handshake: asyncio.Task[None]) -> None:
         del self._handshakes[handshake]
-        if (
-            handshake.cancelled()
-        ):  # perhaps before the task started, so that only this can close the connection
+        if handshake.cancelled():  # perhaps before the task started, so only this can close the connection
             connection.close()
 
     async def _shake_hands(self, connection: socket.socket, remote: str) -> None:
-        handshake_socket.set(connection)
+        _handshake_socket.set(connection)
         try:
             await self._loop.connect_accepted_socket(
                 self._protocol,
@@ -235,13 +233,12 @@ class TlsListener:
             connection.close()
 
 
-# --- Send handshake alert -----------------------------------------------------------------------------------
-# Send the TLS alert when a handshake fails, so that the client learns why.
-# asyncio and uvloop close such a connection without sending the alert that OpenSSL has written. Then a client
+# --- the alert of a failed handshake ------------------------------------------------------------------------
+# asyncio and uvloop close the connection without sending the alert that OpenSSL has written. Then a client
 # whose certificate is rejected would take the node for dead. It also would not know that its request was not
 # read: in TLS 1.3, it has sent the request before the server checks the certificate.
 
-handshake_socket: ContextVar[socket.socket] = ContextVar("handshake_socket")
+_handshake_socket: ContextVar[socket.socket] = ContextVar("handshake_socket")
 """The socket of the handshake that the current task makes; the task must set it before."""
 
 
@@ -280,5 +277,5 @@ class AlertingContext(ssl.SSLContext):
     ) -> ssl.SSLObject:
         handshake = super().wrap_bio(incoming, outgoing, server_side, server_hostname, session)
         assert isinstance(handshake, _Handshake)
-        handshake.connection, handshake.outgoing = handshake_socket.get(), outgoing
+        handshake.connection, handshake.outgoing = _handshake_socket.get(), outgoing
         return handshake

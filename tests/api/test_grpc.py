@@ -22,7 +22,7 @@ from jobguard.etcd.wire import (
     WatchResponse,
 )
 from jobguard_store.api import grpc_clients
-from jobguard_store.api.grpc_clients import NOT_INSTALLED, PREFACE, GrpcRefusal
+from jobguard_store.api.grpc_clients import NOT_INSTALLED, PREFACE, _Refusal
 from jobguard_store.api.routes import RPCS
 from jobguard_store.grpc.protobuf import CALLS, decode, encode
 from tests.api.conftest import Inside
@@ -129,10 +129,10 @@ class Transport(asyncio.Transport):
 def test_a_frame_longer_than_allowed_ends_the_connection() -> None:
     """Otherwise the node would keep what arrived until the frame is complete."""
     transport = Transport()
-    refusal = GrpcRefusal(transport, asyncio.Protocol(), NOT_INSTALLED)
+    refusal = _Refusal(transport, asyncio.Protocol(), NOT_INSTALLED)
     refusal.data_received(b"\0\x40\0\1\4\0\0\0\1")
     assert not transport.closed
-    refusal = GrpcRefusal(transport, asyncio.Protocol(), NOT_INSTALLED)
+    refusal = _Refusal(transport, asyncio.Protocol(), NOT_INSTALLED)
     refusal.data_received(b"\0\x40\1\1\4\0\0\0\1")
     assert transport.closed
 

@@ -52,7 +52,7 @@ def test_a_page_is_the_same_on_either_port(inside: Inside, gateway: Gateway, por
     "what", [b"GET /metr", b"\r\n\r\n", b"GET http://[ HTTP/1.1\r\n\r\n", b"x" * 100_000]
 )
 def test_an_invalid_request_is_closed(port: int, monkeypatch: pytest.MonkeyPatch, what: bytes) -> None:
-    monkeypatch.setattr(server, "REQUEST_S", 0.1)
+    monkeypatch.setattr(server, "METRICS_REQUEST_S", 0.1)
     with socket.create_connection(("127.0.0.1", port), timeout=10) as link:
         try:
             link.sendall(what)

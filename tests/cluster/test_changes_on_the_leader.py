@@ -9,7 +9,7 @@ from jobguard_store.cluster.member_changes import MemberChanges
 from jobguard_store.cluster.messages import Step
 from jobguard_store.config import RequestLimits
 from jobguard_store.errors import MemberNotFound, PeerURLExists
-from jobguard_store.raft import Raft
+from jobguard_store.raft.core import Raft
 from jobguard_store.raft.messages import Heartbeat
 from tests.raft.alone import carry_out, reply, settled_leader, tell
 

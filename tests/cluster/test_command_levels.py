@@ -12,7 +12,8 @@ from jobguard_store.errors import NotAllKnow, StartupError, TooOld
 from jobguard_store.machine.commands import LEVEL, AddUser, decode
 from jobguard_store.node.node import Node
 from jobguard_store.node.startup import open_file
-from jobguard_store.raft import FIRST_LEVEL, Configuration, EntryKind
+from jobguard_store.raft.configuration import FIRST_LEVEL, Configuration
+from jobguard_store.raft.messages import EntryKind
 from tests.cluster.test_member_changes import join, newcomer
 from tests.harness.members import ELECTION_MS, Members, eventually, get, members, put, soon
 
@@ -85,7 +86,7 @@ async def test_only_new_commands_are_rejected_while_one_member_is_older(tmp_path
             await cluster.leader()
         for number in (0, 1):
             await eventually(
-                lambda n=number: cluster[n]._replica.neighbours.levels._level_of_peer(  # type: ignore[misc]
+                lambda n=number: cluster[n]._replica.peers.levels._level_of_peer(  # type: ignore[misc]
                     cluster[2].header().member_id
                 ),
                 "a word from the older one",
@@ -140,7 +141,7 @@ async def test_a_downgraded_member_stops_before_it_stores_what_it_cannot_read(tm
         await put(cluster[2], "k", "v")
         older = cluster[2]
         for node in (cluster[0], cluster[1]):
-            node._replica.neighbours.levels._level_of_peer = lambda _: LEVEL
+            node._replica.peers.levels._level_of_peer = lambda _: LEVEL
         while older.header().member_id == older.status().leader:
             await soon(older.hand_over())
         failure = await soon(older.failed())

@@ -5,7 +5,7 @@ from collections import defaultdict
 from typing import Any, cast
 
 from jobguard_store.cluster.hold_back_commits import Outgoing
-from jobguard_store.cluster.messages import Question, Told
+from jobguard_store.cluster.messages import AskReply, Question
 from jobguard_store.cluster.transport import Transport
 from jobguard_store.counters import Traffic
 from jobguard_store.raft.messages import AppendEntries, Commit, EntryId, Heartbeat
@@ -36,8 +36,8 @@ def append(index: int, to: int = 2) -> AppendEntries:
     return AppendEntries(sender=1, to=to, term=1, previous=EntryId(1, index), entries=(), commit=index)
 
 
-def told(to: int = 2) -> Told:
-    return Told(sender=1, to=to, context=1, question=Question.BARRIER, index=5)
+def ask_reply(to: int = 2) -> AskReply:
+    return AskReply(sender=1, to=to, context=1, question=Question.BARRIER, index=5)
 
 
 def outgoing() -> tuple[Outgoing, Posted]:
@@ -71,15 +71,15 @@ async def test_a_peer_that_waits_for_a_commit_gets_it_at_once() -> None:
     assert posted.messages == [commit(5), commit(6)]
     messages.post(commit(7))
     assert len(posted.messages) == 2
-    messages.post(told())
-    assert posted.messages[2:] == [commit(7), told()]
+    messages.post(ask_reply())
+    assert posted.messages[2:] == [commit(7), ask_reply()]
 
 
 async def test_nothing_else_is_held_or_reordered() -> None:
     messages, posted = outgoing()
     beat = Heartbeat(sender=1, to=2, term=1, commit=5, context=0)
     messages.post(commit(5))
-    for message in (beat, told(to=3), append(5, to=3)):
+    for message in (beat, ask_reply(to=3), append(5, to=3)):
         messages.post(message)
-    assert posted.messages == [beat, told(to=3), append(5, to=3)]
+    assert posted.messages == [beat, ask_reply(to=3), append(5, to=3)]
     await asyncio.sleep(0)

@@ -15,7 +15,7 @@ from jobguard_store.cluster.transport import encode_frame, read_frame
 from jobguard_store.config import NodeConfig
 from jobguard_store.errors import StartupError, TooOld
 from jobguard_store.machine.commands import LEVEL
-from jobguard_store.raft import Configuration, Member
+from jobguard_store.raft.configuration import Configuration, Member
 from tests.harness.ports import free_ports
 
 OURS = "http://127.0.0.1:1"
@@ -66,7 +66,7 @@ def test_the_member_list_of_a_lagging_member_is_ignored(rosters: list[Roster], t
 
 def test_the_members_are_asked_at_least_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The new node's host may have been paused until its time was over."""
-    monkeypatch.setattr(joining, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(joining, "JOIN_TIMEOUT_S", 0.0)
     assert asyncio.run(told_by([AHEAD], tmp_path)) == 3
 
 

@@ -26,7 +26,7 @@ from jobguard_store.cluster.messages import (
 from jobguard_store.cluster.transport import Frames, Transport, encode_frame, write_frame
 from jobguard_store.errors import StartupError
 from jobguard_store.machine.commands import Origin, Put, encode
-from jobguard_store.raft import FIRST_LEVEL
+from jobguard_store.raft.configuration import FIRST_LEVEL
 from jobguard_store.raft.messages import MESSAGES, AppendEntries, Entry, EntryId, EntryKind
 from jobguard_store.tls import PeerTls
 from tests.harness.members import eventually, soon
@@ -209,7 +209,7 @@ def test_type_codes_never_change() -> None:
         64: "Forward",
         65: "ForwardRefused",
         66: "Ask",
-        67: "Told",
+        67: "AskReply",
         68: "Reconfigure",
         69: "Reconfigured",
         128: "Hello",

@@ -30,7 +30,7 @@ from jobguard_store.cluster.transport import BadFrame, Frames, decode_frame, enc
 from jobguard_store.machine import commands
 from jobguard_store.machine.commands import Origin
 from jobguard_store.node.node import Node
-from jobguard_store.raft import Configuration, Member
+from jobguard_store.raft.configuration import Configuration, Member
 from jobguard_store.raft.messages import (
     AppendEntries,
     Entry,

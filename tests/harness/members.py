@@ -16,8 +16,7 @@ import uvloop
 from jobguard_store import config
 from jobguard_store.config import SNAPSHOT_COUNT, NodeConfig
 from jobguard_store.machine.commands import Put, Range
-from jobguard_store.node.answer_types import Answer
-from jobguard_store.node.node import Node
+from jobguard_store.node.node import Answer, Node
 from jobguard_store.raft.leader import Leadership
 from tests.harness.ports import free_ports
 
@@ -150,8 +149,8 @@ class Members:
 
         def is_settled(node: Node) -> bool:
             raft = node._replica.raft
-            level, last = node._replica.neighbours.members.configuration.level, raft.last_index
-            introduced = node._replica.neighbours.introduced.is_set()
+            level, last = node._replica.peers.members.configuration.level, raft.last_index
+            introduced = node._replica.peers.introduced.is_set()
             return introduced and level == node.config.level and raft.applied_index == last
 
         await eventually(lambda: all(is_settled(node) for node in self.running), "all is applied")

@@ -21,8 +21,7 @@ from jobguard_store.machine.commands import (
 )
 from jobguard_store.node import forward_to_leader, journal
 from jobguard_store.node.access_control import GuardedNode
-from jobguard_store.node.answer_types import Answer
-from jobguard_store.node.node import Node
+from jobguard_store.node.node import Answer, Node
 from jobguard_store.raft.messages import Heartbeat, PreVote, PreVoteRequest, Vote, VoteRequest
 from jobguard_store.storage.database import Database
 from jobguard_store.storage.file_errors import DiskFull
@@ -125,8 +124,8 @@ async def test_a_pre_vote_waits_for_a_member_that_notices_the_leaders_end_a_mome
         monkeypatch.setattr(second._outgoing, "post", said.append)
         peers = {"sender": first.identity.member_id, "to": second.identity.member_id}
         ask = PreVoteRequest(**peers, term=second.raft.term + 1, last=second.raft.log.last)
-        second.turns.handle(second._receive, ask)
-        second.neighbours._lost(silent)
+        second.rounds.handle(second._receive, ask)
+        second.peers._lost(silent)
         votes = await eventually(lambda: [each for each in said if isinstance(each, PreVote)], "a vote")
         assert votes[0].granted
 
@@ -156,7 +155,7 @@ async def test_a_vote_waits_until_it_is_on_the_voters_disk(
             # Its vote in the first election may still be on its way, because the others did not need it.
             vote = Vote(sender=peers["to"], to=peers["sender"], term=term, granted=True)
             request = VoteRequest(**peers, term=term, last=last, at_leaders_wish=True)
-            first.turns.handle(first._receive, request)
+            first.rounds.handle(first._receive, request)
             await eventually(lambda: first.raft.voted_for == peers["sender"], "its decision")
             await heartbeats(2)
             assert vote not in said
@@ -384,7 +383,7 @@ async def test_a_member_that_lost_its_data_says_what_to_do(
         peers = {"sender": member.status().leader, "to": member.header().member_id}
         commit = raft.last_index + 5
         heartbeat = Heartbeat(**peers, term=raft.term, commit=commit, context=1)
-        member._replica.turns.handle(member._replica._receive, heartbeat)
+        member._replica.rounds.handle(member._replica._receive, heartbeat)
         assert "member replace" in str(await soon(member.failed()))
         await three.stop(number)
         with pytest.raises(StartupError, match="member replace"):

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from jobguard_store.node import journal as module
+from jobguard_store.node import journal
 from jobguard_store.node.journal import QueuedBatch, Writer
 from jobguard_store.raft.messages import Entry, EntryId, EntryKind
 from jobguard_store.storage.file_errors import DiskFull, Locked
@@ -132,7 +132,7 @@ def raising(error: Exception) -> Callable[[], None]:
 
 
 async def test_a_full_disk_keeps_the_batch_and_tries_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "DISK_FULL_RETRY_S", 0.01)
+    monkeypatch.setattr(journal, "DISK_FULL_RETRY_S", 0.01)
     disk = Disk()
     disk.failures = [DiskFull(), DiskFull()]
     desk = Desk(disk.write)
@@ -200,7 +200,7 @@ async def test_a_stopping_node_does_not_wait_for_space() -> None:
 @pytest.mark.covers("R25")
 async def test_nothing_follows_a_batch_that_a_stopping_node_gave_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """A later batch may find space again, and bring the applied index without the missing rows."""
-    monkeypatch.setattr(module, "DISK_FULL_RETRY_S", PATIENCE_S)
+    monkeypatch.setattr(journal, "DISK_FULL_RETRY_S", PATIENCE_S)
     disk = Disk()
     disk.failures = [DiskFull()]
     desk = Desk(disk.write)

@@ -4,21 +4,20 @@ import random
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from jobguard_store.raft import (
+from jobguard_store.raft.configuration import Configuration
+from jobguard_store.raft.core import Raft, Role
+from jobguard_store.raft.log import RaftLog
+from jobguard_store.raft.messages import (
     NOTHING,
     AppendEntries,
     AppendReply,
-    Configuration,
     Entry,
     EntryId,
     EntryKind,
     HardState,
     Message,
     PreVote,
-    Raft,
-    RaftLog,
     Ready,
-    Role,
     Vote,
     VoteRequest,
 )

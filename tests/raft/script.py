@@ -36,30 +36,22 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
 
-from jobguard_store.raft import (
-    NOBODY,
+from jobguard_store.raft.configuration import NOBODY, Configuration
+from jobguard_store.raft.core import NotLeader, Raft, Role
+from jobguard_store.raft.leader import Limits, TransferRefused
+from jobguard_store.raft.log import RaftLog
+from jobguard_store.raft.messages import (
     NOTHING,
-    AddLearner,
-    AddVoter,
-    ChangeRefused,
-    Configuration,
     Entry,
     EntryId,
     EntryKind,
     HardState,
-    Limits,
     Message,
-    NotLeader,
-    Promote,
-    Raft,
-    RaftLog,
     Ready,
-    Remove,
-    Role,
     Snapshot,
     SnapshotOffer,
-    TransferRefused,
 )
+from jobguard_store.raft.next_configuration import AddLearner, AddVoter, ChangeRefused, Promote, Remove
 
 
 class Longest:

@@ -7,26 +7,23 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobguard_store.raft import (
+from jobguard_store.raft.configuration import Configuration, Member
+from jobguard_store.raft.core import NotLeader, Raft, Role
+from jobguard_store.raft.leader import Limits
+from jobguard_store.raft.log import RaftLog
+from jobguard_store.raft.messages import (
     MESSAGES,
     NOTHING,
     AppendEntries,
     AppendRefusal,
-    Configuration,
     Entry,
     EntryId,
     EntryKind,
     HardState,
     Heartbeat,
     HeartbeatReply,
-    Limits,
-    Member,
-    NotLeader,
     PreVote,
     PreVoteRequest,
-    Raft,
-    RaftLog,
-    Role,
     Snapshot,
     Vote,
 )

@@ -2,8 +2,8 @@
 
 import pytest
 
-from jobguard_store.raft import NOTHING, Entry, EntryId, EntryKind
 from jobguard_store.raft.log import RaftLog
+from jobguard_store.raft.messages import NOTHING, Entry, EntryId, EntryKind
 from tests.raft.alone import log_of
 
 

@@ -5,38 +5,36 @@ from dataclasses import replace
 
 import pytest
 
-from jobguard_store.raft import (
-    NOBODY,
+from jobguard_store.raft.configuration import NOBODY, Configuration, Member
+from jobguard_store.raft.core import NotLeader, Raft, Role
+from jobguard_store.raft.log import RaftLog
+from jobguard_store.raft.messages import (
     NOTHING,
-    AddLearner,
-    AddVoter,
     AppendEntries,
     AppendReply,
-    Change,
-    ChangeRefused,
     Commit,
-    Configuration,
     Entry,
     EntryId,
     EntryKind,
     HardState,
     Heartbeat,
     HeartbeatReply,
-    Member,
-    MembershipRefusal,
-    NotLeader,
     PreVote,
     PreVoteRequest,
-    Promote,
-    Raft,
-    RaftLog,
-    RaiseLevel,
-    Remove,
-    Role,
-    Update,
     Vote,
 )
-from jobguard_store.raft.next_configuration import configuration_after
+from jobguard_store.raft.next_configuration import (
+    AddLearner,
+    AddVoter,
+    Change,
+    ChangeRefused,
+    MembershipRefusal,
+    Promote,
+    RaiseLevel,
+    Remove,
+    Update,
+    configuration_after,
+)
 from tests.raft.alone import (
     append,
     candidate,

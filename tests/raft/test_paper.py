@@ -7,7 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from jobguard_store.raft import (
+from jobguard_store.raft.core import NotLeader, Raft, Role
+from jobguard_store.raft.messages import (
     NOTHING,
     AppendEntries,
     AppendRefusal,
@@ -18,11 +19,8 @@ from jobguard_store.raft import (
     HardState,
     Heartbeat,
     HeartbeatReply,
-    NotLeader,
     PreVote,
     PreVoteRequest,
-    Raft,
-    Role,
     Vote,
     VoteRequest,
 )

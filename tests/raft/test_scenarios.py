@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from jobguard_store.raft import Raft
+from jobguard_store.raft.core import Raft
 from tests.raft.script import Script
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))

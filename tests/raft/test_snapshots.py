@@ -4,27 +4,24 @@ from collections.abc import Sequence
 
 import pytest
 
-from jobguard_store.raft import (
-    NOBODY,
+from jobguard_store.raft.configuration import NOBODY, Configuration
+from jobguard_store.raft.core import Raft, Role
+from jobguard_store.raft.leader import Limits, PeerProgress, PeerState
+from jobguard_store.raft.log import RaftLog
+from jobguard_store.raft.messages import (
     NOTHING,
     AppendEntries,
     AppendRefusal,
     AppendReply,
-    Configuration,
     Entry,
     EntryId,
     EntryKind,
     HardState,
     Heartbeat,
     HeartbeatReply,
-    Limits,
-    Raft,
-    Role,
     Snapshot,
     SnapshotOffer,
 )
-from jobguard_store.raft.leader import PeerProgress, PeerState
-from jobguard_store.raft.log import RaftLog
 from tests.raft.alone import (
     append,
     carry_out,

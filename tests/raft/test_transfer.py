@@ -2,20 +2,10 @@
 
 import pytest
 
-from jobguard_store.raft import (
-    AddLearner,
-    EntryId,
-    Heartbeat,
-    HeartbeatReply,
-    NotLeader,
-    Raft,
-    Remove,
-    Role,
-    TimeoutNow,
-    TransferRefused,
-    Vote,
-    VoteRequest,
-)
+from jobguard_store.raft.core import NotLeader, Raft, Role
+from jobguard_store.raft.leader import TransferRefused
+from jobguard_store.raft.messages import EntryId, Heartbeat, HeartbeatReply, TimeoutNow, Vote, VoteRequest
+from jobguard_store.raft.next_configuration import AddLearner, Remove
 from tests.raft.alone import append, carry_out, node, of, reply, settled_leader, tell
 
 

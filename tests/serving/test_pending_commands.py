@@ -188,7 +188,7 @@ async def test_commands_for_another_term_are_rejected() -> None:
     before = raft.last_index
     for sequence, term in ((1, raft.term - 1), (2, raft.term), (3, raft.term + 1)):
         requests.receive(Forward(sender=2, to=1, term=term, sequences=(sequence,), commands=(b"x",)), 0)
-    requests.turn(0.0, disk_full=False)
+    requests.dispatch(0.0, disk_full=False)
     assert raft.last_index == before + 1
     refused = [ForwardRefused(sender=1, to=2, sequences=(sequence,)) for sequence in (1, 3)]
     assert [each.args[0] for each in posted.post.call_args_list] == refused
@@ -201,7 +201,7 @@ async def test_a_leader_that_lags_in_applying_accepts_no_more(monkeypatch: pytes
     requests = Requests(raft, limits(), Mock(), Mock())
     for expected in (1, 2, 2):
         submit(requests.proposals)
-        requests.turn(0.0, disk_full=False)
+        requests.dispatch(0.0, disk_full=False)
         for entry in raft.ready().entries:
             raft.persisted(entry.id)
         raft.step(reply(raft, 2))

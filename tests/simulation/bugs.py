@@ -8,12 +8,13 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, ClassVar
 
-from jobguard_store.raft import (
-    NOBODY,
+from jobguard_store.raft.configuration import NOBODY, Configuration
+from jobguard_store.raft.core import Raft
+from jobguard_store.raft.leader import Leadership
+from jobguard_store.raft.log import RaftLog
+from jobguard_store.raft.messages import (
     AppendEntries,
     AppendReply,
-    Change,
-    Configuration,
     Entry,
     EntryId,
     HardState,
@@ -21,14 +22,12 @@ from jobguard_store.raft import (
     HeartbeatReply,
     Message,
     PreVoteRequest,
-    Raft,
     Ready,
     Snapshot,
     SnapshotOffer,
     VoteRequest,
 )
-from jobguard_store.raft.leader import Leadership
-from jobguard_store.raft.log import RaftLog
+from jobguard_store.raft.next_configuration import Change
 from jobguard_store.raft.voters import index_on_quorum
 from tests.simulation.disk import Disk, Staged, Write
 from tests.simulation.node import Node

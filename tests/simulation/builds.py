@@ -16,7 +16,9 @@ from jobguard_store.cluster.command_levels import CommandLevels
 from jobguard_store.cluster.members import Members
 from jobguard_store.errors import TooOld
 from jobguard_store.machine.apply import Machine
-from jobguard_store.raft import FIRST_LEVEL, NOBODY, Configuration, Entry, EntryKind, Message, Raft, Ready
+from jobguard_store.raft.configuration import FIRST_LEVEL, NOBODY, Configuration
+from jobguard_store.raft.core import Raft
+from jobguard_store.raft.messages import Entry, EntryKind, Message, Ready
 from tests.simulation.disk import Staged
 from tests.simulation.invariants import Broken
 from tests.simulation.node import Node
@@ -65,7 +67,7 @@ class BuiltNode(Node):
             self._members,
             own_level=self.build,
             level_of_peer=self.said.get,
-            patience_s=0.0,
+            timeout_s=0.0,
             pause_s=0.0,
         )
 

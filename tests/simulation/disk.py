@@ -6,8 +6,8 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from jobguard_store.raft import NOBODY, NOTHING, Entry, EntryId, EntryKind, HardState, Message, Snapshot
-from jobguard_store.raft.configuration import Configuration
+from jobguard_store.raft.configuration import NOBODY, Configuration
+from jobguard_store.raft.messages import NOTHING, Entry, EntryId, EntryKind, HardState, Message, Snapshot
 
 
 class State(NamedTuple):

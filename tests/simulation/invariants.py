@@ -2,18 +2,17 @@
 
 from collections.abc import Callable, Iterable
 
-from jobguard_store.raft import (
+from jobguard_store.raft.configuration import Configuration
+from jobguard_store.raft.core import Raft, Role
+from jobguard_store.raft.messages import (
     AppendReply,
-    Configuration,
     Entry,
     EntryId,
     EntryKind,
     Message,
     PreVote,
     PreVoteRequest,
-    Raft,
     Ready,
-    Role,
     Vote,
     VoteRequest,
 )

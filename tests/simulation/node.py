@@ -12,23 +12,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from jobguard_store.raft import (
-    NOBODY,
-    Change,
-    ChangeRefused,
-    Configuration,
-    Entry,
-    EntryId,
-    EntryKind,
-    Message,
-    NotLeader,
-    Raft,
-    RaftLog,
-    Ready,
-    Role,
-    SnapshotOffer,
-    TransferRefused,
-)
+from jobguard_store.raft.configuration import NOBODY, Configuration
+from jobguard_store.raft.core import NotLeader, Raft, Role
+from jobguard_store.raft.leader import TransferRefused
+from jobguard_store.raft.log import RaftLog
+from jobguard_store.raft.messages import Entry, EntryId, EntryKind, Message, Ready, SnapshotOffer
+from jobguard_store.raft.next_configuration import Change, ChangeRefused
 from tests.simulation.disk import Disk, Staged, State, Write
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 import random
 from dataclasses import dataclass
 
-from jobguard_store.raft import Limits
+from jobguard_store.raft.leader import Limits
 
 SHORT, LONG = 400, 4_000
 

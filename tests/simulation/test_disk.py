@@ -16,7 +16,9 @@ from typing import Any
 import pytest
 
 from jobguard_store.machine.commands import Origin, Put, encode
-from jobguard_store.raft import NOBODY, Configuration, HardState, Limits, Snapshot
+from jobguard_store.raft.configuration import NOBODY, Configuration
+from jobguard_store.raft.leader import Limits
+from jobguard_store.raft.messages import HardState, Snapshot
 from jobguard_store.storage.database import Database
 from jobguard_store.storage.snapshot import stage
 from jobguard_store.storage.write_batch import Batch

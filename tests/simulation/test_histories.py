@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from jobguard_store.raft import Limits
+from jobguard_store.raft.leader import Limits
 from tests.simulation.replay import replayable
 from tests.simulation.temper import Temper
 from tests.simulation.world import STEPS_MIN, World, written

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from jobguard_store.raft import Limits, Raft
-from jobguard_store.raft.core import DataGone
+from jobguard_store.raft.core import DataGone, Raft
+from jobguard_store.raft.leader import Limits
 from tests.raft.test_scenarios import SCENARIOS, play
 from tests.simulation import bugs
 from tests.simulation.invariants import Broken

@@ -10,21 +10,10 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from jobguard_store.raft import (
-    AddLearner,
-    AddVoter,
-    AppendReply,
-    Change,
-    Configuration,
-    EntryKind,
-    Message,
-    NotLeader,
-    Promote,
-    Raft,
-    Remove,
-    SnapshotOffer,
-    Update,
-)
+from jobguard_store.raft.configuration import Configuration
+from jobguard_store.raft.core import NotLeader, Raft
+from jobguard_store.raft.messages import AppendReply, EntryKind, Message, SnapshotOffer
+from jobguard_store.raft.next_configuration import AddLearner, AddVoter, Change, Promote, Remove, Update
 from tests.simulation.disk import Disk, Staged
 from tests.simulation.invariants import Broken, Ledger
 from tests.simulation.node import DISK_DELAY_MAX, TICK, Node

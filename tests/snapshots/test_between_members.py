@@ -52,7 +52,7 @@ def generation(three: Members, number: int) -> int:
 @contextlib.asynccontextmanager
 async def deaf(three: Members, number: int) -> AsyncIterator[None]:
     """Cut a member off from what it hears, while more is written than the others keep in their logs."""
-    transport = three[number]._replica.neighbours.transport
+    transport = three[number]._replica.peers.transport
     hears, transport.on_message = transport.on_message, lambda _message: None
     leader = next(node for node in three.running if node.status().leader == node.header().member_id)
     lag = three[number]._replica.raft.last_index

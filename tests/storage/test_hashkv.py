@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from jobguard_store.errors import Compacted, DatabaseDamaged
 from jobguard_store.machine.commands import Command, Compact, DeleteRange, Put
-from jobguard_store.storage import history as hashkv
+from jobguard_store.storage import history
 from tests.machine.commands import histories
 from tests.storage.member import Member, member_on_a_new_file
 
@@ -62,7 +62,7 @@ def test_the_hash_does_not_depend_on_the_page_size(member: Member, monkeypatch: 
     member.flush()
     member.index_all()
     whole = member.database.hash_kv(40)
-    monkeypatch.setattr(hashkv, "_PAGE_ROWS", 3)
+    monkeypatch.setattr(history, "_PAGE_ROWS", 3)
     assert member.database.hash_kv(40) == whole
     with pytest.raises(Compacted):
         member.database.hash_kv(19)

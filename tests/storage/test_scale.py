@@ -12,7 +12,7 @@ import pytest
 
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import Compact, Origin, Put, decode, encode
-from jobguard_store.raft import Configuration
+from jobguard_store.raft.configuration import Configuration
 from jobguard_store.raft.messages import EntryId, HardState, Snapshot
 from jobguard_store.storage import open_sqlite
 from jobguard_store.storage.database import Database

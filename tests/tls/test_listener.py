@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from jobguard_store import tls as listening
+from jobguard_store import tls
 from jobguard_store.__main__ import unexpected
 from jobguard_store.tls import TlsFiles, TlsListener, bound
 from tests.harness.certificates import Authority, Pair
@@ -65,7 +65,7 @@ class Served:
 
 
 @asynccontextmanager
-async def served(directory: Path, handshakes_max: int = listening.HANDSHAKES_MAX) -> AsyncIterator[Served]:
+async def served(directory: Path, handshakes_max: int = tls.HANDSHAKES_MAX) -> AsyncIterator[Served]:
     authority = Authority(directory)
     pair = authority.issue("node")
     files = TlsFiles(cert=str(pair.cert), key=str(pair.key))
@@ -105,7 +105,7 @@ async def closed(connection: socket.socket) -> bool:
 
 
 async def test_silent_clients_delay_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listening, "HANDSHAKE_S", 60.0)
+    monkeypatch.setattr(tls, "HANDSHAKE_S", 60.0)
 
     async with served(tmp_path) as it:
         silent = it.silent_ones(51)
@@ -127,7 +127,7 @@ async def test_a_client_that_connects_at_the_moment_of_the_close_is_disconnected
 async def test_silent_clients_are_disconnected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with served(tmp_path) as it:
         with monkeypatch.context() as in_a_moment:
-            in_a_moment.setattr(listening, "HANDSHAKE_S", 0.1)
+            in_a_moment.setattr(tls, "HANDSHAKE_S", 0.1)
             assert all([await closed(each) for each in it.silent_ones(51)])
         await it.echoes()
 
@@ -167,7 +167,7 @@ async def test_a_client_that_leaves_during_its_handshake_does_no_harm(
 async def test_accepting_pauses_while_too_many_files_are_open(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listening, "ACCEPT_AGAIN_S", 0.05)
+    monkeypatch.setattr(tls, "ACCEPT_AGAIN_S", 0.05)
 
     class Exhausted:
         """A listening socket in a process with too many open files."""

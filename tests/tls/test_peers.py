@@ -270,7 +270,7 @@ async def test_a_new_node_without_a_certificate_gets_no_member_list(
     from jobguard_store.cluster import joining
     from jobguard_store.errors import StartupError
 
-    monkeypatch.setattr(joining, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(joining, "JOIN_TIMEOUT_S", 0.2)
 
     one = Members(tmp_path, 1, tls=flags(authority, authority.issue("member")))
     await one.start(0)

@@ -38,7 +38,7 @@ async def status(node: Node, body: bytes) -> Body:
     decode(body, wire.Message)
     auth = await node.auth()
     return wire.encode(
-        wire.AuthStatusResponse(header=_header(node), enabled=auth.enabled, authRevision=int64(auth.revision))
+        wire.AuthStatusResponse(header=header(node), enabled=auth.enabled, authRevision=int64(auth.revision))
     )
 
 
@@ -55,7 +55,7 @@ async def disable(node: Node, body: bytes) -> Body:
 async def authenticate(node: Node, body: bytes) -> Body:
     request = decode(body, wire.AuthenticateRequest)
     token = await node.authenticate(request.name, request.password)
-    return wire.encode(wire.AuthenticateResponse(header=_header(node), token=token))
+    return wire.encode(wire.AuthenticateResponse(header=header(node), token=token))
 
 
 # --- users ----------------------------------------------------------------------------------------
@@ -69,13 +69,13 @@ async def user_add(node: Node, body: bytes) -> Body:
 
 async def user_get(node: Node, body: bytes) -> Body:
     user = await node.user(decode(body, wire.UserRequest).name)
-    return wire.encode(wire.UserGetResponse(header=_header(node), roles=user.roles))
+    return wire.encode(wire.UserGetResponse(header=header(node), roles=user.roles))
 
 
 async def user_list(node: Node, body: bytes) -> Body:
     decode(body, wire.Message)
     users = tuple(sorted((await node.auth()).users))
-    return wire.encode(wire.UserListResponse(header=_header(node), users=users))
+    return wire.encode(wire.UserListResponse(header=header(node), users=users))
 
 
 async def user_delete(node: Node, body: bytes) -> Body:
@@ -110,13 +110,13 @@ async def role_add(node: Node, body: bytes) -> Body:
 async def role_get(node: Node, body: bytes) -> Body:
     role = await node.role(decode(body, wire.RoleRequest).role)
     given = tuple([_permission(each.access, each.key, each.range_end) for each in role])
-    return wire.encode(wire.RoleGetResponse(header=_header(node), perm=given))
+    return wire.encode(wire.RoleGetResponse(header=header(node), perm=given))
 
 
 async def role_list(node: Node, body: bytes) -> Body:
     decode(body, wire.Message)
     roles = tuple(sorted((await node.auth()).roles))
-    return wire.encode(wire.RoleListResponse(header=_header(node), roles=roles))
+    return wire.encode(wire.RoleListResponse(header=header(node), roles=roles))
 
 
 async def role_delete(node: Node, body: bytes) -> Body:
@@ -141,12 +141,8 @@ async def role_revoke(node: Node, body: bytes) -> Body:
 async def _changed(node: Node, body: bytes, command: AuthCommand) -> Body:
     check_proposal(command, len(body))
     await node.propose(command)
-    return wire.encode(wire.Response(header=_header(node)))
+    return wire.encode(wire.Response(header=header(node)))
 
 
 def _permission(access: Access, key: bytes, range_end: bytes) -> wire.Permission:
     return wire.Permission(permType=_PERMISSION_TYPE[access], key=key, range_end=range_end)
-
-
-def _header(node: Node) -> wire.ResponseHeader:
-    return header(node, node.header().revision)

@@ -18,6 +18,9 @@ ETCD_CLUSTER_VERSION = "3.5.0"
 BUILD = version("jobguard")
 
 
+# --- members ------------------------------------------------------------------------------------------------
+
+
 async def member_list(node: Node, body: bytes) -> Body:
     request = decode(body, wire.MemberListRequest)
     if request.linearizable:
@@ -86,13 +89,16 @@ async def transfer_leadership(node: Node, body: bytes) -> Body:
     return wire.encode(wire.Response())
 
 
+# --- this member's own state --------------------------------------------------------------------------------
+
+
 async def hash_kv(node: Node, body: bytes) -> Body:
     """Hash the keys and values in this member's own state, so that clients can compare members."""
     request = decode(body, wire.HashKVRequest)
     found = await node.hash_kv(int(request.revision))
     return wire.encode(
         wire.HashKVResponse(
-            header=header(node, node.header().revision),
+            header=header(node),
             hash=found.value,
             compact_revision=int64(found.compact_revision),
             hash_revision=int64(found.revision),
@@ -106,7 +112,7 @@ async def status(node: Node, body: bytes) -> Body:
     now = node.status()
     return wire.encode(
         wire.StatusResponse(
-            header=header(node, node.header().revision),
+            header=header(node),
             version=ETCD_VERSION,
             dbSize=int64(now.db_size),
             leader=int64(now.leader or 0),
@@ -123,11 +129,8 @@ async def status(node: Node, body: bytes) -> Body:
     )
 
 
-# --- Node report --------------------------------------------------------------------------------------------
-# Report what only a node can know about its host: its disk, its certificates, and who may connect to it.
-
-
 def node_report(node: Node) -> wire.NodeReport:
+    """Report what only a node knows about its host: its disk, its certificates, and who may connect."""
     config, has_users = node.config, node.authentication_is_on
     return wire.NodeReport(
         disk_full=node.disk_full,

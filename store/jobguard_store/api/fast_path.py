@@ -35,7 +35,7 @@ FAILURE = b"Internal Server Error"
 HEAD_BYTES_MAX = 64 << 10
 NO_REQUEST = b"Invalid HTTP request received."
 TLS_GOODBYE_S = 0.2
-TRY_OUT_TURNS = 50  # turns of the loop until all answers of `try_out` are there; a request takes a few
+TRY_OUT_ROUNDS = 50  # of the event loop, until all answers of `try_out` are there; a request takes a few
 HEAD_TOO_LARGE = b"Request Header Fields Too Large"
 TOO_SLOW = b"Request Timeout"
 
@@ -500,7 +500,7 @@ async def try_out() -> None:
     ways = ("/plain", "/uvicorns", "/plain", "/uvicorns")
     for number, path in enumerate(ways):
         connection.data_received(b"POST %b HTTP/1.1\r\ncontent-length: 1\r\n\r\n%d" % (path.encode(), number))
-    for _ in range(TRY_OUT_TURNS):
+    for _ in range(TRY_OUT_ROUNDS):
         await asyncio.sleep(0)
     connection.connection_lost(None)
     heads = recorder.written.split(b"\r\n\r\n")

@@ -23,6 +23,8 @@ from typing import Any
 
 log = logging.getLogger("jobguard_store.api")
 
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"  # the first bytes of a client that speaks HTTP/2
+
 NOT_INSTALLED = b"this node of the store needs an extra for gRPC: pip install '/path/to/jobguard[grpc]'"
 NOT_STARTED = b"this node of the store cannot start its gRPC process: see its log"
 
@@ -127,10 +129,7 @@ class GrpcProcess:
                 await self._start()
             try:
                 return await self._open(protocol)
-            except (
-                ConnectionRefusedError,
-                FileNotFoundError,
-            ):  # it is just ending, or its socket was deleted
+            except (ConnectionRefusedError, FileNotFoundError):  # it is ending, or its socket was deleted
                 await self._start()
                 return await self._open(protocol)
 
@@ -153,7 +152,7 @@ class GrpcProcess:
             listener = _listener(self._folder, API_SOCKET)
             self._api = await loop.create_unix_server(self.serve_api, sock=listener)
         command = ("-P", "-m", "jobguard_store.grpc", str(self._folder), GRPC_SOCKET, API_SOCKET)
-        # The pipes say when the process is ready, and tell it when this one ends.
+        # The pipes say when the process is ready, and notify it when this one ends.
         self._process = process = await asyncio.create_subprocess_exec(
             sys.executable, *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
         )
@@ -187,12 +186,6 @@ class GrpcProcess:
             (self._folder / name).unlink(missing_ok=True)
 
 
-def _refuse(client: asyncio.Transport, replaced: asyncio.Protocol, received: bytes, reason: bytes) -> None:
-    refusal = GrpcRefusal(client, replaced, reason)
-    client.set_protocol(refusal)
-    refusal.data_received(received.removeprefix(PREFACE))
-
-
 def _listener(folder: Path, name: str) -> socket.socket:
     """Bind a Unix socket that only this user can open. Raises OSError."""
     (folder / name).unlink(missing_ok=True)  # a node that was killed leaves it behind
@@ -221,13 +214,10 @@ def _short_path(folder: Path, name: str) -> Iterator[str]:
         os.close(opened)
 
 
-# --- Grpc refusal -------------------------------------------------------------------------------------------
-# Tell gRPC clients, such as etcdctl, why this store does not speak gRPC with them.
-# They speak HTTP/2, and some, such as `etcdctl watch`, wait forever if they get no answer in HTTP/2. So this
-# module ends each call with the status UNIMPLEMENTED and a sentence. Other HTTP/2 clients are told to use
+# --- without the process ------------------------------------------------------------------------------------
+# Some gRPC clients, such as `etcdctl watch`, wait forever if they get no answer in HTTP/2. So each of their
+# calls ends with the status UNIMPLEMENTED and a sentence that says why. Other HTTP/2 clients are asked to use
 # HTTP/1.1, which curl then does.
-
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 # A frame of HTTP/2 (RFC 9113) has a head with the payload's length, type, flags and stream; then the payload.
 _HEAD = struct.Struct(">BHBBL")
@@ -255,7 +245,13 @@ _REFUSED = (
 )
 
 
-class GrpcRefusal(asyncio.Protocol):
+def _refuse(client: asyncio.Transport, replaced: asyncio.Protocol, received: bytes, reason: bytes) -> None:
+    refusal = _Refusal(client, replaced, reason)
+    client.set_protocol(refusal)
+    refusal.data_received(received.removeprefix(PREFACE))
+
+
+class _Refusal(asyncio.Protocol):
     """Rejects all calls of a client that speaks HTTP/2."""
 
     def __init__(self, transport: asyncio.Transport, replaced: asyncio.Protocol, reason: bytes) -> None:

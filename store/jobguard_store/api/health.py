@@ -45,14 +45,14 @@ Check = Callable[[Node], Awaitable[str]]
 async def _run_checks(checks: dict[str, Check], node: Node, query: bytes) -> Page:
     options = parse_qs(query.decode(), keep_blank_values=True)
     lines = []
-    well = True
+    healthy = True
     for name, check in checks.items():
         if name in options.get("exclude", ()):
             continue
         reason = await check(node)
-        well = well and not reason
+        healthy = healthy and not reason
         lines.append(f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n")
-    if well:
+    if healthy:
         return 200, TEXT, ("".join(lines) if "verbose" in options else "").encode() + b"ok\n"
     return 503, TEXT, "".join(lines).encode()
 

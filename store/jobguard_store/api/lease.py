@@ -12,8 +12,7 @@ from jobguard_store.api.responses import Body, header
 from jobguard_store.errors import LeaseExists, LeaseTTLTooLarge
 from jobguard_store.machine.apply import TTL_MAX_S
 from jobguard_store.machine.commands import GrantLease, RevokeLease
-from jobguard_store.node.answer_types import Answer
-from jobguard_store.node.node import Node
+from jobguard_store.node.node import Answer, Node
 
 LEASE_ID_BITS = 63
 
@@ -54,7 +53,7 @@ async def time_to_live(node: Node, body: bytes) -> Body:
     status = await node.time_to_live(int(request.ID), keys=request.keys)
     return wire.encode(
         wire.LeaseTimeToLiveResponse(
-            header=header(node, node.header().revision),
+            header=header(node),
             ID=request.ID,
             TTL=int64(status.remaining),
             grantedTTL=int64(status.granted),
@@ -68,7 +67,7 @@ async def leases(node: Node, body: bytes) -> Body:
     ids = await node.leases()
     return wire.encode(
         wire.LeaseLeasesResponse(
-            header=header(node, node.header().revision),
+            header=header(node),
             leases=tuple([wire.LeaseStatus(ID=int64(lease)) for lease in ids]),
         )
     )

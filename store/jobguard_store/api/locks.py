@@ -10,7 +10,7 @@ lease may have expired meanwhile.
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import aclosing, contextmanager, suppress
 from typing import NamedTuple
 
 from jobguard.etcd import wire
@@ -48,14 +48,24 @@ from jobguard_store.machine.commands import (
     Txn,
 )
 from jobguard_store.machine.results import ChangeKind, PutResult, RangeResult, Record, TxnResult
-from jobguard_store.node.answer_types import Answer
-from jobguard_store.node.node import Node
+from jobguard_store.node.node import Answer, Node
 from jobguard_store.serving.watches import prefix_end
 
 LEASE_TTL_S = 60  # for callers without a lease of their own; they have to renew it themselves
+_ERRORS_WITH_CODES = (
+    InvalidRequest,
+    LeaseNotFound,
+    NoSpace,
+    CorruptCluster,
+    InvalidAuthToken,
+    PermissionDenied,
+)
 
 
-class QueuedKey(NamedTuple):
+# --- the queue ----------------------------------------------------------------------------------------------
+
+
+class _QueuedKey(NamedTuple):
     prefix: bytes
     key: bytes
     lease: int
@@ -71,11 +81,15 @@ class QueuedKey(NamedTuple):
         """
         if self.is_first:
             return self.answered
-        with as_recipe_errors():
-            async with self._or_leave(node):
+        with _as_recipe_errors():
+            try:
                 while (previous := await self._previous(node)) is not None:
-                    await wait_until_deleted(node, *previous)
+                    await _wait_until_deleted(node, *previous)
                 own = await node.range(Range(self.key), serializable=False)
+            except BaseException:
+                with suppress(StoreError, OutcomeUnknown):
+                    await self.leave(node)
+                raise
         kvs = own.result.kvs
         return own.revision if kvs and kvs[0].create_revision == self.revision else None
 
@@ -96,23 +110,14 @@ class QueuedKey(NamedTuple):
         found = await node.range(last, serializable=True)
         return (found.result.kvs[0].key, found.revision) if found.result.kvs else None
 
-    @asynccontextmanager
-    async def _or_leave(self, node: Node) -> AsyncIterator[None]:
-        try:
-            yield
-        except BaseException:
-            with suppress(StoreError, OutcomeUnknown):
-                await self.leave(node)
-            raise
-
     async def leave(self, node: Node) -> None:
-        await node.propose(Txn((created_at(self.key, self.revision),), (DeleteRange(self.key),)))
+        await node.propose(Txn((_created_at(self.key, self.revision),), (DeleteRange(self.key),)))
 
 
-async def enter_queue(node: Node, name: bytes, lease: int, value: bytes = b"") -> QueuedKey:
+async def _enter_queue(node: Node, name: bytes, lease: int, value: bytes = b"") -> _QueuedKey:
     """Put a key for `lease` into the queue of the lock or election `name`, unless it is there already."""
-    with as_recipe_errors():
-        lease = lease or await grant_lease(node)
+    with _as_recipe_errors():
+        lease = lease or await _grant_lease(node)
         entering = asyncio.ensure_future(_put_key(node, name + b"/", lease, value))
         try:
             queued, _ = await asyncio.shield(entering)
@@ -125,12 +130,12 @@ async def enter_queue(node: Node, name: bytes, lease: int, value: bytes = b"") -
     return queued
 
 
-async def _put_key(node: Node, prefix: bytes, lease: int, value: bytes) -> tuple[QueuedKey, bool]:
+async def _put_key(node: Node, prefix: bytes, lease: int, value: bytes) -> tuple[_QueuedKey, bool]:
     """Put the lease's key into the queue, unless it is there. Returns the key, and whether it is new."""
     key = prefix + b"%x" % lease
-    owner = oldest(prefix)
+    owner = _oldest(prefix)
     answer = await node.propose(
-        Txn((created_at(key, 0),), (Put(key, value, lease), owner), (Range(key), owner))
+        Txn((_created_at(key, 0),), (Put(key, value, lease), owner), (Range(key), owner))
     )
     assert isinstance(answer.result, TxnResult)
     own, owners = answer.result.responses
@@ -143,28 +148,25 @@ async def _put_key(node: Node, prefix: bytes, lease: int, value: bytes) -> tuple
         assert isinstance(own, RangeResult)
         revision, value = own.kvs[0].create_revision, own.kvs[0].value
     is_first = first.create_revision == revision
-    return QueuedKey(prefix, key, lease, revision, answer.revision, value, is_first), is_new
+    return _QueuedKey(prefix, key, lease, revision, answer.revision, value, is_first), is_new
 
 
-async def grant_lease(node: Node) -> int:
+async def _grant_lease(node: Node) -> int:
     return int((await grant_with_new_id(node, LEASE_TTL_S)).result.id)
 
 
-async def wait_until_deleted(node: Node, key: bytes, since: int) -> None:
+async def _wait_until_deleted(node: Node, key: bytes, since: int) -> None:
     """Wait until `key`, which existed at revision `since`, is deleted.
 
     This returns early if the history after `since` has been compacted. So the caller must check whether the
     key still exists.
     """
-    deletions = node.watch(key, start_revision=since + 1, no_put=True)
-    try:
+    async with aclosing(node.watch(key, start_revision=since + 1, no_put=True)) as deletions:
         with suppress(Compacted, StopAsyncIteration):
             await anext(deletions)
-    finally:
-        await deletions.aclose()
 
 
-def oldest(prefix: bytes) -> Range:
+def _oldest(prefix: bytes) -> Range:
     """Return a command that reads the oldest key under `prefix`."""
     return Range(
         prefix,
@@ -175,23 +177,13 @@ def oldest(prefix: bytes) -> Range:
     )
 
 
-def created_at(key: bytes, revision: int) -> Compare:
+def _created_at(key: bytes, revision: int) -> Compare:
     """Return a txn's condition that `key` was created at `revision`. 0 means that it does not exist."""
     return Compare(key, target=CompareTarget.CREATE, number=revision)
 
 
-_ERRORS_WITH_CODES = (
-    InvalidRequest,
-    LeaseNotFound,
-    NoSpace,
-    CorruptCluster,
-    InvalidAuthToken,
-    PermissionDenied,
-)
-
-
 @contextmanager
-def as_recipe_errors() -> Iterator[None]:
+def _as_recipe_errors() -> Iterator[None]:
     """Replace errors in this block by RecipeRefused, which has the same text but the gRPC code UNKNOWN.
 
     Clients get the same from etcd, whose locks and elections pass on only the text of the store's errors.
@@ -202,8 +194,7 @@ def as_recipe_errors() -> Iterator[None]:
         raise RecipeRefused(str(error)) from None
 
 
-# --- Lock ---------------------------------------------------------------------------------------------------
-# Handle requests to lock and unlock.
+# --- locks --------------------------------------------------------------------------------------------------
 # The oldest key under a lock's name holds the lock, until the key is deleted or its lease expires.
 
 
@@ -215,7 +206,7 @@ async def lock(node: Node, exchange: Exchange) -> None:
 
 
 async def _lock(node: Node, request: wire.LockRequest) -> wire.LockResponse:
-    queued = await enter_queue(node, request.name, int(request.lease))
+    queued = await _enter_queue(node, request.name, int(request.lease))
     revision = await queued.wait_until_first(node)
     if revision is None:
         raise SessionExpired
@@ -225,13 +216,12 @@ async def _lock(node: Node, request: wire.LockRequest) -> wire.LockResponse:
 async def unlock(node: Node, body: bytes) -> Body:
     """Release a lock by deleting its key. As in etcd, any caller that knows the key may do so."""
     request = decode(body, wire.UnlockRequest)
-    with as_recipe_errors():
+    with _as_recipe_errors():
         answer = await node.propose(delete_command(wire.DeleteRangeRequest(key=request.key)))
     return wire.encode(wire.Response(header=header(node, answer.revision)))
 
 
-# --- Election -----------------------------------------------------------------------------------------------
-# Handle election requests: campaign, proclaim, resign, leader and observe.
+# --- elections ----------------------------------------------------------------------------------------------
 # The oldest key under an election's name belongs to the leader. Its value is what the leader proclaims.
 
 
@@ -243,7 +233,7 @@ async def campaign(node: Node, exchange: Exchange) -> None:
 
 
 async def _campaign(node: Node, request: wire.CampaignRequest) -> wire.CampaignResponse:
-    queued = await enter_queue(node, request.name, int(request.lease), request.value)
+    queued = await _enter_queue(node, request.name, int(request.lease), request.value)
     leader = wire.LeaderKey(
         name=request.name,
         key=queued.key,
@@ -264,10 +254,10 @@ async def proclaim(node: Node, body: bytes) -> Body:
 
 
 async def _proclaim(node: Node, leader: wire.LeaderKey, value: bytes) -> Answer:
-    with as_recipe_errors():
-        lease = int(leader.lease) or await grant_lease(node)
+    with _as_recipe_errors():
+        lease = int(leader.lease) or await _grant_lease(node)
         answer = await node.propose(
-            Txn((created_at(leader.key, int(leader.rev)),), (Put(leader.key, value, lease),))
+            Txn((_created_at(leader.key, int(leader.rev)),), (Put(leader.key, value, lease),))
         )
     if not answer.result.succeeded:
         raise NotElected
@@ -277,9 +267,9 @@ async def _proclaim(node: Node, leader: wire.LeaderKey, value: bytes) -> Answer:
 async def resign(node: Node, body: bytes) -> Body:
     """Delete the caller's key in the election, if it still exists."""
     leader = _checked(decode(body, wire.ResignRequest).leader)
-    with as_recipe_errors():
+    with _as_recipe_errors():
         answer = await node.propose(
-            Txn((created_at(leader.key, int(leader.rev)),), (DeleteRange(leader.key),))
+            Txn((_created_at(leader.key, int(leader.rev)),), (DeleteRange(leader.key),))
         )
     return wire.encode(wire.Response(header=header(node, answer.revision)))
 
@@ -287,7 +277,7 @@ async def resign(node: Node, body: bytes) -> Body:
 def _checked(leader: wire.LeaderKey | None) -> wire.LeaderKey:
     if leader is None:
         raise LeaderKeyNotProvided
-    with as_recipe_errors():
+    with _as_recipe_errors():
         if not leader.key:
             raise KeyNotProvided
     return leader
@@ -295,8 +285,8 @@ def _checked(leader: wire.LeaderKey | None) -> wire.LeaderKey:
 
 async def leader(node: Node, body: bytes) -> Body:
     request = decode(body, wire.LeaderRequest)
-    with as_recipe_errors():
-        found = await node.range(oldest(request.name + b"/"), serializable=False)
+    with _as_recipe_errors():
+        found = await node.range(_oldest(request.name + b"/"), serializable=False)
     if not found.result.kvs:
         raise NobodyElected
     return wire.encode(_leader_response(node, found.revision, found.result.kvs[0]))
@@ -322,30 +312,24 @@ async def _observe(node: Node, exchange: Exchange, prefix: bytes) -> None:
 
 async def _values_of_leader(node: Node, prefix: bytes) -> AsyncIterator[tuple[int, Record]]:
     """Wait for an election's leader. Yield its key now and after each change, until the key is deleted."""
-    found = await node.range(oldest(prefix), serializable=False)
+    found = await node.range(_oldest(prefix), serializable=False)
     if found.result.kvs:
         revision, record = found.revision, found.result.kvs[0]
     else:
         record = await _next_put(node, prefix, found.revision)
         revision = record.mod_revision
     yield revision, record
-    subscription = node.watch(record.key, start_revision=revision + 1)
-    try:
+    async with aclosing(node.watch(record.key, start_revision=revision + 1)) as subscription:
         async for batch in subscription:
             for change in batch.events:
                 if change.kind is ChangeKind.DELETE:
                     return
                 yield batch.revision, change.record
-    finally:
-        await subscription.aclose()
 
 
 async def _next_put(node: Node, prefix: bytes, since: int) -> Record:
-    subscription = node.watch(prefix, prefix_end(prefix), since + 1, no_delete=True)
-    try:
+    async with aclosing(node.watch(prefix, prefix_end(prefix), since + 1, no_delete=True)) as subscription:
         return (await anext(subscription)).events[0].record
-    finally:
-        await subscription.aclose()
 
 
 def _leader_response(node: Node, revision: int, record: Record) -> wire.LeaderResponse:

@@ -34,9 +34,7 @@ async def alarm(node: Node, body: bytes) -> Body:
         case _:
             answer = await node.propose(LowerAlarm(member, kind, by_hand=True))
             found = [answer.result.alarm] if answer.result.alarm else []
-    return wire.encode(
-        wire.AlarmResponse(header=header(node, node.header().revision), alarms=_spelled(found))
-    )
+    return wire.encode(wire.AlarmResponse(header=header(node), alarms=_spelled(found)))
 
 
 async def defragment(node: Node, body: bytes) -> Body:

@@ -7,12 +7,13 @@ import os
 import resource
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
+from pathlib import Path
 
 from jobguard_store.api.cluster import BUILD, ETCD_CLUSTER_VERSION, ETCD_VERSION, certificate_expiries
 from jobguard_store.api.health import Page
-from jobguard_store.api.http_exchange import CODE_NAMES
 from jobguard_store.api.routes import RPCS
 from jobguard_store.counters import Calls, Histogram
+from jobguard_store.errors import GrpcCode
 from jobguard_store.node.node import Node
 
 PROMETHEUS = (b"content-type", b"text/plain; version=0.0.4; charset=utf-8")
@@ -20,6 +21,7 @@ PROMETHEUS = (b"content-type", b"text/plain; version=0.0.4; charset=utf-8")
 Series = tuple[str, float]  # labels without their braces, and the value
 
 _PAGE_BYTES = resource.getpagesize()
+_CODE_NAMES = {code: code.name.title().replace("_", "") for code in GrpcCode} | {GrpcCode.OK: "OK"}
 
 
 async def metrics(node: Node, query: bytes) -> Page:
@@ -159,9 +161,9 @@ def _calls(node: Node) -> Iterator[str]:
         "counter",
         "Calls that ended.",
         [
-            (f'grpc_code="{code}",{labels}', calls.handled[number])
+            (f'grpc_code="{name}",{labels}', calls.handled[code])
             for labels, calls in counted.items()
-            for number, code in enumerate(CODE_NAMES)
+            for code, name in _CODE_NAMES.items()
         ],
     )
 
@@ -177,7 +179,9 @@ def _process(node: Node) -> Iterator[str]:
         files = len(os.listdir("/proc/self/fd"))
         yield _gauge("process_open_fds", files, "Open files.")
         yield _gauge("os_fd_used", files, "Open files.")
-        virtual, resident = (int(pages) * _PAGE_BYTES for pages in _read("/proc/self/statm").split()[:2])
+        virtual, resident = (
+            int(pages) * _PAGE_BYTES for pages in Path("/proc/self/statm").read_text().split()[:2]
+        )
         yield _gauge("process_resident_memory_bytes", resident, "Bytes in memory.")
         yield _gauge("process_virtual_memory_bytes", virtual, "Bytes of address space.")
         yield _gauge(
@@ -189,14 +193,11 @@ def _process(node: Node) -> Iterator[str]:
 
 def _start_time() -> float:
     # The process's name comes before, in brackets, and may itself contain spaces and brackets.
-    ticks_since_boot = int(_read("/proc/self/stat").rpartition(")")[2].split()[19])
-    (booted,) = (line.split()[1] for line in _read("/proc/stat").splitlines() if line.startswith("btime "))
+    ticks_since_boot = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
+    (booted,) = (
+        line.split()[1] for line in Path("/proc/stat").read_text().splitlines() if line.startswith("btime ")
+    )
     return int(booted) + ticks_since_boot / os.sysconf("SC_CLK_TCK")
-
-
-def _read(path: str) -> str:
-    with open(path) as file:
-        return file.read()
 
 
 def _gauge(name: str, value: float, meaning: str) -> str:

@@ -35,12 +35,13 @@ SLICE_RECORDS = 128
 SLICE_BYTES = 128 * 1024
 
 
-def header(node: Node, revision: int) -> wire.ResponseHeader:
+def header(node: Node, revision: int | None = None) -> wire.ResponseHeader:
+    """Return the header of an answer. `revision` is the node's newest one by default."""
     now = node.header()
     return wire.ResponseHeader(
         cluster_id=int64(now.cluster_id),
         member_id=int64(now.member_id),
-        revision=int64(revision),
+        revision=int64(now.revision if revision is None else revision),
         raft_term=int64(now.term),
     )
 
@@ -68,11 +69,13 @@ def put_response(head: wire.ResponseHeader, result: PutResult) -> wire.PutRespon
     return wire.PutResponse(header=head, prev_kv=key_value(result.prev) if result.prev else None)
 
 
-async def next_turn() -> None:
+async def _yield_to_loop() -> None:
     await asyncio.sleep(0)
 
 
-async def range_body(head: wire.ResponseHeader, result: RangeResult, give_way: GiveWay = next_turn) -> Body:
+async def range_body(
+    head: wire.ResponseHeader, result: RangeResult, give_way: GiveWay = _yield_to_loop
+) -> Body:
     kvs = result.kvs
     if fits_in_a_slice(kvs):
         return wire.encode(_range_response(head, result, tuple(map(key_value, kvs))))
@@ -82,7 +85,9 @@ async def range_body(head: wire.ResponseHeader, result: RangeResult, give_way: G
     return await _with_records(frame[:after_header], b"kvs", kvs, frame[after_header:], give_way)
 
 
-async def delete_body(head: wire.ResponseHeader, result: DeleteResult, give_way: GiveWay = next_turn) -> Body:
+async def delete_body(
+    head: wire.ResponseHeader, result: DeleteResult, give_way: GiveWay = _yield_to_loop
+) -> Body:
     prevs = result.prevs
     if fits_in_a_slice(prevs):
         return wire.encode(_delete_response(head, result, tuple(map(key_value, prevs))))
@@ -90,7 +95,7 @@ async def delete_body(head: wire.ResponseHeader, result: DeleteResult, give_way:
     return await _with_records(frame[:-1], b"prev_kvs", prevs, b"}", give_way)
 
 
-async def txn_body(head: wire.ResponseHeader, result: TxnResult, give_way: GiveWay = next_turn) -> Body:
+async def txn_body(head: wire.ResponseHeader, result: TxnResult, give_way: GiveWay = _yield_to_loop) -> Body:
     frame = wire.encode(wire.TxnResponse(header=head, succeeded=result.succeeded))
     if not result.responses:
         return frame
@@ -105,7 +110,10 @@ async def txn_body(head: wire.ResponseHeader, result: TxnResult, give_way: GiveW
 
 
 async def watch_body(
-    response: wire.WatchResponse, events: Sequence[ChangeEvent], prev_kv: bool, give_way: GiveWay = next_turn
+    response: wire.WatchResponse,
+    events: Sequence[ChangeEvent],
+    prev_kv: bool,
+    give_way: GiveWay = _yield_to_loop,
 ) -> bytes:
     """Encode a watch message and its events as one piece, because clients expect it in one HTTP chunk."""
     frame = wire.encode(response)

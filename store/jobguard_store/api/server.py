@@ -1,4 +1,7 @@
-"""Serve the node's API over HTTP: dispatch each request to its handler, and report errors as etcd does."""
+"""Serve a node over HTTP: listen on its ports, pass each request to its handler, and report errors.
+
+Errors have the form that etcd gives them. The ports for metrics serve only the pages, not the API.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +27,14 @@ from jobguard_store.api.date_header import DatedState
 from jobguard_store.api.grpc_clients import GrpcProcess
 from jobguard_store.api.health import Page
 from jobguard_store.api.http_exchange import (
-    CANCELED,
     GRPC,
     JSON,
-    OK,
     TEXT,
     Disconnected,
     Exchange,
-    GrpcCode,
     Receive,
     Scope,
     Send,
-    code_of,
     unless,
 )
 from jobguard_store.api.responses import Body
@@ -44,6 +43,7 @@ from jobguard_store.config import NodeConfig
 from jobguard_store.counters import Calls, Counts
 from jobguard_store.errors import (
     DeadlineExceeded,
+    GrpcCode,
     InvalidRequest,
     NoLeader,
     OutcomeUnknown,
@@ -69,9 +69,10 @@ ACCEPTED_AT_ONCE = 16
 # that are being accepted.
 FILES_RESERVED = 96
 SLOW_CHECK_S = 15.0  # a request must arrive within one to two of these
+METRICS_REQUEST_S = 15.0
 LEADER_MISSED_MAX = 3  # election timeouts in a row without a leader, for a stream that requires one
 
-PAGES: dict[str, Callable[[Node, bytes], Awaitable[health.Page]]] = {
+PAGES: dict[str, Callable[[Node, bytes], Awaitable[Page]]] = {
     "/version": health.version,
     "/health": health.health,
     **health.PROBES,
@@ -79,6 +80,7 @@ PAGES: dict[str, Callable[[Node, bytes], Awaitable[health.Page]]] = {
 }
 
 _PLAIN = (TEXT, (b"x-content-type-options", b"nosniff"))
+_NOT_LISTED = b"Requests from web pages are refused, unless the store's flag --cors lists their origin.\n"
 _TIMEOUT = re.compile(rb"([+-]?[0-9]{1,8})([HMSmun])")
 _AUTHORIZATION = frozenset((b"authorization", b"grpc-metadata-authorization"))
 _UNIT_S = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
@@ -108,11 +110,11 @@ class Api:
         self._stopping = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if (origin := origin_of(scope)) is not None:
-            if not is_listed(origin, self._node.config.cors):
-                await Exchange(receive, send, self._page_counts).answer(403, _PLAIN, REFUSED)
+        if (origin := _origin_of(scope)) is not None:
+            if not _is_listed(origin, self._node.config.cors):
+                await Exchange(receive, send, self._page_counts).answer(403, _PLAIN, _NOT_LISTED)
                 return
-            send = readable_by(origin, send)
+            send = _readable_by(origin, send)
         path = scope["path"]
         if scope["method"] == "POST":
             if unary := UNARY.get(path):
@@ -126,7 +128,7 @@ class Api:
     async def _unary(self, handler: Unary, scope: Scope, exchange: Exchange) -> None:
         calls = self._calls[scope["path"]]
         calls.started += 1
-        code = CANCELED
+        code = GrpcCode.CANCELED
         try:
             options = _call_options(scope)
             body = await exchange.body()
@@ -135,7 +137,7 @@ class Api:
             else:
                 answer = await self._with_options(handler, body, options)
         except (StoreError, OutcomeUnknown) as error:
-            code = code_of(error)
+            code = error.code
             await exchange.refuse(error)
         except Disconnected:
             pass
@@ -145,7 +147,7 @@ class Api:
             code = GrpcCode.UNAVAILABLE
             await exchange.refuse(RequestTimedOut())  # and not a definite error: it may still be committed
         else:
-            code = OK
+            code = GrpcCode.OK
             await exchange.answer(200, (JSON, GRPC), answer, self._node.give_way)
         finally:
             calls.handled[code] += 1
@@ -173,7 +175,7 @@ class Api:
         self._streams.add(task)
         calls = self._calls[scope["path"]]
         calls.started += 1
-        code = CANCELED
+        code = GrpcCode.CANCELED
         try:
             if self._stopping:
                 raise ServerStopped
@@ -189,12 +191,12 @@ class Api:
                         await unless(self._leader_lost(), handler(node, exchange))
                     else:
                         raise NoLeader
-            code = OK
+            code = GrpcCode.OK
         except TimeoutError:
             code = GrpcCode.DEADLINE_EXCEEDED
             await exchange.refuse(DeadlineExceeded())
         except (StoreError, OutcomeUnknown) as error:
-            code = code_of(error)
+            code = error.code
             await exchange.refuse(error)
         except Disconnected:
             pass
@@ -203,7 +205,7 @@ class Api:
                 raise
             task.uncancel()
             code = GrpcCode.UNAVAILABLE
-            # A client that reads nothing cannot be told. After STOP_GRACE_S uvicorn cancels this once more.
+            # A client that reads nothing gets no error. After STOP_GRACE_S uvicorn cancels this once more.
             with contextlib.suppress(asyncio.CancelledError):
                 await exchange.refuse(ServerStopped())
         finally:
@@ -292,6 +294,43 @@ def _call_options(scope: Scope) -> CallOptions | None:
     if timeout_s is None and not requires_leader:
         return None
     return CallOptions(timeout_s, requires_leader, None)
+
+
+# --- requests from web pages --------------------------------------------------------------------------------
+# A web page must not call the store through a visitor's browser, unless --cors lists its origin. A browser
+# sends a plain POST to any address without asking first, also to 127.0.0.1. But it always adds the header
+# Origin, which other clients do not send. The store serves no pages, so no origin is its own.
+
+
+def _origin_of(scope: Scope) -> bytes | None:
+    for name, value in scope["headers"]:
+        if name == b"origin":
+            return bytes(value.strip())
+    return None
+
+
+def _is_listed(origin: bytes, listed: Collection[str]) -> bool:
+    return "*" in listed or origin.decode("latin-1").lower() in listed
+
+
+def _readable_by(origin: bytes, send: Send) -> Send:
+    """Return a `send` that lets the page from `origin` read the answer."""
+    allowing = [
+        (b"access-control-allow-origin", origin),
+        (b"access-control-allow-methods", b"POST, GET, OPTIONS, PUT, DELETE"),
+        (b"access-control-allow-headers", b"accept, content-type, authorization"),
+        (b"vary", b"origin"),
+    ]
+
+    async def send_allowed(message: dict[str, Any]) -> None:
+        if message["type"] == "http.response.start":
+            message = {**message, "headers": [*message["headers"], *allowing]}
+        await send(message)
+
+    return send_allowed
+
+
+# --- listening ----------------------------------------------------------------------------------------------
 
 
 class ClientPorts(NamedTuple):
@@ -430,51 +469,12 @@ async def serve(node: Node, config: NodeConfig, ports: ClientPorts) -> Server:
     return Server(api, server, running)
 
 
-# --- Origins ------------------------------------------------------------------------------------------------
-# Keep web pages from calling the store through a visitor's browser, unless --cors lists their origin.
-# A browser sends a plain POST to any address without asking first, also to 127.0.0.1. But it always adds the
-# header Origin, which other clients do not send. The store serves no pages, so no origin is its own.
-
-REFUSED = b"Requests from web pages are refused, unless the store's flag --cors lists their origin.\n"
-
-
-def origin_of(scope: Scope) -> bytes | None:
-    for name, value in scope["headers"]:
-        if name == b"origin":
-            return bytes(value.strip())
-    return None
-
-
-def is_listed(origin: bytes, listed: Collection[str]) -> bool:
-    return "*" in listed or origin.decode("latin-1").lower() in listed
-
-
-def readable_by(origin: bytes, send: Send) -> Send:
-    """Return a `send` that lets the page from `origin` read the answer."""
-    allowing = [
-        (b"access-control-allow-origin", origin),
-        (b"access-control-allow-methods", b"POST, GET, OPTIONS, PUT, DELETE"),
-        (b"access-control-allow-headers", b"accept, content-type, authorization"),
-        (b"vary", b"origin"),
-    ]
-
-    async def send_allowed(message: dict[str, Any]) -> None:
-        if message["type"] == "http.response.start":
-            message = {**message, "headers": [*message["headers"], *allowing]}
-        await send(message)
-
-    return send_allowed
-
-
-# --- Metrics port -------------------------------------------------------------------------------------------
-# Serve /metrics, /health and /version on ports of their own, for --listen-metrics-urls.
-# Monitoring needs no client certificate there, and works even if clients use up all connections. The API is
-# not served there.
-
-REQUEST_S = 15.0
-
-
 class MetricsPorts:
+    """Serves /metrics, /health and /version on ports of their own, for --listen-metrics-urls.
+
+    Monitoring needs no client certificate there, and works even if clients use up all connections.
+    """
+
     def __init__(self, node: Node) -> None:
         self._node = node
         self._servers: list[asyncio.Server] = []
@@ -495,7 +495,7 @@ class MetricsPorts:
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            async with asyncio.timeout(REQUEST_S):
+            async with asyncio.timeout(METRICS_REQUEST_S):
                 head = await reader.readuntil(b"\r\n\r\n")
                 method, target, *_ = head.split(maxsplit=2)
                 code, kind, body = await self._page(method, urlsplit(target))

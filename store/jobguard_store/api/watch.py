@@ -28,7 +28,7 @@ NOT_PERMITTED = f"rpc error: code = PermissionDenied desc = {PermissionDenied.te
 MESSAGE_BYTES = 1536 * 1024
 PROGRESS_INTERVAL_S = 600.0
 PROGRESS_POLL_S = 0.05
-# Requests handled before other tasks get a turn. Creating or closing a watcher takes up to 0.1 ms.
+# Requests handled before other tasks may run. Creating or closing a watcher takes up to 0.1 ms.
 REQUESTS_IN_A_ROW = 8
 
 
@@ -199,7 +199,7 @@ class WatchStream:
         return min(reached, default=self._node.header().revision)
 
     async def _notify_of_progress(self, watcher: Watcher) -> None:
-        """Regularly tell an idle watcher's client the current revision, so that it can resume from there."""
+        """Regularly send an idle watcher's client the current revision, so that it can resume from there."""
         loop = asyncio.get_running_loop()
         interval = PROGRESS_INTERVAL_S * random.uniform(1.0, 1.1)  # so that not all notify at once
         while True:
@@ -225,7 +225,7 @@ class WatchStream:
         await self._exchange.line(
             wire.stream_line(
                 wire.WatchResponse(
-                    header=header(self._node, self._node.header().revision if revision is None else revision),
+                    header=header(self._node, revision),
                     watch_id=int64(watch_id),
                     created=created,
                     canceled=canceled,

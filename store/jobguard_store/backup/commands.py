@@ -10,7 +10,6 @@ import ssl
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from functools import wraps
 from hashlib import sha256
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from pathlib import Path
@@ -36,21 +35,221 @@ from jobguard_store.backup.restore import (
 )
 from jobguard_store.config import FromVariable, NodeConfig, admin_folder, node_folder
 from jobguard_store.errors import AuthNotEnabled, PermissionDenied, StartupError, UserEmpty
-from jobguard_store.storage.open_sqlite import SQLITE, sync_folder
+from jobguard_store.storage.open_sqlite import SQLITE, owner_only, sync_folder
 from jobguard_store.tls import NO_TLS, TlsFiles
-
-# --- Download -----------------------------------------------------------------------------------------------
-# Download a backup from a running node, for `jobguard store backup`.
-# The file gets its name only once it is complete, matches its checksum and is synced to the disk.
 
 CONNECT_S = 5.0
 SILENT_S = 60.0  # the node writes a snapshot before it sends anything
 
 Progress = Callable[[int, int], None]
 """Called with the number of bytes that have just arrived, and of those that are still to come."""
+Function = Callable[..., None]
 
 
-class _Line(msgspec.Struct):
+@contextmanager
+def _explained_errors() -> Iterator[None]:
+    """Make a command report a StartupError as one sentence, with exit code 1."""
+    try:
+        yield
+    except StartupError as error:
+        raise click.ClickException(str(error)) from None
+
+
+def _skip_revisions_option(help: str) -> Callable[[Function], Function]:
+    return click.option(
+        "--skip-revisions",
+        type=click.IntRange(1, REVISIONS_SKIPPED_MAX),
+        default=REVISIONS_SKIPPED,
+        show_default=True,
+        help=help,
+    )
+
+
+@click.command()
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@admin_folder()
+@click.option(
+    "--endpoints",
+    cls=FromVariable,
+    envvar="JOBGUARD_ENDPOINTS",
+    default=defaults.DEFAULT_CLIENT_URL,
+    show_default=True,
+    help="Where the store is, comma-separated; the first endpoint that answers is used.",
+)
+@click.option(
+    "--cacert",
+    cls=FromVariable,
+    envvar="JOBGUARD_CACERT",
+    help="The CA certificate to verify an https store with.",
+)
+@click.option("--cert", cls=FromVariable, envvar="JOBGUARD_CERT", help="The client certificate.")
+@click.option("--key", cls=FromVariable, envvar="JOBGUARD_KEY", help="Its key.")
+@click.option(
+    "--username", cls=FromVariable, envvar="JOBGUARD_USERNAME", help="root, if authentication is enabled."
+)
+@click.option(
+    "--password-file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    cls=FromVariable,
+    envvar="JOBGUARD_PASSWORD_FILE",
+    help="A file with the user's password, in place of JOBGUARD_PASSWORD.",
+)
+@_explained_errors()
+def backup(
+    file: Path, endpoints: str, username: str | None, password_file: Path | None, **files: str | None
+) -> None:
+    """Save all keys and leases of a running store to FILE.
+
+    The store keeps serving meanwhile. FILE appears only once it is complete, and ends with its SHA-256.
+    """
+    # As in all of jobguard, an endpoint without a scheme means http, or https if a certificate is given.
+    given = {name: path for name, path in files.items() if path}
+    scheme = "https" if given else "http"
+    try:
+        named = split_login(each.strip() for each in endpoints.split(",") if each.strip())
+    except ValueError as error:
+        raise StartupError(f"--endpoints: {error}.") from None
+    spelled = [each if "://" in each else f"{scheme}://{each}" for each in named.urls]
+    urls = list(parse_urls("--endpoints", ",".join(spelled)))
+    with click.progressbar(length=1, label=f"{file}", file=sys.stderr) as bar:
+
+        def progress(received: int, remaining: int) -> None:
+            bar.length = bar.pos + received + remaining
+            bar.update(received)
+
+        account = _account(named, username, password_file)
+        size = download(urls, file, progress, TlsFiles(**given), account)
+    click.echo(f"{file}: {size} bytes, complete and synced to disk.")
+
+
+def _account(in_urls: UrlLogin, username: str | None, file: Path | None) -> Account | None:
+    """Choose the login. One in the URLs comes before a config folder's, and if typed, before any variable."""
+    source = click.get_current_context().get_parameter_source
+    password, weaker = variable("JOBGUARD_PASSWORD"), [ParameterSource.DEFAULT_MAP]
+    is_typed = source("endpoints") is ParameterSource.COMMANDLINE and in_urls.password is not None
+    if is_typed and source("username") is not ParameterSource.COMMANDLINE:
+        password, weaker = None, [*weaker, ParameterSource.ENVIRONMENT]
+    if in_urls.username is not None and source("username") in weaker:
+        username = None
+    if in_urls.password is not None and source("password_file") in weaker:
+        file = None
+    username, password = in_urls.completing(username, password, file)
+    return None if username is None else Account(username, _password(file, password))
+
+
+def _password(file: Path | None, given: str | None) -> str:
+    if file is None:
+        return given or ""
+    try:
+        return file.read_text().rstrip("\r\n")
+    except (OSError, UnicodeDecodeError) as error:
+        raise StartupError(f"the password file {file} cannot be read: {error}.") from None
+
+
+@click.command()
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True))
+@node_folder(all_flags=False)
+@click.option(
+    "--data-dir", required=True, help="The new member's folder, which must be empty or not exist yet."
+)
+@click.option("--name", default=defaults.DEFAULT_NAME, show_default=True, help="The new member's name.")
+@click.option("--initial-cluster", help="All new members, as name=url,name=url.  [default: this one alone]")
+@click.option(
+    "--initial-advertise-peer-urls",
+    help="Where the other members reach this one.  [default: as in --initial-cluster]",
+)
+@click.option(
+    "--initial-cluster-token",
+    default=defaults.DEFAULT_TOKEN,
+    show_default=True,
+    help="The same token as when the members are started.",
+)
+@_skip_revisions_option("Must exceed the number of revisions since the backup.")
+@_explained_errors()
+def restore(file: Path, skip_revisions: int, **flags: Any) -> None:
+    """Create one member of a new cluster from the backup FILE.
+
+    Run this once for every member, each with its own --name and --data-dir, and all with the same
+    --initial-cluster. Then start them. Stop what is left of the old cluster first, because the new one is
+    independent of it.
+    """
+    made = restoring.restore(file, NodeConfig.from_flags(**flags), skip_revisions)
+    click.echo(f"{flags['data_dir']} holds a member of {_described(made)}")
+    if not made.keys:
+        click.echo(
+            f"Warning: {file} has no keys. It may be a new cluster's first backup: look for another one.",
+            err=True,
+        )
+    if skip_revisions == REVISIONS_SKIPPED:
+        click.echo(
+            "If the store was restored or recovered since this backup was made, restore again with "
+            f"--skip-revisions {2 * REVISIONS_SKIPPED} or more. Otherwise fencing tokens go backwards.",
+            err=True,
+        )
+
+
+@click.command()
+@click.option(
+    "--data-dir",
+    required=True,
+    type=click.Path(path_type=Path),
+    help="The data directory of the surviving member.",
+)
+@click.option("--force-new-cluster", is_flag=True, help="Make this member the only one of a new cluster.")
+@click.option(
+    "--dry-run", is_flag=True, help="Only show what the member has and what may be lost. This is the default."
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@_skip_revisions_option("Must exceed the number of revisions that other members were ahead.")
+@_explained_errors()
+def recover(data_dir: Path, force_new_cluster: bool, dry_run: bool, yes: bool, skip_revisions: int) -> None:
+    """Make a new cluster from one member's data, when the quorum is permanently lost.
+
+    The node must be stopped. Then add the other members on empty data directories, with `jobguard cluster
+    add-host` or `jobguard cluster member add`.
+    """
+    _show(examine(data_dir))
+    if dry_run or not force_new_cluster:
+        click.echo("Nothing was changed: --force-new-cluster does it.")
+        return
+    if not yes:
+        click.confirm(
+            "Are the other members permanently stopped, and is this the most up-to-date one?", abort=True
+        )
+    made = restoring.recover(data_dir, skip_revisions)
+    click.echo(f"{data_dir} holds the only member of {_described(made)}")
+
+
+def _described(made: NewCluster) -> str:
+    return (
+        f"the new cluster {made.cluster_id:x}, at revision {made.revision}: "
+        f"{made.keys} keys, {made.leases} leases."
+    )
+
+
+def _show(survivor: Survivor) -> None:
+    others = ", ".join(survivor.others) or "none"
+    click.echo(f"member       {survivor.name} ({survivor.member_id:x}) of cluster {survivor.cluster_id:x}")
+    click.echo(f"others       {others}")
+    click.echo(
+        f"last entry   term {survivor.last.term}, index {survivor.last.index}; term voted in: {survivor.term}"
+    )
+    click.echo(f"applied      up to {survivor.applied}; the rest of the log counts as committed")
+    click.echo(f"state        revision {survivor.revision}, {survivor.keys} keys, {survivor.leases} leases")
+    if survivor.expelled:
+        click.echo(f"expelled     {survivor.expelled}")
+    if survivor.others:
+        click.echo(
+            f"Writes that a majority among {others} acknowledged after that entry are lost. If the data of "
+            "several members is left, run this for each, and take the one with the highest last entry: "
+            "compare the term first, then the index."
+        )
+
+
+# --- downloading a backup -----------------------------------------------------------------------------------
+
+
+class _BackupLine(msgspec.Struct):
     """A line of the node's answer: a part of the backup, or an error that ended it."""
 
     result: wire.SnapshotResponse | None = None
@@ -69,13 +268,16 @@ def download(
     files: TlsFiles = NO_TLS,
     account: Account | None = None,
 ) -> int:
-    """Save a backup from the first endpoint that sends a whole one. Returns its size. Raises StartupError."""
+    """Save a backup from the first endpoint that sends a whole one. Returns its size. Raises StartupError.
+
+    The file gets its name only once it is complete, matches its checksum and is synced to the disk.
+    """
     certificates = files.connecting()
     part = target.with_name(f"{target.name}.{os.getpid()}.part")
     with _writing(target):
         if target.exists():
             raise StartupError(f"{target} exists already: choose another name, or move it elsewhere.")
-        file = open(part, "wb", opener=_private)  # noqa: SIM115 - closed below, where `part` is removed too
+        file = open(part, "wb", opener=owner_only)  # noqa: SIM115 - closed below, and `part` is removed
     try:
         with _writing(target), file:
             _fetch(endpoints, certificates, account, file, target, progress)
@@ -101,10 +303,6 @@ def _writing(target: Path) -> Iterator[None]:
         raise StartupError(f"{target} cannot be written: {error.strerror}.") from error
 
 
-def _private(path: str, flags: int) -> int:
-    return os.open(path, flags, mode=0o600)  # the file contains all keys
-
-
 def _fetch(
     endpoints: list[str],
     certificates: Certificates,
@@ -113,7 +311,7 @@ def _fetch(
     target: Path,
     progress: Progress,
 ) -> None:
-    troubles = []
+    failures = []
     for endpoint in endpoints:
         try:
             with closing(_request_backup(endpoint, certificates.context(), account)) as answer:
@@ -122,12 +320,12 @@ def _fetch(
                         file.write(blob)
                 return
         except ssl.SSLError as error:
-            troubles.append(explained(error, endpoint, "--cacert"))
+            failures.append(explained(error, endpoint, "--cacert"))
         except (OSError, HTTPException, _Failed) as error:
-            troubles.append(f"{endpoint}: {error or type(error).__name__}")
+            failures.append(f"{endpoint}: {error or type(error).__name__}")
         file.seek(0)
         file.truncate()
-    raise StartupError(f"no endpoint sent a backup ({'; '.join(troubles)}).")
+    raise StartupError(f"no endpoint sent a backup ({'; '.join(failures)}).")
 
 
 class _Failed(Exception):
@@ -203,221 +401,10 @@ def _checked_parts(answer: HTTPResponse, progress: Progress) -> Iterator[bytes]:
 def _parts(answer: HTTPResponse) -> Iterator[tuple[bytes, int]]:
     for line in answer:
         try:
-            message = wire.decode(line, _Line)
+            message = wire.decode(line, _BackupLine)
         except msgspec.DecodeError:
             raise _Failed("it sent something that is not part of a backup") from None
         if message.error is not None:
             raise _Failed(message.error.message)
         if message.result is not None:
             yield message.result.blob, int(message.result.remaining_bytes)
-
-
-# --- Commands -----------------------------------------------------------------------------------------------
-
-Function = Callable[..., None]
-
-
-def _explained_errors(function: Function) -> Function:
-    """Make a command report a StartupError as one sentence, with exit code 1."""
-
-    @wraps(function)
-    def run(**given: Any) -> None:
-        try:
-            function(**given)
-        except StartupError as error:
-            raise click.ClickException(str(error)) from None
-
-    return run
-
-
-def skip_revisions_option(help: str) -> Callable[[Function], Function]:
-    return click.option(
-        "--skip-revisions",
-        type=click.IntRange(1, REVISIONS_SKIPPED_MAX),
-        default=REVISIONS_SKIPPED,
-        show_default=True,
-        help=help,
-    )
-
-
-@click.command()
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@admin_folder()
-@click.option(
-    "--endpoints",
-    cls=FromVariable,
-    envvar="JOBGUARD_ENDPOINTS",
-    default=defaults.DEFAULT_CLIENT_URL,
-    show_default=True,
-    help="Where the store is, comma-separated; the first endpoint that answers is used.",
-)
-@click.option(
-    "--cacert",
-    cls=FromVariable,
-    envvar="JOBGUARD_CACERT",
-    help="The CA certificate to verify an https store with.",
-)
-@click.option("--cert", cls=FromVariable, envvar="JOBGUARD_CERT", help="The client certificate.")
-@click.option("--key", cls=FromVariable, envvar="JOBGUARD_KEY", help="Its key.")
-@click.option(
-    "--username", cls=FromVariable, envvar="JOBGUARD_USERNAME", help="root, if authentication is enabled."
-)
-@click.option(
-    "--password-file",
-    type=click.Path(path_type=Path, dir_okay=False),
-    cls=FromVariable,
-    envvar="JOBGUARD_PASSWORD_FILE",
-    help="A file with the user's password, in place of JOBGUARD_PASSWORD.",
-)
-@_explained_errors
-def backup(
-    file: Path, endpoints: str, username: str | None, password_file: Path | None, **files: str | None
-) -> None:
-    """Save all keys and leases of a running store to FILE.
-
-    The store keeps serving meanwhile. FILE appears only once it is complete, and ends with its SHA-256.
-    """
-    # As in all of jobguard, an endpoint without a scheme means http, or https if a certificate is given.
-    given = {name: path for name, path in files.items() if path}
-    scheme = "https" if given else "http"
-    try:
-        named = split_login(each.strip() for each in endpoints.split(",") if each.strip())
-    except ValueError as error:
-        raise StartupError(f"--endpoints: {error}.") from None
-    spelled = [each if "://" in each else f"{scheme}://{each}" for each in named.urls]
-    urls = list(parse_urls("--endpoints", ",".join(spelled)))
-    with click.progressbar(length=1, label=f"{file}", file=sys.stderr) as bar:
-
-        def progress(received: int, remaining: int) -> None:
-            bar.length = bar.pos + received + remaining
-            bar.update(received)
-
-        account = _account(named, username, password_file)
-        size = download(urls, file, progress, TlsFiles(**given), account)
-    click.echo(f"{file}: {size} bytes, complete and synced to disk.")
-
-
-def _account(in_urls: UrlLogin, username: str | None, file: Path | None) -> Account | None:
-    """Choose the login. One in the URLs comes before a config folder's, and if typed, before any variable."""
-    source = click.get_current_context().get_parameter_source
-    password, weaker = variable("JOBGUARD_PASSWORD"), [ParameterSource.DEFAULT_MAP]
-    is_typed = source("endpoints") is ParameterSource.COMMANDLINE and in_urls.password is not None
-    if is_typed and source("username") is not ParameterSource.COMMANDLINE:
-        password, weaker = None, [*weaker, ParameterSource.ENVIRONMENT]
-    if in_urls.username is not None and source("username") in weaker:
-        username = None
-    if in_urls.password is not None and source("password_file") in weaker:
-        file = None
-    username, password = in_urls.completing(username, password, file)
-    return None if username is None else Account(username, _password(file, password))
-
-
-def _password(file: Path | None, given: str | None) -> str:
-    if file is None:
-        return given or ""
-    try:
-        return file.read_text().rstrip("\r\n")
-    except (OSError, UnicodeDecodeError) as error:
-        raise StartupError(f"the password file {file} cannot be read: {error}.") from None
-
-
-@click.command()
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True))
-@node_folder(all_flags=False)
-@click.option(
-    "--data-dir", required=True, help="The new member's folder, which must be empty or not exist yet."
-)
-@click.option("--name", default=defaults.DEFAULT_NAME, show_default=True, help="The new member's name.")
-@click.option("--initial-cluster", help="All new members, as name=url,name=url.  [default: this one alone]")
-@click.option(
-    "--initial-advertise-peer-urls",
-    help="Where the other members reach this one.  [default: as in --initial-cluster]",
-)
-@click.option(
-    "--initial-cluster-token",
-    default=defaults.DEFAULT_TOKEN,
-    show_default=True,
-    help="The same token as when the members are started.",
-)
-@skip_revisions_option("Must exceed the number of revisions since the backup.")
-@_explained_errors
-def restore(file: Path, skip_revisions: int, **flags: Any) -> None:
-    """Create one member of a new cluster from the backup FILE.
-
-    Run this once for every member, each with its own --name and --data-dir, and all with the same
-    --initial-cluster. Then start them. Stop what is left of the old cluster first, because the new one is
-    independent of it.
-    """
-    if flags["initial_advertise_peer_urls"] is None:
-        del flags["initial_advertise_peer_urls"]
-    made = restoring.restore(file, NodeConfig.from_flags(**flags), skip_revisions)
-    click.echo(f"{flags['data_dir']} holds a member of {described(made)}")
-    if not made.keys:
-        click.echo(
-            f"Warning: {file} has no keys. It may be a new cluster's first backup: look for another one.",
-            err=True,
-        )
-    if skip_revisions == REVISIONS_SKIPPED:
-        click.echo(
-            "If the store was restored or recovered since this backup was made, restore again with "
-            f"--skip-revisions {2 * REVISIONS_SKIPPED} or more. Otherwise fencing tokens go backwards.",
-            err=True,
-        )
-
-
-@click.command()
-@click.option(
-    "--data-dir",
-    required=True,
-    type=click.Path(path_type=Path),
-    help="The data directory of the surviving member.",
-)
-@click.option("--force-new-cluster", is_flag=True, help="Make this member the only one of a new cluster.")
-@click.option(
-    "--dry-run", is_flag=True, help="Only show what the member has and what may be lost. This is the default."
-)
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@skip_revisions_option("Must exceed the number of revisions that other members were ahead.")
-@_explained_errors
-def recover(data_dir: Path, force_new_cluster: bool, dry_run: bool, yes: bool, skip_revisions: int) -> None:
-    """Make a new cluster from one member's data, when the quorum is permanently lost.
-
-    The node must be stopped. Then add the other members on empty data directories, with `jobguard cluster
-    add-host` or `jobguard cluster member add`.
-    """
-    show(examine(data_dir))
-    if dry_run or not force_new_cluster:
-        click.echo("Nothing was changed: --force-new-cluster does it.")
-        return
-    if not yes:
-        click.confirm(
-            "Are the other members permanently stopped, and is this the most up-to-date one?", abort=True
-        )
-    made = restoring.recover(data_dir, skip_revisions)
-    click.echo(f"{data_dir} holds the only member of {described(made)}")
-
-
-def described(made: NewCluster) -> str:
-    return (
-        f"the new cluster {made.cluster_id:x}, at revision {made.revision}: "
-        f"{made.keys} keys, {made.leases} leases."
-    )
-
-
-def show(survivor: Survivor) -> None:
-    others = ", ".join(survivor.others) or "none"
-    click.echo(f"member       {survivor.name} ({survivor.member_id:x}) of cluster {survivor.cluster_id:x}")
-    click.echo(f"others       {others}")
-    click.echo(
-        f"last entry   term {survivor.last.term}, index {survivor.last.index}; term voted in: {survivor.term}"
-    )
-    click.echo(f"applied      up to {survivor.applied}; the rest of the log counts as committed")
-    click.echo(f"state        revision {survivor.revision}, {survivor.keys} keys, {survivor.leases} leases")
-    if survivor.expelled:
-        click.echo(f"expelled     {survivor.expelled}")
-    if survivor.others:
-        click.echo(
-            f"Writes that a majority among {others} acknowledged after that entry are lost. If the data of "
-            "several members is left, run this for each, and take the one with the highest last entry: "
-            "compare the term first, then the index."
-        )

@@ -25,7 +25,7 @@ from jobguard_store.config import NodeConfig
 from jobguard_store.errors import StartupError, TooOld
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import LEVEL, decode
-from jobguard_store.raft import Configuration, Member
+from jobguard_store.raft.configuration import Configuration, Member
 from jobguard_store.raft.messages import EntryId, EntryKind, Snapshot
 from jobguard_store.storage import meta, open_sqlite, snapshot
 from jobguard_store.storage.database import Database, Loaded

@@ -25,17 +25,16 @@ from jobguard_store.errors import NoSpace, OutcomeUnknown, StoreError
 from jobguard_store.snapshots.to_peers import NameOf, cut_state
 from jobguard_store.storage import open_sqlite
 from jobguard_store.storage.database import Database
-from jobguard_store.storage.open_sqlite import sync_folder
 
 log = logging.getLogger("jobguard_store.backups")
 
-
-# --- Sending ------------------------------------------------------------------------------------------------
-# Send backups to operators, for `jobguard store backup`.
-# A backup is a snapshot's file in parts. The last part is the SHA-256 of the file, which reveals a truncated
-# copy. Only one backup is sent at a time. It delays neither writes nor peers that wait for a snapshot.
-
 PART_BYTES = 32 << 10  # as in etcd
+LOOK_AGAIN_S = 60.0
+FIRST_PAUSE_S = 3600
+# The folder may be on the node's own disk, where a backup is written twice before it is complete. The third
+# copy and the margin leave the store room to grow.
+COPIES_OF_ROOM = 3
+MARGIN_BYTES = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +44,12 @@ class BackupPart:
 
 
 class Backups:
+    """Makes one backup at a time. That delays neither writes nor peers that wait for a snapshot.
+
+    A backup is a snapshot's file in parts. The last part is the SHA-256 of the file, which reveals a
+    truncated copy.
+    """
+
     def __init__(self, database: Database, name_of: NameOf) -> None:
         self._database = database
         self._name_of = name_of
@@ -70,19 +75,8 @@ class Backups:
                 await asyncio.to_thread(open_sqlite.remove, path)
 
 
-# --- Schedule -----------------------------------------------------------------------------------------------
-# Back this node up into a folder at intervals, and delete the oldest backups.
-
-LOOK_AGAIN_S = 60.0
-FIRST_PAUSE_S = 3600
-# The folder may be on the node's own disk, where a backup is written twice before it is complete. The third
-# copy and the margin leave the store room to grow.
-COPIES_OF_ROOM = 3
-MARGIN_BYTES = 64 << 20
-
-
 class BackupSchedule:
-    """The backups that a node makes of itself."""
+    """Backs this node up into a folder at intervals, and deletes the oldest backups."""
 
     def __init__(
         self, config: NodeConfig, cluster_id: Callable[[], int], size_bytes: Callable[[], int]
@@ -144,7 +138,7 @@ class BackupSchedule:
         unfinished = folder / f".{self._config.name}.part"
         try:
             await asyncio.to_thread(self._make_room, folder, self._size_bytes())
-            with await asyncio.to_thread(open, unfinished, "wb", opener=_private) as file:
+            with await asyncio.to_thread(open, unfinished, "wb", opener=open_sqlite.owner_only) as file:
                 async with contextlib.aclosing(parts()) as stream:
                     async for part in stream:
                         await asyncio.to_thread(file.write, part.data)
@@ -173,7 +167,7 @@ class BackupSchedule:
 
     def _keep(self, finished: Path, target: Path) -> None:
         os.rename(finished, target)
-        sync_folder(target)
+        open_sqlite.sync_folder(target)
         self._delete_oldest(target.parent, keep=self._config.backup_count - 1, besides=target)
 
     def _delete_oldest(self, folder: Path, *, keep: int, besides: Path | None = None) -> None:
@@ -189,7 +183,3 @@ class BackupSchedule:
 
     def _ending(self) -> str:
         return f"-{self._config.name}-{self._cluster_id():x}.jobguard"
-
-
-def _private(path: str, flags: int) -> int:
-    return os.open(path, flags, mode=0o600)

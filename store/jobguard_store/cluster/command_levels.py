@@ -20,7 +20,8 @@ from collections.abc import Callable
 from jobguard_store.cluster.members import Members, about
 from jobguard_store.errors import NoLeader, NotAllKnow, TooOld
 from jobguard_store.machine.apply import Machine
-from jobguard_store.raft import ChangeRefused, Raft, RaiseLevel
+from jobguard_store.raft.core import Raft
+from jobguard_store.raft.next_configuration import ChangeRefused, RaiseLevel
 
 
 class CommandLevels:
@@ -34,7 +35,7 @@ class CommandLevels:
         *,
         own_level: int,
         level_of_peer: Callable[[int], int | None],  # None if it is not connected
-        patience_s: float,
+        timeout_s: float,
         pause_s: float,
     ) -> None:
         self._raft = raft
@@ -42,7 +43,7 @@ class CommandLevels:
         self._members = members
         self._own_level = own_level
         self._level_of_peer = level_of_peer
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._pause_s = pause_s
 
     @property
@@ -78,7 +79,7 @@ class CommandLevels:
         while self.reached < level:
             if older := self._names(lambda known: known is not None and known < level):
                 raise NotAllKnow(*older)
-            if waited_s >= self._patience_s:
+            if waited_s >= self._timeout_s:
                 silent = self._names(lambda known: known is None)
                 raise NotAllKnow(*silent) if silent else NoLeader
             await asyncio.sleep(self._pause_s)

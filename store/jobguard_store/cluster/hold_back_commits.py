@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 
-from jobguard_store.cluster.messages import PeerMessage, Told
+from jobguard_store.cluster.messages import AskReply, PeerMessage
 from jobguard_store.cluster.transport import Transport
 from jobguard_store.raft.messages import AppendEntries, Commit, Heartbeat
 
@@ -28,7 +28,7 @@ class Outgoing:
         self._timer_runs = False
 
     def awaited(self, peer: int, index: int) -> None:
-        """Tell `peer` at once when entry `index` is committed, because a client of the peer waits for it."""
+        """Notify `peer` at once when entry `index` is committed, because one of its clients waits for it."""
         self._awaited[peer] = index
 
     def post(self, message: PeerMessage) -> bool:
@@ -39,7 +39,7 @@ class Outgoing:
                 self._held.pop(message.to, None)  # the append carries the commit index too
             case Heartbeat():
                 return self._post_and_time(message)
-            case Told() if held := self._held.pop(message.to, None):
+            case AskReply() if held := self._held.pop(message.to, None):
                 self._transport.post(held)  # the peer will wait until it knows that this index is committed
         return self._transport.post(message)
 

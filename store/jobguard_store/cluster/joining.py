@@ -1,8 +1,8 @@
 """Find the ids of a node that has no data yet: join a running cluster, or found one with the others.
 
-The node is a founder that starts late, or `member add` has given it an id. It asks all members for the member
-list, and finds its entry there by its peer URLs. If the lists differ, the member that has applied the most
-log entries is right. A member that lags may still list an earlier node that had the same URLs.
+A node that joins is a founder that starts late, or `member add` has given it an id. It asks all members for
+the member list, and finds its entry there by its peer URLs. If the lists differ, the member that has applied
+the most log entries is right. A member that lags may still list an earlier node that had the same URLs.
 
 Invariant: a node without data never takes the id of a member that has run before. It would not know how that
 member had voted, and could vote a second time in the same term.
@@ -26,16 +26,22 @@ from jobguard_store.cluster.messages import Roster, RosterRequest
 from jobguard_store.cluster.transport import BadFrame, encode_frame, read_frame
 from jobguard_store.config import NodeConfig
 from jobguard_store.errors import StartupError, TooOld
-from jobguard_store.raft import Configuration, Member
+from jobguard_store.raft.configuration import Configuration, Member
 from jobguard_store.storage.database import Identity
 from jobguard_store.tls import PeerTls
 
 log = logging.getLogger("jobguard_store.joining")
 
 # The members may still be starting, or may not have applied the entry that adds this node.
-PATIENCE_S = 10.0
+JOIN_TIMEOUT_S = 10.0
 ASK_AGAIN_S = 0.5
 ANSWER_S = 2.0
+ALL_FOUNDERS_S = 10.0
+"""How long a majority of empty founders waits for the rest, which may have data."""
+_PAUSE_S_MIN, _PAUSE_S_MAX = 0.02, 1.0
+
+
+# --- joining a cluster --------------------------------------------------------------------------------------
 
 
 async def join(config: NodeConfig) -> Identity:
@@ -46,7 +52,7 @@ async def join(config: NodeConfig) -> Identity:
             "--initial-cluster-state existing needs an --initial-cluster that names the members to ask."
         )
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + PATIENCE_S
+    deadline = loop.time() + JOIN_TIMEOUT_S
     reason = f"no member of the cluster answers at {', '.join(urls)}."
     while True:
         rosters = await ask_others(config)
@@ -134,49 +140,18 @@ def _not_added(config: NodeConfig) -> str:
     )
 
 
-async def ask_others(config: NodeConfig, *, as_founder: bool = False) -> dict[str, Roster]:
-    """Ask the other members in --initial-cluster for their member lists. Return the answers by name."""
-    others = [each for each in config.initial_cluster if each.name != config.name]
-    asked = [(each.name, address(url)) for each in others for url in each.peer_urls]
-    tls = PeerTls(config.peer_tls) if any(where.tls for _, where in asked) else None
-    request = RosterRequest(founder=config.name if as_founder else "")
-    answers = await asyncio.gather(*(_ask(where, tls, request) for _, where in asked))
-    return {name: roster for (name, _), roster in zip(asked, answers, strict=True) if roster is not None}
-
-
-async def _ask(where: Address, tls: PeerTls | None, request: RosterRequest) -> Roster | None:
-    try:
-        async with asyncio.timeout(ANSWER_S):
-            context = tls and tls.context(tls=where.tls)
-            reader, writer = await asyncio.open_connection(where.host, where.port, ssl=context)
-            try:
-                writer.write(encode_frame(request))
-                answer = await read_frame(reader)
-            finally:
-                writer.close()
-    except ssl.SSLError as error:
-        whom = f"the member at {where.host}:{where.port}"
-        log.warning("%s", explained(error, whom, "--peer-trusted-ca-file"))
-        return None
-    except (OSError, UnicodeError, EOFError, TimeoutError, BadFrame):
-        return None
-    return answer if isinstance(answer, Roster) else None
-
-
-# --- Founding -----------------------------------------------------------------------------------------------
-# Let the empty founders of a cluster agree on its id, which is random.
-# A cluster that has lost all its data starts again with the same flags. Its id must differ, or clients would
-# take it for the old one, and fencing tokens would start again under the same id.
+# --- founding a cluster -------------------------------------------------------------------------------------
+# The empty founders agree on a random id for their cluster. A cluster that has lost all its data starts again
+# with the same flags. Its id must differ, or clients would take it for the old one, and fencing tokens would
+# start again under the same id.
+#
 # Each empty founder keeps asking the others for their member list. If one of them has a cluster, the asker
 # takes its place there, or is refused. If all are empty, the first by name draws the id, and the others learn
 # it from its next answer. A majority does the same after ALL_FOUNDERS_S, unless one of them has ever seen a
 # cluster at these addresses: that cluster's last copy may just be down. With initial users, it always waits.
+#
 # Invariant: a founder exchanges no Raft message before the cluster's id is on its disk. So even if a split
 # network lets two founders draw an id, at most one of the two clusters has a majority.
-
-ALL_FOUNDERS_S = 10.0
-"""How long a majority of empty founders waits for the rest, which may have data."""
-_PAUSE_S_MIN, _PAUSE_S_MAX = 0.02, 1.0
 
 
 async def agree_on_id(config: NodeConfig, asked_by: Collection[str]) -> int:
@@ -233,3 +208,35 @@ def has_seen_a_cluster(config: NodeConfig) -> bool:
 
 def _note(config: NodeConfig) -> Path:
     return config.data_dir / "refused-by"
+
+
+# --- asking the other members -------------------------------------------------------------------------------
+
+
+async def ask_others(config: NodeConfig, *, as_founder: bool = False) -> dict[str, Roster]:
+    """Ask the other members in --initial-cluster for their member lists. Return the answers by name."""
+    others = [each for each in config.initial_cluster if each.name != config.name]
+    asked = [(each.name, address(url)) for each in others for url in each.peer_urls]
+    tls = PeerTls(config.peer_tls) if any(where.tls for _, where in asked) else None
+    request = RosterRequest(founder=config.name if as_founder else "")
+    answers = await asyncio.gather(*(_ask(where, tls, request) for _, where in asked))
+    return {name: roster for (name, _), roster in zip(asked, answers, strict=True) if roster is not None}
+
+
+async def _ask(where: Address, tls: PeerTls | None, request: RosterRequest) -> Roster | None:
+    try:
+        async with asyncio.timeout(ANSWER_S):
+            context = tls and tls.context(tls=where.tls)
+            reader, writer = await asyncio.open_connection(where.host, where.port, ssl=context)
+            try:
+                writer.write(encode_frame(request))
+                answer = await read_frame(reader)
+            finally:
+                writer.close()
+    except ssl.SSLError as error:
+        whom = f"the member at {where.host}:{where.port}"
+        log.warning("%s", explained(error, whom, "--peer-trusted-ca-file"))
+        return None
+    except (OSError, UnicodeError, EOFError, TimeoutError, BadFrame):
+        return None
+    return answer if isinstance(answer, Roster) else None

@@ -14,7 +14,7 @@ import msgspec
 
 from jobguard_store.addresses import parse_urls
 from jobguard_store.cluster.members import about
-from jobguard_store.cluster.messages import CODES, Forward, Reconfigure, Roster, SnapshotHello, Step, Told
+from jobguard_store.cluster.messages import CODES, AskReply, Forward, Reconfigure, Roster, SnapshotHello, Step
 from jobguard_store.errors import StartupError
 from jobguard_store.machine.commands import UnknownCommand, decode
 from jobguard_store.raft.configuration import Configuration
@@ -38,7 +38,9 @@ _NUMBERS = {
 
 def flaw(message: object) -> str | None:
     """Return what is wrong with a message, or None if it is valid."""
-    least = -1 if isinstance(message, Told) else 0  # -1 is REFUSED, or the remaining time of an unknown lease
+    least = (
+        -1 if isinstance(message, AskReply) else 0
+    )  # -1 is REFUSED, or the remaining time of an unknown lease
     for name in _NUMBERS[type(message)]:
         if not least <= getattr(message, name) <= NUMBER_MAX:
             return f"a {name} of {getattr(message, name)}"

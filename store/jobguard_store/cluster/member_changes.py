@@ -42,14 +42,14 @@ from jobguard_store.errors import (
     TooManyLearners,
     UnhealthyCluster,
 )
-from jobguard_store.raft import (
+from jobguard_store.raft.configuration import Configuration
+from jobguard_store.raft.core import Raft
+from jobguard_store.raft.next_configuration import (
     AddLearner,
     Change,
     ChangeRefused,
-    Configuration,
     MembershipRefusal,
     Promote,
-    Raft,
     Remove,
     Update,
 )

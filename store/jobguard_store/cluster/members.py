@@ -12,7 +12,7 @@ import msgspec
 
 from jobguard_store.cluster.messages import Hello, Unwelcome
 from jobguard_store.errors import TooOld
-from jobguard_store.raft import Configuration, Member
+from jobguard_store.raft.configuration import Configuration, Member
 from jobguard_store.storage.database import Identity
 from jobguard_store.storage.meta import Life
 

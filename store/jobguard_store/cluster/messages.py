@@ -152,8 +152,8 @@ class Ask:
     question: Question
     lease_id: int = 0
 
-    def reply(self, index: int, *, remaining: int = 0, granted: int = 0) -> Told:
-        return Told(
+    def reply(self, index: int, *, remaining: int = 0, granted: int = 0) -> AskReply:
+        return AskReply(
             sender=self.to,
             to=self.sender,
             context=self.context,
@@ -165,7 +165,7 @@ class Ask:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Told:
+class AskReply:
     """The leader's answer to an Ask. Valid once the member that asked has applied the entry at `index`."""
 
     sender: int
@@ -214,13 +214,13 @@ class Reconfigured:
     refusal: str = ""  # without this and an index, the change has to be sent to the next leader
 
 
-PeerMessage = Message | Forward | ForwardRefused | Ask | Told | Reconfigure | Reconfigured
+PeerMessage = Message | Forward | ForwardRefused | Ask | AskReply | Reconfigure | Reconfigured
 
 # The type codes on the wire: Raft's messages from 0, other requests from 64, introductions from 128. Only
 # add.
 CODES: dict[int, type] = {
     **dict(enumerate(MESSAGES)),
-    **dict(enumerate((Forward, ForwardRefused, Ask, Told, Reconfigure, Reconfigured), start=64)),
+    **dict(enumerate((Forward, ForwardRefused, Ask, AskReply, Reconfigure, Reconfigured), start=64)),
     **dict(
         enumerate(
             (

@@ -309,7 +309,7 @@ class Peer:
         self._traffic = transport.traffic[member_id]
         self._reported_level = FIRST_LEVEL
         self._last_reason = ""
-        self._task = asyncio.get_running_loop().create_task(self._dial_for_ever())
+        self._task = asyncio.get_running_loop().create_task(self._dial_forever())
         self._task.add_done_callback(transport.task_ended)
 
     @property
@@ -344,7 +344,7 @@ class Peer:
             self._stream.close()
             self._stream = None
 
-    async def _dial_for_ever(self) -> None:
+    async def _dial_forever(self) -> None:
         backoff = BACKOFF_S_MIN
         while True:
             for address in self.addresses:

@@ -19,17 +19,33 @@ import grpc
 import msgspec
 
 from jobguard.etcd import wire
+from jobguard_store.errors import GrpcCode
 from jobguard_store.grpc import protobuf
 from jobguard_store.grpc.protobuf import CALLS, Call
 
-# --- Json calls ---------------------------------------------------------------------------------------------
-# Call the node's JSON API over its Unix socket, with one answer or with a stream of them.
-# The node is on this machine and is ours, so this reads only the HTTP that it writes.
-
 M = TypeVar("M", bound=wire.Message)
 
-UNAVAILABLE = 14
 IDLE_MAX = 64  # connections that are kept for the next calls
+READY = b"ready\n"
+
+OPTIONS = (
+    # etcdctl sends a ping every few seconds, which gRPC's servers would take for an attack.
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.min_recv_ping_interval_without_data_ms", 1000),
+    ("grpc.http2.max_ping_strikes", 0),
+    ("grpc.max_receive_message_length", 8 << 20),  # the node has the limit that counts, and etcd's error
+    ("grpc.so_reuseport", 0),
+)
+# Metadata of a call, and the header that says the same to the JSON API.
+HEADERS = {
+    "token": "Grpc-Metadata-Token",
+    "authorization": "Authorization",
+    "hasleader": "Grpc-Metadata-Hasleader",
+}
+STATUS = {status.value[0]: status for status in grpc.StatusCode}
+
+
+# --- calling the node ---------------------------------------------------------------------------------------
 
 
 class CallFailed(Exception):
@@ -41,7 +57,7 @@ class CallFailed(Exception):
         self.text = text
 
 
-class _Line(msgspec.Struct):
+class _StreamLine(msgspec.Struct):
     result: msgspec.Raw = msgspec.Raw(b"")
     error: wire.StreamError | None = None
 
@@ -84,6 +100,8 @@ class _Connection:
 
 
 class JsonCalls:
+    """Calls the node's JSON API over its Unix socket. It reads only the HTTP that our own node writes."""
+
     def __init__(self, socket: str) -> None:
         self._socket = socket
         self._idle: list[_Connection] = []
@@ -118,7 +136,7 @@ class JsonCalls:
                 if await connection.status() != 200:
                     raise CallFailed(*wire.read_error(await connection.part()))
                 while text := await connection.part():
-                    line = wire.decode(text, _Line)
+                    line = wire.decode(text, _StreamLine)
                     if line.error is not None:
                         raise CallFailed(line.error.number, line.error.message)
                     yield wire.decode(bytes(line.result), kind)
@@ -142,14 +160,14 @@ class JsonCalls:
             try:
                 connection = _Connection(*await asyncio.open_unix_connection(self._socket))
             except OSError as error:
-                raise CallFailed(UNAVAILABLE, "etcdserver: server stopped") from error
+                raise CallFailed(GrpcCode.UNAVAILABLE, "etcdserver: server stopped") from error
         try:
             yield connection
         except (OSError, EOFError) as error:
             connection.close()
             # The request may have been carried out, as after any time-out.
             raise CallFailed(
-                UNAVAILABLE, "etcdserver: request timed out, possibly due to connection lost"
+                GrpcCode.UNAVAILABLE, "etcdserver: request timed out, possibly due to connection lost"
             ) from error
         except BaseException:
             connection.close()
@@ -170,25 +188,7 @@ async def _send(writer: asyncio.StreamWriter, requests: AsyncIterator[wire.Messa
         raise
 
 
-# ---   main   -----------------------------------------------------------------------------------------------
-
-READY = b"ready\n"
-
-OPTIONS = (
-    # etcdctl sends a ping every few seconds, which gRPC's servers would take for an attack.
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.min_recv_ping_interval_without_data_ms", 1000),
-    ("grpc.http2.max_ping_strikes", 0),
-    ("grpc.max_receive_message_length", 8 << 20),  # the node has the limit that counts, and etcd's error
-    ("grpc.so_reuseport", 0),
-)
-# Metadata of a call, and the header that says the same to the JSON API.
-HEADERS = {
-    "token": "Grpc-Metadata-Token",
-    "authorization": "Authorization",
-    "hasleader": "Grpc-Metadata-Hasleader",
-}
-STATUS = {status.value[0]: status for status in grpc.StatusCode}
+# --- serving gRPC -------------------------------------------------------------------------------------------
 
 
 def handlers(api: JsonCalls) -> Iterator[Any]:

@@ -1,7 +1,7 @@
-"""Write the messages of `jobguard.etcd.wire` in protobuf, and read them.
+"""Write the messages of `jobguard.etcd.wire` in protobuf and read them, and list the methods that use them.
 
-The types of the fields are those of the JSON messages. The tables at the end add their numbers, which are
-all that protobuf needs besides.
+The fields have the types of the JSON messages. They are numbered from 1 in the order in which they are
+declared, with the few exceptions below.
 """
 
 from __future__ import annotations
@@ -23,6 +23,11 @@ _VARINT_BITS_MAX = 64
 _MASK = (1 << 64) - 1
 _NESTED_MAX = 100  # as in protobuf's own decoders
 
+_NUMBERS_AFTER_GAPS = {(wire.Compare, "range_end"): 64, (wire.WatchResponse, "events"): 11}
+_ONLY_IN_JSON = ("jobguard", "jobguard_node", "backups")  # our additions to etcd's status
+# Fields whose type in JSON does not say that they are enums.
+_ENUMS: dict[tuple[type[wire.Message], str], Any] = {(wire.AlarmMember, "alarm"): wire.AlarmType}
+
 
 class MalformedMessage(ValueError):
     """The bytes are no message of the expected kind."""
@@ -36,13 +41,18 @@ class _Field(NamedTuple):
     names: tuple[str, ...]  # of an enum, in the order of their numbers
 
 
+def field_numbers(message: type[wire.Message]) -> dict[str, int]:
+    names = (name for name in message.__struct_fields__ if name not in _ONLY_IN_JSON)
+    return {name: _NUMBERS_AFTER_GAPS.get((message, name), place) for place, name in enumerate(names, 1)}
+
+
 @cache
 def _fields(message: type[wire.Message]) -> dict[int, _Field]:
-    numbers = FIELD_NUMBERS[message]
-    types = {field.name: field.type for field in msgspec.structs.fields(message)}
+    numbers = field_numbers(message)
     return {
-        number: _field(name, number, ENUMS.get((message, name), types[name]))
-        for name, number in numbers.items()
+        numbers[each.name]: _field(each.name, numbers[each.name], _ENUMS.get((message, each.name), each.type))
+        for each in msgspec.structs.fields(message)
+        if each.name in numbers
     }
 
 
@@ -100,7 +110,7 @@ def _varint(number: int) -> bytearray:
 
 
 def decode(data: bytes, kind: type[M], depth: int = 0) -> M:
-    """Read a message. Fields without a number in the table are ignored. Raises MalformedMessage."""
+    """Read a message. Unknown fields are ignored. Raises MalformedMessage."""
     if depth > _NESTED_MAX:
         raise MalformedMessage("messages are nested too deeply")
     fields = _fields(kind)
@@ -176,158 +186,7 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     raise MalformedMessage("a number is too long")
 
 
-# --- Field numbers ------------------------------------------------------------------------------------------
-# The numbers of the fields in etcd's gRPC messages, and the types of its calls.
-# The names and types of the fields are in `jobguard.etcd.wire`.
-
-FIELD_NUMBERS: dict[type[wire.Message], dict[str, int]] = {
-    wire.Message: {},
-    wire.ResponseHeader: {"cluster_id": 1, "member_id": 2, "revision": 3, "raft_term": 4},
-    wire.Response: {"header": 1},
-    wire.KeyValue: {
-        "key": 1,
-        "create_revision": 2,
-        "mod_revision": 3,
-        "version": 4,
-        "value": 5,
-        "lease": 6,
-    },
-    # --- kv
-    wire.RangeRequest: {
-        "key": 1,
-        "range_end": 2,
-        "limit": 3,
-        "revision": 4,
-        "sort_order": 5,
-        "sort_target": 6,
-        "serializable": 7,
-        "keys_only": 8,
-        "count_only": 9,
-        "min_mod_revision": 10,
-        "max_mod_revision": 11,
-        "min_create_revision": 12,
-        "max_create_revision": 13,
-    },
-    wire.RangeResponse: {"header": 1, "kvs": 2, "more": 3, "count": 4},
-    wire.PutRequest: {"key": 1, "value": 2, "lease": 3, "prev_kv": 4, "ignore_value": 5, "ignore_lease": 6},
-    wire.PutResponse: {"header": 1, "prev_kv": 2},
-    wire.DeleteRangeRequest: {"key": 1, "range_end": 2, "prev_kv": 3},
-    wire.DeleteRangeResponse: {"header": 1, "deleted": 2, "prev_kvs": 3},
-    wire.Compare: {
-        "result": 1,
-        "target": 2,
-        "key": 3,
-        "version": 4,
-        "create_revision": 5,
-        "mod_revision": 6,
-        "value": 7,
-        "lease": 8,
-        "range_end": 64,
-    },
-    wire.RequestOp: {"request_range": 1, "request_put": 2, "request_delete_range": 3, "request_txn": 4},
-    wire.ResponseOp: {"response_range": 1, "response_put": 2, "response_delete_range": 3, "response_txn": 4},
-    wire.TxnRequest: {"compare": 1, "success": 2, "failure": 3},
-    wire.TxnResponse: {"header": 1, "succeeded": 2, "responses": 3},
-    wire.CompactionRequest: {"revision": 1, "physical": 2},
-    # --- watch
-    wire.WatchCreateRequest: {
-        "key": 1,
-        "range_end": 2,
-        "start_revision": 3,
-        "progress_notify": 4,
-        "filters": 5,
-        "prev_kv": 6,
-        "watch_id": 7,
-        "fragment": 8,
-    },
-    wire.WatchCancelRequest: {"watch_id": 1},
-    wire.WatchRequest: {"create_request": 1, "cancel_request": 2, "progress_request": 3},
-    wire.Event: {"type": 1, "kv": 2, "prev_kv": 3},
-    wire.WatchResponse: {
-        "header": 1,
-        "watch_id": 2,
-        "created": 3,
-        "canceled": 4,
-        "compact_revision": 5,
-        "cancel_reason": 6,
-        "fragment": 7,
-        "events": 11,
-    },
-    # --- lease
-    wire.LeaseGrantRequest: {"TTL": 1, "ID": 2},
-    wire.LeaseGrantResponse: {"header": 1, "ID": 2, "TTL": 3, "error": 4},
-    wire.LeaseRevokeRequest: {"ID": 1},
-    wire.LeaseKeepAliveRequest: {"ID": 1},
-    wire.LeaseKeepAliveResponse: {"header": 1, "ID": 2, "TTL": 3},
-    wire.LeaseTimeToLiveRequest: {"ID": 1, "keys": 2},
-    wire.LeaseTimeToLiveResponse: {"header": 1, "ID": 2, "TTL": 3, "grantedTTL": 4, "keys": 5},
-    wire.LeaseStatus: {"ID": 1},
-    wire.LeaseLeasesResponse: {"header": 1, "leases": 2},
-    # --- cluster and maintenance
-    wire.Member: {"ID": 1, "name": 2, "peerURLs": 3, "clientURLs": 4, "isLearner": 5},
-    wire.MemberListRequest: {"linearizable": 1},
-    wire.MemberListResponse: {"header": 1, "members": 2},
-    wire.MemberAddRequest: {"peerURLs": 1, "isLearner": 2},
-    wire.MemberAddResponse: {"header": 1, "member": 2, "members": 3},
-    wire.MemberRemoveRequest: {"ID": 1},
-    wire.MemberPromoteRequest: {"ID": 1},
-    wire.MemberUpdateRequest: {"ID": 1, "peerURLs": 2},
-    wire.MemberChangeResponse: {"header": 1, "members": 2},
-    wire.MoveLeaderRequest: {"targetID": 1},
-    wire.AlarmRequest: {"action": 1, "memberID": 2, "alarm": 3},
-    wire.AlarmMember: {"memberID": 1, "alarm": 2},
-    wire.AlarmResponse: {"header": 1, "alarms": 2},
-    wire.SnapshotResponse: {"header": 1, "remaining_bytes": 2, "blob": 3},
-    wire.HashKVRequest: {"revision": 1},
-    wire.HashKVResponse: {"header": 1, "hash": 2, "compact_revision": 3, "hash_revision": 4},
-    wire.StatusResponse: {
-        "header": 1,
-        "version": 2,
-        "dbSize": 3,
-        "leader": 4,
-        "raftIndex": 5,
-        "raftTerm": 6,
-        "raftAppliedIndex": 7,
-        "errors": 8,
-        "dbSizeInUse": 9,
-        "isLearner": 10,
-    },
-    wire.HashResponse: {"header": 1, "hash": 2},
-    wire.DowngradeRequest: {"action": 1, "version": 2},
-    # --- auth
-    wire.AuthStatusResponse: {"header": 1, "enabled": 2, "authRevision": 3},
-    wire.AuthenticateRequest: {"name": 1, "password": 2},
-    wire.AuthenticateResponse: {"header": 1, "token": 2},
-    wire.UserAddOptions: {"no_password": 1},
-    wire.UserAddRequest: {"name": 1, "password": 2, "options": 3},
-    wire.UserRequest: {"name": 1},
-    wire.UserGetResponse: {"header": 1, "roles": 2},
-    wire.UserListResponse: {"header": 1, "users": 2},
-    wire.UserChangePasswordRequest: {"name": 1, "password": 2, "hashedPassword": 3},
-    wire.UserGrantRoleRequest: {"user": 1, "role": 2},
-    wire.UserRevokeRoleRequest: {"name": 1, "role": 2},
-    wire.RoleAddRequest: {"name": 1},
-    wire.RoleRequest: {"role": 1},
-    wire.Permission: {"permType": 1, "key": 2, "range_end": 3},
-    wire.RoleGetResponse: {"header": 1, "perm": 2},
-    wire.RoleListResponse: {"header": 1, "roles": 2},
-    wire.RoleGrantPermissionRequest: {"name": 1, "perm": 2},
-    wire.RoleRevokePermissionRequest: {"role": 1, "key": 2, "range_end": 3},
-    # --- lock and election
-    wire.LockRequest: {"name": 1, "lease": 2},
-    wire.LockResponse: {"header": 1, "key": 2},
-    wire.UnlockRequest: {"key": 1},
-    wire.LeaderKey: {"name": 1, "key": 2, "rev": 3, "lease": 4},
-    wire.CampaignRequest: {"name": 1, "lease": 2, "value": 3},
-    wire.CampaignResponse: {"header": 1, "leader": 2},
-    wire.ProclaimRequest: {"leader": 1, "value": 2},
-    wire.ResignRequest: {"leader": 1},
-    wire.LeaderRequest: {"name": 1},
-    wire.LeaderResponse: {"header": 1, "kv": 2},
-}
-
-# Fields whose type in JSON does not say that they are enums.
-ENUMS: dict[tuple[type[wire.Message], str], Any] = {(wire.AlarmMember, "alarm"): wire.AlarmType}
+# --- the methods of etcd's services -------------------------------------------------------------------------
 
 
 class Call(NamedTuple):

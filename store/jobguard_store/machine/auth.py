@@ -5,6 +5,7 @@ Passwords and tokens never get here, only hashes of passwords and digests of tok
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
+from operator import attrgetter
 from typing import assert_never, get_args
 
 from jobguard_store.errors import (
@@ -60,19 +61,27 @@ from jobguard_store.machine.commands import (
 )
 from jobguard_store.machine.keyspace import LeaseTable
 
-# --- Permissions --------------------------------------------------------------------------------------------
-# Which keys a command reads and writes, and whether a user's permissions cover them.
-# Several permissions may together cover an interval, if they leave no gap. A txn needs the permissions for
-# both of its branches, whichever of them will run.
+ROOT = "root"
+"""The user that must exist while authentication is on, and the role that permits everything."""
 
-# --- needs ------------------------------------------------------------------------------------------
+_ONLY_FOR_ROOT = frozenset((Compact, RaiseAlarm, LowerAlarm, *get_args(AuthCommand)))
 
 Need = tuple[Access, bytes, bytes]
 """READ or WRITE access to the keys from a key to a range_end."""
 
 
+# --- what a command needs -----------------------------------------------------------------------------------
+
+
+def needs_root(command: Command) -> bool:
+    return type(command) in _ONLY_FOR_ROOT
+
+
 def needs(command: Command, leases: LeaseTable) -> Iterator[Need]:
-    """Yield the access to keys that a command needs. Commands that are not about keys need none."""
+    """Yield the access to keys that a command needs. Commands that are not about keys need none.
+
+    A txn needs the access for both of its branches, whichever of them will run.
+    """
     match command:
         case Range() | Put() | DeleteRange() | Txn():
             yield from _op_needs(command, leases)
@@ -106,15 +115,17 @@ def _op_needs(op: Op, leases: LeaseTable) -> Iterator[Need]:
                 yield from _op_needs(inner, leases)
 
 
-# --- rights -----------------------------------------------------------------------------------------
-
+# --- what permissions allow ---------------------------------------------------------------------------------
 
 _Bound = tuple[bool, bytes]
 _END: _Bound = (True, b"")  # greater than every key
 
 
 class Rights:
-    """The keys that a set of permissions allows to read, and those that it allows to write."""
+    """The keys that a set of permissions allows to read, and those that it allows to write.
+
+    Several permissions may together cover an interval, if they leave no gap.
+    """
 
     def __init__(self, permissions: Iterable[Permission]) -> None:
         given = list(permissions)
@@ -158,17 +169,7 @@ def _end(key: bytes, range_end: bytes) -> _Bound:
     return (False, range_end or key + b"\0")
 
 
-# --- Auth ---------------------------------------------------------------------------------------------------
-
-ROOT = "root"
-"""The user that must exist while authentication is on, and the role that permits everything."""
-
-
-def needs_root(command: Command) -> bool:
-    return type(command) in _ROOTS
-
-
-_ROOTS = frozenset((Compact, RaiseAlarm, LowerAlarm, *get_args(AuthCommand)))
+# --- users and roles ----------------------------------------------------------------------------------------
 
 
 class Auth:
@@ -387,7 +388,9 @@ class Auth:
     def _grant_permission(self, command: GrantPermission) -> AuthChange:
         given = Permission(command.key, command.range_end, command.access)
         others = [each for each in self.role(command.role) if each.interval != given.interval]
-        return self._changed(roles={command.role: tuple(sorted([*others, given], key=_interval))})
+        return self._changed(
+            roles={command.role: tuple(sorted([*others, given], key=attrgetter("interval")))}
+        )
 
     def _revoke_permission(self, command: RevokePermission) -> AuthChange:
         role = self.role(command.role)
@@ -399,7 +402,3 @@ class Auth:
 
 def _without(user: User, role: str) -> User:
     return User(user.password, tuple(each for each in user.roles if each != role))
-
-
-def _interval(permission: Permission) -> tuple[bytes, bytes]:
-    return permission.interval

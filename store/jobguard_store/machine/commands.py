@@ -199,7 +199,7 @@ class LowerAlarm(_Logged, frozen=True, tag=10):
     by_hand: bool = False
 
 
-# --- users and roles ------------------------------------------------------------------------------
+# --- changes of users and roles -------------------------------------------------------------------
 # Passwords are logged as bcrypt hashes, and tokens as digests, so a reader of the log can use neither.
 
 
@@ -304,6 +304,43 @@ Command = (
 )
 
 
+# --- users and roles, as the state machine holds them and the tables store them -----------------------------
+
+
+class Permission(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Access to one interval of keys. Stored rows hold the fields in this order, so it must not change."""
+
+    key: bytes
+    range_end: bytes
+    access: Access
+
+    @property
+    def interval(self) -> tuple[bytes, bytes]:
+        return self.key, self.range_end
+
+
+Role = tuple[Permission, ...]
+"""The permissions of a role: one per interval, sorted by interval."""
+
+
+class User(msgspec.Struct, frozen=True, gc=False):
+    password: bytes | None  # as a bcrypt hash; with None, no password is valid
+    roles: tuple[str, ...] = ()  # sorted
+
+
+class AuthChange(msgspec.Struct, frozen=True):
+    """The users and roles that a command changed, with None for those that it deleted."""
+
+    enabled: bool  # whether authentication is on after the change
+    revision: int  # after the change
+    users: dict[str, User | None] = {}
+    roles: dict[str, Role | None] = {}
+
+    def then(self, later: "AuthChange") -> "AuthChange":
+        users, roles = {**self.users, **later.users}, {**self.roles, **later.roles}
+        return AuthChange(later.enabled, later.revision, users, roles)
+
+
 # --- bytes ----------------------------------------------------------------------------------------
 
 
@@ -348,41 +385,3 @@ def decode(data: bytes) -> tuple[Origin, Command]:
         raise UnknownCommand(str(error)) from error
     caller = Caller(envelope.user, envelope.auth_revision) if envelope.user else ANONYMOUS
     return Origin(envelope.member, envelope.boot, envelope.sequence, caller), envelope.command
-
-
-# --- Auth types ---------------------------------------------------------------------------------------------
-# Users, roles and permissions, as the state machine holds them and the tables store them.
-
-
-class Permission(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Access to one interval of keys. Stored rows hold the fields in this order, so it must not change."""
-
-    key: bytes
-    range_end: bytes
-    access: Access
-
-    @property
-    def interval(self) -> tuple[bytes, bytes]:
-        return self.key, self.range_end
-
-
-Role = tuple[Permission, ...]
-"""The permissions of a role: one per interval, sorted by interval."""
-
-
-class User(msgspec.Struct, frozen=True, gc=False):
-    password: bytes | None  # as a bcrypt hash; with None, no password is valid
-    roles: tuple[str, ...] = ()  # sorted
-
-
-class AuthChange(msgspec.Struct, frozen=True):
-    """The users and roles that a command changed, with None for those that it deleted."""
-
-    enabled: bool  # whether authentication is on after the change
-    revision: int  # after the change
-    users: dict[str, User | None] = {}
-    roles: dict[str, Role | None] = {}
-
-    def then(self, later: "AuthChange") -> "AuthChange":
-        users, roles = {**self.users, **later.users}, {**self.roles, **later.roles}
-        return AuthChange(later.enabled, later.revision, users, roles)

@@ -14,6 +14,13 @@ from sortedcontainers import SortedList
 from jobguard_store.machine.commands import Range, SortOrder, SortTarget
 from jobguard_store.machine.results import RangeResult, Record
 
+ALL = slice(None)
+CHUNK_KEYS = 10_000
+"""Keys handled in one call into C code, which no other thread can interrupt."""
+
+WRITES_REMEMBERED = 10_000
+"""Clients ask again and again for what has changed. So the latest writes are found without a search."""
+
 
 class Interval(NamedTuple):
     """The keys from `start` up to, but not including, `stop`. None means that there is no upper end."""
@@ -30,14 +37,6 @@ def interval(key: bytes, range_end: bytes) -> Interval:
     if not range_end:
         return Interval(key, key + b"\0")
     return Interval(key, None if range_end == b"\0" else range_end)
-
-
-ALL = slice(None)
-CHUNK_KEYS = 10_000
-"""Keys handled in one call into C code, which no other thread can interrupt."""
-
-WRITES_REMEMBERED = 10_000
-"""Clients ask again and again for what has changed. So the latest writes are found without a search."""
 
 
 def _copy(keys: SortedList[bytes]) -> SortedList[bytes]:
@@ -147,6 +146,69 @@ class Keyspace:
         return sorted(found.values(), key=attrgetter("key"))
 
 
+class LeaseTable:
+    """Which leases exist, their TTLs, and the keys attached to them.
+
+    Leases do not expire here. The leader measures their time outside the state machine: see `serving.leases`.
+    """
+
+    __slots__ = ("_keys", "_ttl")
+
+    def __init__(self, granted: Mapping[int, int] | None = None, records: Iterable[Record] = ()) -> None:
+        self._ttl = dict(granted or {})
+        self._keys: dict[int, set[bytes]] = {lease: set() for lease in self._ttl}
+        for record in records:
+            if record.lease:
+                self._keys[record.lease].add(record.key)
+
+    def copy(self) -> "LeaseTable":
+        copy = LeaseTable()
+        copy._ttl, copy._keys = self._ttl.copy(), {lease: keys.copy() for lease, keys in self._keys.items()}
+        return copy
+
+    def __contains__(self, lease: int) -> bool:
+        return lease in self._ttl
+
+    def __len__(self) -> int:
+        return len(self._ttl)
+
+    def ids(self) -> list[int]:
+        return list(self._ttl)
+
+    def ttl(self, lease: int) -> int | None:
+        """Return the granted TTL in seconds, or None if the lease does not exist."""
+        return self._ttl.get(lease)
+
+    def keys(self, lease: int) -> list[bytes]:
+        """Return the lease's keys, sorted, because every node must delete them in the same order."""
+        keys = list(self._keys.get(lease, ()))
+        if len(keys) <= CHUNK_KEYS:
+            return sorted(keys)
+        return list(
+            merge(*(sorted(keys[start : start + CHUNK_KEYS]) for start in range(0, len(keys), CHUNK_KEYS)))
+        )
+
+    def attached(self, lease: int) -> Collection[bytes]:
+        """Return the lease's keys unsorted, without a copy."""
+        return self._keys.get(lease, ())
+
+    def grant(self, lease: int, ttl: int) -> None:
+        self._ttl[lease] = ttl
+        self._keys[lease] = set()
+
+    def drop(self, lease: int) -> None:
+        assert not self._keys[lease], "a lease is dropped only after its keys"
+        del self._keys[lease], self._ttl[lease]
+
+    def move(self, key: bytes, old: int, new: int) -> None:
+        """Detach `key` from the lease `old` and attach it to `new`. 0 means no lease."""
+        if old != new:
+            if old:
+                self._keys[old].discard(key)
+            if new:
+                self._keys[new].add(key)
+
+
 # --- answering a range: fetch, filter, sort, cut, remove values --------------------------------------
 
 
@@ -211,66 +273,3 @@ def _passes(record: Record, request: Range) -> bool:
 
 def _without_value(record: Record) -> Record:
     return Record(record.key, b"", record.create_revision, record.mod_revision, record.version, record.lease)
-
-
-# --- Leases -------------------------------------------------------------------------------------------------
-# Which leases exist, their TTLs, and the keys attached to them.
-# Leases do not expire here. The leader measures their time outside the state machine (see `serving.leases`).
-
-
-class LeaseTable:
-    __slots__ = ("_keys", "_ttl")
-
-    def __init__(self, granted: Mapping[int, int] | None = None, records: Iterable[Record] = ()) -> None:
-        self._ttl = dict(granted or {})
-        self._keys: dict[int, set[bytes]] = {lease: set() for lease in self._ttl}
-        for record in records:
-            if record.lease:
-                self._keys[record.lease].add(record.key)
-
-    def copy(self) -> "LeaseTable":
-        copy = LeaseTable()
-        copy._ttl, copy._keys = self._ttl.copy(), {lease: keys.copy() for lease, keys in self._keys.items()}
-        return copy
-
-    def __contains__(self, lease: int) -> bool:
-        return lease in self._ttl
-
-    def __len__(self) -> int:
-        return len(self._ttl)
-
-    def ids(self) -> list[int]:
-        return list(self._ttl)
-
-    def ttl(self, lease: int) -> int | None:
-        """Return the granted TTL in seconds, or None if the lease does not exist."""
-        return self._ttl.get(lease)
-
-    def keys(self, lease: int) -> list[bytes]:
-        """Return the lease's keys, sorted, because every node must delete them in the same order."""
-        keys = list(self._keys.get(lease, ()))
-        if len(keys) <= CHUNK_KEYS:
-            return sorted(keys)
-        return list(
-            merge(*(sorted(keys[start : start + CHUNK_KEYS]) for start in range(0, len(keys), CHUNK_KEYS)))
-        )
-
-    def attached(self, lease: int) -> Collection[bytes]:
-        """Return the lease's keys unsorted, without a copy."""
-        return self._keys.get(lease, ())
-
-    def grant(self, lease: int, ttl: int) -> None:
-        self._ttl[lease] = ttl
-        self._keys[lease] = set()
-
-    def drop(self, lease: int) -> None:
-        assert not self._keys[lease], "a lease is dropped only after its keys"
-        del self._keys[lease], self._ttl[lease]
-
-    def move(self, key: bytes, old: int, new: int) -> None:
-        """Detach `key` from the lease `old` and attach it to `new`. 0 means no lease."""
-        if old != new:
-            if old:
-                self._keys[old].discard(key)
-            if new:
-                self._keys[new].add(key)

@@ -1,4 +1,4 @@
-"""Check what each caller may do, while authentication is on.
+"""Check what each caller may do while authentication is on, and turn it on in a new store.
 
 - A write is checked when its log entry is applied, against the users and roles at that point of the log. So
   all members decide alike.
@@ -50,8 +50,7 @@ from jobguard_store.machine.commands import (
     Txn,
     User,
 )
-from jobguard_store.node.answer_types import Answer, LeaseStatus
-from jobguard_store.node.node import Node
+from jobguard_store.node.node import Answer, LeaseStatus, Node
 from jobguard_store.serving.history import Interest
 from jobguard_store.serving.watches import Subscription
 from jobguard_store.storage.history import Hash
@@ -263,13 +262,12 @@ class GuardedNode(Node):
         await super().move_member(member, peer_urls)
 
 
-# --- Initial users ------------------------------------------------------------------------------------------
-# Create a new store's users and turn authentication on, for --initial-users-file.
-# Each node does this with ordinary log commands, before it listens for clients. The nodes need not take
-# turns: a repeated command changes nothing, and once authentication is on, the store rejects the remaining
-# ones. A node that joins later finds the same commands in the log, or their result in a snapshot.
-# Invariant: a node with initial users starts to serve clients only when authentication is on in its own
-# state.
+# --- the users of --initial-users-file ----------------------------------------------------------------------
+# Each node creates them with ordinary log commands, before it listens for clients. All nodes may do so at the
+# same time: a repeated command changes nothing, and once authentication is on, the store rejects the
+# remaining ones. A node that joins later finds the same commands in the log, or their result in a snapshot.
+#
+# Invariant: a node with initial users serves clients only when authentication is on in its own state.
 
 _WAITING = "not serving clients until authentication is on, which needs all nodes of a new cluster to run"
 
@@ -279,7 +277,7 @@ async def turn_authentication_on(node: Node, users: Mapping[str, bytes]) -> None
     logged = ""
     while not node.authentication_is_on:
         try:
-            await _propose(node, users)
+            await _create_users(node, users)
         except (StoreError, OutcomeUnknown) as error:
             reason = _WAITING if isinstance(error, NoLeader | NotAllKnow) else f"{_WAITING} ({error})"
             if reason != logged and not node.authentication_is_on:
@@ -288,7 +286,7 @@ async def turn_authentication_on(node: Node, users: Mapping[str, bytes]) -> None
             await asyncio.sleep(node.config.heartbeat_s)
 
 
-async def _propose(node: Node, users: Mapping[str, bytes]) -> None:
+async def _create_users(node: Node, users: Mapping[str, bytes]) -> None:
     await node.read_barrier()  # a node that joins has now seen that authentication is on
     for command in _commands(users):
         if node.authentication_is_on:

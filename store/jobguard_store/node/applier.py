@@ -6,6 +6,8 @@ it. A command that is rejected counts as applied, too: the rejection is its resu
 One command may delete a million keys. A thread applies such a command to a copy of the machine, while the
 event loop ticks, replicates and still reads the old state. Later entries wait. Then the copy replaces the
 machine in one step, so a read sees either all of a command or nothing of it.
+
+A node that lags too far behind gets a snapshot in place of the entries, which `Adoption` takes over.
 """
 
 from __future__ import annotations
@@ -29,10 +31,11 @@ from jobguard_store.node.compaction_and_quota import LogTrimming, Space
 from jobguard_store.node.credentials import Tokens
 from jobguard_store.node.forward_to_leader import Requests
 from jobguard_store.node.journal import Journal
-from jobguard_store.node.peer_connections import Neighbours
-from jobguard_store.node.rounds import Turns
+from jobguard_store.node.peer_connections import PeerConnections
+from jobguard_store.node.rounds import Rounds
 from jobguard_store.node.startup import Opened
-from jobguard_store.raft import Configuration, Raft
+from jobguard_store.raft.configuration import Configuration
+from jobguard_store.raft.core import Raft
 from jobguard_store.raft.messages import Entry, EntryKind, HardState, Snapshot, SnapshotOffer
 from jobguard_store.serving.history import History
 from jobguard_store.serving.watches import Survey, Watchers
@@ -68,9 +71,9 @@ class Applier:
         raft: Raft,
         journal: Journal,
         requests: Requests,
-        neighbours: Neighbours,
+        peers: PeerConnections,
         space: Space,
-        turns: Turns,
+        rounds: Rounds,
     ) -> None:
         self._state = state
         self._machine = state.machine
@@ -79,9 +82,9 @@ class Applier:
         self._journal = journal
         self._lessor = requests.lessor
         self._proposals = requests.proposals
-        self._neighbours = neighbours
+        self._peers = peers
         self._space = space
-        self._turns = turns
+        self._rounds = rounds
         self._loop = asyncio.get_running_loop()
         self._term = 0
         self._waiting: deque[Entry] = deque()
@@ -102,7 +105,7 @@ class Applier:
             if entry.term > self._term:
                 self._term = entry.term
                 self._proposals.term_began(entry.term)
-                self._neighbours.changes.term_began(entry.term)
+                self._peers.changes.term_began(entry.term)
             match entry.kind:
                 case EntryKind.NORMAL:
                     self._apply_command(entry)
@@ -112,8 +115,8 @@ class Applier:
                     self._state.applied_index = entry.index
                 case EntryKind.CONFIG:
                     self._journal.applied(entry.index)
-                    self._neighbours.configured(Configuration.decode(entry.data))
-                    self._neighbours.changes.applied(entry.term, entry.index)
+                    self._peers.configured(Configuration.decode(entry.data))
+                    self._peers.changes.applied(entry.term, entry.index)
                     self._state.applied_index = entry.index
                 case _:
                     assert_never(entry.kind)
@@ -135,9 +138,9 @@ class Applier:
         self._state.tokens.skipped()
         self._watchers.skipped_to(machine.revision, since)
         self._proposals.skipped()
-        self._neighbours.changes.skipped()
+        self._peers.changes.skipped()
         self._term, self._state.applied_index = name.last.term, name.last.index
-        self._turns.in_background(asyncio.to_thread(before.free))
+        self._rounds.in_background(asyncio.to_thread(before.free))
 
     def _apply_command(self, entry: Entry) -> None:
         try:
@@ -150,7 +153,7 @@ class Applier:
         if self._machine.deletions_at_most(command) > MANY_KEYS:
             self._free.clear()
             self._lessor.pause(self._loop.time())
-            self._turns.in_background(self._apply_on_thread(entry, origin, command))
+            self._rounds.in_background(self._apply_on_thread(entry, origin, command))
         else:
             applied = self._machine.apply(command, entry.term, origin.caller)
             if applied.events:
@@ -177,10 +180,10 @@ class Applier:
         self._state.counts.slow_applies += 1
         self._free.set()
         self._apply_waiting()
-        self._turns.schedule()  # reads may wait for this command
+        self._rounds.schedule()  # reads may wait for this command
         if copied:  # the command was not rejected
             gc.freeze()  # as after a start
-            self._turns.in_background(self._release_events())
+            self._rounds.in_background(self._release_events())
 
     async def _release_events(self) -> None:
         """Write the newest events to the file, so that memory need not keep them any longer."""
@@ -199,25 +202,13 @@ class Applier:
             self._state.tokens.applied(applied.result, self._loop.time())
         self._proposals.applied(origin, applied)
         if applied.rows.compact_revision is not None:
-            self._turns.in_background(self._space.give_back())
+            self._rounds.in_background(self._space.give_back())
 
     def _begin_leases(self, term: int) -> None:
         if self._raft.leads_in(term):
             ids = self._machine.leases.ids()
             ttls = [(lease_id, self._machine.leases.ttl(lease_id) or 0) for lease_id in ids]
             self._lessor.start(term, ttls, self._loop.time())
-
-
-# --- Install snapshot ---------------------------------------------------------------------------------------
-# Replace this node's whole state by a snapshot that a peer sent.
-# A peer sends its state when its log has forgotten entries that this node still lacks. This node takes it
-# over in four steps:
-# 1. `offer`: the snapshot has arrived and is checked. Raft asks for it in its next Ready, the list of what
-#    the node has to do, unless this node has caught up meanwhile.
-# 2. `begin`: the replica starts to carry out that Ready. It takes no other Ready from Raft before step 4 is
-#    done, because Raft already counts on the new state.
-# 3. `make_durable`: the snapshot becomes this node's file. Reads and watchers still get the old state.
-# 4. `switch`: machine, readers and watchers change to the new state in one step.
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,36 +218,44 @@ class _Offered:
 
 
 class Adoption:
-    """Switches this node to a snapshot that a peer sent, one snapshot at a time."""
+    """Switches this node to a snapshot that a peer sent, one snapshot at a time.
+
+    1. `offer`: the snapshot has arrived and is checked. Raft asks for it in its next Ready, the list of what
+       the node has to do, unless this node has caught up meanwhile.
+    2. `begin`: the replica starts to carry out that Ready. It takes no other Ready from Raft before step 4 is
+       done, because Raft already counts on the new state.
+    3. `make_durable`: the snapshot becomes this node's file. Reads and watchers still get the old state.
+    4. `switch`: machine, readers and watchers change to the new state in one step.
+    """
 
     def __init__(
         self,
         raft: Raft,
         journal: Journal,
         applier: Applier,
-        neighbours: Neighbours,
+        peers: PeerConnections,
         log_trimming: LogTrimming,
-        turns: Turns,
+        rounds: Rounds,
     ) -> None:
         self._raft = raft
         self._journal = journal
         self._applier = applier
-        self._neighbours = neighbours
+        self._peers = peers
         self._log_trimming = log_trimming
-        self._turns = turns
+        self._rounds = rounds
         self._offered: _Offered | None = None
         self.under_way = False
 
     async def offer(self, staged: Staged, offer: SnapshotOffer) -> None:
         """Offer Raft a snapshot. Return once the node has switched to it, or caught up anyway."""
-        self._turns.check_running()
+        self._rounds.check_running()
         self._offered = _Offered(staged, asyncio.get_running_loop().create_future())
         self._raft.step(offer)
-        self._turns.schedule()
+        self._rounds.schedule()
         await self._offered.settled
 
     def drop_unneeded(self) -> None:
-        # Each turn calls this after Raft has reacted to the offer. If Raft needs the snapshot, `begin` has
+        # Each round calls this after Raft has reacted to the offer. If Raft needs the snapshot, `begin` has
         # set `under_way` by then, and `switch` calls this at the end.
         if self._offered is not None and not self.under_way:
             self._offered.settled.set_result(None)
@@ -277,7 +276,7 @@ class Adoption:
         staged = self._offered.staged
         last = staged.name.last
         self._applier.skip_to(staged.name, staged.machine)
-        self._neighbours.configured(staged.name.configuration)
+        self._peers.configured(staged.name.configuration)
         self._log_trimming.begin(last.index)
         self._raft.persisted(last)
         self.under_way = False

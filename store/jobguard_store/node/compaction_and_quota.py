@@ -21,7 +21,7 @@ from jobguard_store.errors import OutcomeUnknown, StoreError
 from jobguard_store.machine.commands import AlarmKind, Command, LowerAlarm, RaiseAlarm
 from jobguard_store.machine.results import Alarm
 from jobguard_store.node.journal import Journal
-from jobguard_store.node.rounds import Turns
+from jobguard_store.node.rounds import Rounds
 from jobguard_store.node.startup import Opened
 from jobguard_store.raft.core import Raft
 from jobguard_store.raft.messages import Entry
@@ -141,13 +141,15 @@ class LogTrimming:
 
 
 class Space:
+    """Trims this member's log, measures its file, and raises and lowers its alarm for lack of space."""
+
     def __init__(
         self,
         config: NodeConfig,
         opened: Opened,
         raft: Raft,
         journal: Journal,
-        turns: Turns,
+        rounds: Rounds,
         propose: Callable[[Command], Awaitable[Any]],
     ) -> None:
         loaded = opened.loaded
@@ -164,7 +166,7 @@ class Space:
         self._raft = raft
         self._journal = journal
         self._propose = propose
-        self._turns = turns
+        self._rounds = rounds
         self._alarm = Alarm(raft.node_id, AlarmKind.NOSPACE)
         self._quota = config.quota_backend_bytes
         self._proposing = False
@@ -172,11 +174,11 @@ class Space:
     def trim_log(self) -> None:
         index = self.log.take(self._journal.durable_applied, self._raft.held_by_peers)
         if index is not None and (base := self._raft.compact(index)) is not None:
-            self._turns.in_background(self._journal.trim(base))
+            self._rounds.in_background(self._journal.trim(base))
 
     async def give_back(self) -> None:
         await self._journal.sweep()
-        self._turns.in_background(self.measure())
+        self._rounds.in_background(self.measure())
 
     async def measure(self) -> None:
         """Measure the file, and raise or lower this member's alarm for lack of space if necessary."""

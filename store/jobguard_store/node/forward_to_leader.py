@@ -13,7 +13,7 @@ import asyncio
 from collections import deque
 
 from jobguard_store.cluster.hold_back_commits import Outgoing
-from jobguard_store.cluster.messages import REFUSED, Ask, Forward, ForwardRefused, Question, Told
+from jobguard_store.cluster.messages import REFUSED, Ask, AskReply, Forward, ForwardRefused, Question
 from jobguard_store.cluster.transport import Transport
 from jobguard_store.config import RequestLimits
 from jobguard_store.raft.core import Raft, Role
@@ -44,7 +44,7 @@ class Requests:
         self._forwarded: list[Forward] = []
         self._unapplied: deque[tuple[int, int]] = deque()  # what we appended as leader: last index, bytes
 
-    def turn(self, now: float, *, disk_full: bool) -> None:
+    def dispatch(self, now: float, *, disk_full: bool) -> None:
         """Carry out the collected requests if this node leads. Otherwise send them to the leader."""
         if self._raft.role is Role.LEADER:
             self._lead(now, disk_full)
@@ -53,7 +53,7 @@ class Requests:
             if self._raft.leader is not None:
                 self._follow(self._raft.leader, now)
 
-    def receive(self, message: Forward | ForwardRefused | Ask | Told, applied_index: int) -> None:
+    def receive(self, message: Forward | ForwardRefused | Ask | AskReply, applied_index: int) -> None:
         match message:
             case Forward():
                 self._forwarded.append(message)
@@ -63,12 +63,12 @@ class Requests:
                 self.reads.asked(message)
             case Ask():
                 self._outgoing.post(message.reply(REFUSED))
-            case Told() if message.question is not Question.BARRIER:
+            case AskReply() if message.question is not Question.BARRIER:
                 self.lease_questions.answered(message)
-            case Told() if message.index != REFUSED:
+            case AskReply() if message.index != REFUSED:
                 self.reads.confirmed(message.context, message.index)
                 self.applied(applied_index)
-            case Told():
+            case AskReply():
                 pass  # a member that does not lead confirms nothing; the next ticks begin another round
 
     def applied(self, index: int) -> None:

@@ -23,7 +23,7 @@ from jobguard_store.machine.commands import (
     encode,
 )
 from jobguard_store.node.compaction_and_quota import HistoryRetention
-from jobguard_store.node.peer_connections import Neighbours
+from jobguard_store.node.peer_connections import PeerConnections
 from jobguard_store.raft.core import Raft, Role
 from jobguard_store.raft.messages import EntryKind
 from jobguard_store.raft.voters import is_quorum
@@ -39,14 +39,14 @@ class LeaderDuties:
         machine: Machine,
         lessor: Lessor,
         history: HistoryRetention,
-        neighbours: Neighbours,
+        peers: PeerConnections,
         boot: int,
     ) -> None:
         self._raft = raft
         self._machine = machine
         self._lessor = lessor
         self._history = history
-        self._neighbours = neighbours
+        self._peers = peers
         self._origin = Origin(raft.node_id, boot, 0)
 
     def tick(self, now: float, *, disk_full: bool) -> None:
@@ -55,8 +55,8 @@ class LeaderDuties:
             return
         self._expire_leases(now)
         self._compact_history(now)
-        self._neighbours.changes.promote_learners()
-        self._neighbours.levels.maybe_raise()
+        self._peers.changes.promote_learners()
+        self._peers.levels.maybe_raise()
         if disk_full or self._raft.disk_lags:
             self._hand_over()
 
@@ -88,7 +88,7 @@ class LeaderDuties:
             self._raft.propose([encode(self._origin, Compact(goal))])
 
     def _hand_over(self) -> None:
-        raft, reaches = self._raft, self._neighbours.transport.reaches
+        raft, reaches = self._raft, self._peers.transport.reaches
         voters, heir = raft.configuration.voters, raft.successor
         able = [voter for voter in voters if reaches(voter) and voter not in raft.without_disk]
         # A member needs a working disk to vote. Without a majority of them, the cluster could be left without

@@ -8,14 +8,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator
-from typing import Self
+from dataclasses import dataclass
+from typing import Any, Self
 
 from jobguard_store.backup.schedule import BackupPart, BackupSchedule
 from jobguard_store.cluster.identity import new_id
 from jobguard_store.cluster.members import MemberInfo
 from jobguard_store.cluster.messages import Question, Step
 from jobguard_store.config import NodeConfig
-from jobguard_store.counters import Traffic
+from jobguard_store.counters import Load, Traffic
 from jobguard_store.errors import (
     AuthFailed,
     AuthNotEnabled,
@@ -44,10 +45,10 @@ from jobguard_store.machine.commands import (
 )
 from jobguard_store.machine.results import Alarm, HistoricRange, TxnResult
 from jobguard_store.machine.txn import check_revision
-from jobguard_store.node.answer_types import Answer, Header, LeaseStatus, Load, NodeStatus
 from jobguard_store.node.credentials import HASH_OF_NO_PASSWORD, digest, new_token
 from jobguard_store.node.replica import Replica
-from jobguard_store.raft import NotLeader, TransferRefused
+from jobguard_store.raft.core import NotLeader
+from jobguard_store.raft.leader import TransferRefused
 from jobguard_store.serving.history import Interest, is_historic
 from jobguard_store.serving.watches import Subscription
 from jobguard_store.snapshots.to_peers import Overtaken
@@ -55,6 +56,44 @@ from jobguard_store.storage.file_errors import DiskFull
 from jobguard_store.storage.history import Hash
 
 GIVE_WAY_S = 0.002  # about as long as a write takes
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    cluster_id: int
+    member_id: int
+    revision: int
+    term: int  # the newest durable term: it never goes back, not even over a crash
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """The result of a request, and the store's revision right after it."""
+
+    result: Any
+    revision: int
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseStatus:
+    remaining: int  # whole seconds; -1 if there is no such lease
+    granted: int  # the TTL in seconds
+    keys: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStatus:
+    """The state of this member, as far as it knows without asking others."""
+
+    db_size: int
+    db_size_in_use: int
+    leader: int | None
+    raft_index: int
+    raft_term: int
+    applied_index: int
+    errors: tuple[str, ...]
+    is_learner: bool
+    quota_used: int = 0  # bytes
 
 
 class Node:
@@ -101,14 +140,14 @@ class Node:
 
     async def introduced(self) -> None:
         """Wait until the member list has this node's name and client URLs."""
-        await self._replica.neighbours.introduced.wait()
+        await self._replica.peers.introduced.wait()
 
     async def failed(self) -> BaseException:
         """Wait for an error that must end this process, and return it."""
-        return await self._replica.turns.failure
+        return await self._replica.rounds.failure
 
     def fail(self, error: BaseException) -> None:
-        self._replica.turns.fail(error)
+        self._replica.rounds.fail(error)
 
     # --- facts ------------------------------------------------------------------------------------
 
@@ -131,18 +170,18 @@ class Node:
 
     def members(self) -> list[MemberInfo]:
         """Return the members as this node knows them. For the newest list, call `read_barrier` first."""
-        return self._replica.neighbours.members.list()
+        return self._replica.peers.members.list()
 
     @property
     def is_learner(self) -> bool:
-        member = self._replica.neighbours.members.configuration.member(self._replica.identity.member_id)
+        member = self._replica.peers.members.configuration.member(self._replica.identity.member_id)
         return member is not None and not member.voter
 
     def status(self) -> NodeStatus:
         replica, raft = self._replica, self._replica.raft
         errors = [] if self.has_leader else [NoLeader.text]
         errors += [f"memberID:{alarm.member} alarm:{alarm.kind.name} " for alarm in self.alarms()]
-        errors += [f"{name} runs an older jobguard" for name in replica.neighbours.levels.older()]
+        errors += [f"{name} runs an older jobguard" for name in replica.peers.levels.older()]
         return NodeStatus(
             db_size=replica.space.sizes.total,
             db_size_in_use=replica.space.sizes.in_use,
@@ -160,7 +199,7 @@ class Node:
 
     def traffic(self) -> dict[int, Traffic]:
         others = [member.id for member in self.members() if member.id != self.header().member_id]
-        return {member: self._replica.neighbours.transport.traffic[member] for member in others}
+        return {member: self._replica.peers.transport.traffic[member] for member in others}
 
     def alarms(self) -> list[Alarm]:
         """Return the alarms that are on, and one for this node if its disk is full."""
@@ -170,7 +209,7 @@ class Node:
 
     async def give_space_back(self) -> None:
         """Delete compacted revisions, and shrink the file. This also happens after each compaction."""
-        self._replica.turns.check_running()
+        self._replica.rounds.check_running()
         await self._replica.space.give_back()
 
     @property
@@ -249,7 +288,7 @@ class Node:
         if not serializable:
             await self.read_barrier()
         replica = self._replica
-        replica.turns.check_running()
+        replica.rounds.check_running()
         result, revision = replica.state.machine.range(request), replica.state.machine.revision
         self.counts.ranges += 1
         if isinstance(result, HistoricRange):
@@ -261,7 +300,7 @@ class Node:
         if not serializable:
             await self.read_barrier()
         replica = self._replica
-        replica.turns.check_running()
+        replica.rounds.check_running()
         result, revision = replica.state.machine.read_txn(txn), replica.state.machine.revision
         self.counts.txn(result)
         return Answer(await replica.state.history.fill(result), revision)
@@ -269,7 +308,7 @@ class Node:
     async def hash_kv(self, revision: int) -> Hash:
         """Hash this member's keys as they were at `revision` (0: now). Raises Compacted, FutureRevision."""
         replica = self._replica
-        replica.turns.check_running()
+        replica.rounds.check_running()
         if replica.journal.disk_full:
             raise NoSpace
         machine = replica.state.machine
@@ -294,7 +333,7 @@ class Node:
         The iterator raises Compacted if it still has to read a revision that was compacted. With `prev_kv`,
         each event has the key's previous value. Without it, some events may have that value nevertheless.
         """
-        self._replica.turns.check_running()
+        self._replica.rounds.check_running()
         interest = Interest(key, range_end, prev_kv, no_put, no_delete)
         return self._watch(interest, start_revision)
 
@@ -312,13 +351,13 @@ class Node:
         replica = self._replica
         answer = await replica.ask(Question.REMAINING, lease_id)
         await replica.caught_up(answer.index)
-        replica.turns.check_running()
+        replica.rounds.check_running()
         attached = replica.state.machine.leases.keys(lease_id) if keys else ()
         return LeaseStatus(answer.remaining, answer.granted, tuple(attached))
 
     async def leases(self) -> list[int]:
         await self.read_barrier()
-        self._replica.turns.check_running()
+        self._replica.rounds.check_running()
         return self._replica.state.machine.leases.ids()
 
     # --- users ------------------------------------------------------------------------------------
@@ -334,7 +373,7 @@ class Node:
     async def auth(self) -> Auth:
         """Return all users and roles."""
         await self.read_barrier()
-        self._replica.turns.check_running()
+        self._replica.rounds.check_running()
         return self._replica.state.machine.auth
 
     async def user(self, name: str) -> User:
@@ -353,7 +392,7 @@ class Node:
         replica = self._replica
         fitting = None  # the hash that the password is known to fit
         while True:
-            replica.turns.check_running()
+            replica.rounds.check_running()
             auth = replica.state.machine.auth
             if not auth.enabled:
                 raise AuthNotEnabled

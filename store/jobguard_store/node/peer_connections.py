@@ -25,9 +25,9 @@ from jobguard_store.cluster.transport import Transport
 from jobguard_store.config import NodeConfig, RequestLimits
 from jobguard_store.errors import Removed, StartupError
 from jobguard_store.node.journal import DISK_FULL_RETRY_S, Journal
-from jobguard_store.node.rounds import Turns
+from jobguard_store.node.rounds import Rounds
 from jobguard_store.node.startup import Opened
-from jobguard_store.raft import NOBODY, Configuration
+from jobguard_store.raft.configuration import NOBODY, Configuration
 from jobguard_store.raft.core import Raft
 from jobguard_store.storage.file_errors import DiskFull
 from jobguard_store.tls import PeerTls
@@ -35,7 +35,9 @@ from jobguard_store.tls import PeerTls
 log = logging.getLogger("jobguard_store.replica")
 
 
-class Neighbours:
+class PeerConnections:
+    """This node's place among the members: its identity, the member list, and the transport to the others."""
+
     def __init__(
         self,
         config: NodeConfig,
@@ -44,14 +46,14 @@ class Neighbours:
         raft: Raft,
         journal: Journal,
         limits: RequestLimits,
-        turns: Turns,
+        rounds: Rounds,
     ) -> None:
         identity, loaded = opened.identity, opened.loaded
         self._config = config
         self.identity = identity
         self._raft = raft
         self._journal = journal
-        self._turns = turns
+        self._rounds = rounds
         self._loop = asyncio.get_running_loop()
         self._dialled = NOBODY  # the configuration whose members `transport` dials
         self._admitting = asyncio.Lock()
@@ -74,9 +76,9 @@ class Neighbours:
             hello,
             tls,
             on_lost=self._lost,
-            on_reachable=lambda _: turns.schedule(),
+            on_reachable=lambda _: rounds.schedule(),
             on_expelled=self.expelled,
-            on_failed=turns.fail,
+            on_failed=rounds.fail,
             required_level=lambda: raft.configuration.level,
             on_founder=self._founder_asked,
         )
@@ -88,7 +90,7 @@ class Neighbours:
             self.members,
             own_level=config.level,
             level_of_peer=self.transport.reported_level,
-            patience_s=limits.leader_wait_s,
+            timeout_s=limits.leader_wait_s,
             pause_s=config.heartbeat_s,
         )
 
@@ -110,7 +112,7 @@ class Neighbours:
         self.identity, self._storing_id = agreed, False
         log.info("member %s belongs to the new cluster %x", agreed.name, agreed.cluster_id)
         self.transport.founded(agreed.cluster_id)
-        self._turns.schedule()
+        self._rounds.schedule()
 
     def _founder_asked(self, name: str) -> None:
         if any(name == each.name for each in self.identity.initial_members):
@@ -148,7 +150,7 @@ class Neighbours:
             # The leader notifies it. If that message is lost, the member dials again now, and is refused.
             self._loop.call_later(self._config.election_s, self.transport.close_inbound, member)
         if self.identity.member_id in gone:
-            self._turns.in_background(self._leave())
+            self._rounds.in_background(self._leave())
 
     def introduce(self) -> None:
         """Ask the leader to enter this node's name and client URLs in the member list if they are missing."""
@@ -175,7 +177,7 @@ class Neighbours:
             return refusal
 
     async def wait_to_be_dialled(self) -> None:
-        """Wait until a leader connects to this new member, and tells it who the members are."""
+        """Wait until a leader connects to this new member, and sends it the member list."""
         while not self._raft.configuration.members:
             # If this node has been removed again, no leader ever connects to it. So it has to ask.
             if await removed(self._config, self.identity):
@@ -185,7 +187,7 @@ class Neighbours:
 
     def expelled(self, reason: str) -> None:
         """End this node for good, because its peers reject it."""
-        self._turns.in_background(self._end_for_good(f"{reason}."))
+        self._rounds.in_background(self._end_for_good(f"{reason}."))
 
     async def _end_for_good(self, reason: str) -> None:
         # Note it in the file, so that this node cannot start again. Peers recognize an old copy of a disk by
@@ -194,7 +196,7 @@ class Neighbours:
         if not self._journal.disk_full:
             with contextlib.suppress(DiskFull):
                 await self._journal.expel(reason)
-        self._turns.fail(StartupError(reason))
+        self._rounds.fail(StartupError(reason))
 
     async def _leave(self) -> None:
         """Have the process stop this node, because the node was removed from the cluster."""
@@ -203,8 +205,8 @@ class Neighbours:
             await self._journal.expel(reason)
         # Until the process stops it, the node keeps working. The request to remove it may have come to this
         # very node, and the caller still waits for the answer.
-        self._turns.end_process(Removed(reason))
+        self._rounds.end_process(Removed(reason))
 
     def _lost(self, peer: int) -> None:
         self.transport.traffic[peer].lost()
-        self._turns.handle(self._raft.peer_lost, peer)
+        self._rounds.handle(self._raft.peer_lost, peer)

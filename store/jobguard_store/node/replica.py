@@ -1,8 +1,8 @@
 """Run one node: give Raft what has happened, and carry out what Raft answers.
 
 Raft answers with a Ready, which lists what to write, to send and to apply. Requests, peers' messages and
-ticks do not each get a Ready of their own. They only schedule a turn, which then serves everything that came
-in one round of the event loop. A turn makes one proposal of all commands, confirms the leader once for all
+ticks do not each get a Ready of their own. They only schedule a round, which then serves everything that came
+in one pass of the event loop. A round makes one proposal of all commands, confirms the leader once for all
 reads, writes one batch to the disk, and writes once to each peer. The node's throughput comes from that.
 
 Invariant: only `Replica` carries out a Ready, in the order of `_carry_out`, `_carry_out_writes` and
@@ -24,6 +24,7 @@ from jobguard_store.backup.schedule import Backups, BackupSchedule
 from jobguard_store.cluster.members import data_is_gone, founders, was_removed
 from jobguard_store.cluster.messages import (
     Ask,
+    AskReply,
     Forward,
     ForwardRefused,
     PeerMessage,
@@ -31,21 +32,20 @@ from jobguard_store.cluster.messages import (
     Reconfigure,
     Reconfigured,
     Step,
-    Told,
 )
 from jobguard_store.config import NodeConfig
+from jobguard_store.counters import Load
 from jobguard_store.errors import StartupError
 from jobguard_store.machine.commands import ANONYMOUS, Caller, Command
 from jobguard_store.machine.results import Applied
-from jobguard_store.node.answer_types import Load
 from jobguard_store.node.applier import Adoption, AppliedState, Applier
 from jobguard_store.node.compaction_and_quota import Space
 from jobguard_store.node.credentials import Passwords
 from jobguard_store.node.forward_to_leader import Requests
 from jobguard_store.node.journal import Journal, QueuedBatch, Writer
 from jobguard_store.node.leader_duties import LeaderDuties
-from jobguard_store.node.peer_connections import Neighbours
-from jobguard_store.node.rounds import Turns
+from jobguard_store.node.peer_connections import PeerConnections
+from jobguard_store.node.rounds import Rounds
 from jobguard_store.node.startup import Opened, open_file
 from jobguard_store.raft.core import DataGone, Raft, Role
 from jobguard_store.raft.log import RaftLog
@@ -79,10 +79,10 @@ class Replica:
         self._closed = False
         self._ticks = 0
         self._ticked_at = self._loop.time()
-        self._leadership: tuple[int | None, int] = (None, 0)  # leader and term, as of the last turn
+        self._leadership: tuple[int | None, int] = (None, 0)  # leader and term, as of the last round
         self._transfers: list[asyncio.Future[None]] = []
 
-        self.turns = turns = Turns(self._turn, on_failed=self._close)
+        self.rounds = rounds = Rounds(self._round, on_failed=self._close)
         self.state = state = AppliedState(opened)
         self.raft = raft = Raft(
             node_id=opened.identity.member_id,
@@ -93,18 +93,16 @@ class Replica:
             random=random.Random(secrets.randbits(64)),
         )
         self.journal = journal = Journal(database, opened.writer)
-        self.neighbours = neighbours = Neighbours(config, opened, tls, raft, journal, self.limits, turns)
-        self._transport = transport = neighbours.transport
-        self._outgoing = neighbours.outgoing
+        self.peers = peers = PeerConnections(config, opened, tls, raft, journal, self.limits, rounds)
+        self._transport = transport = peers.transport
+        self._outgoing = peers.outgoing
         self._requests = requests = Requests(raft, self.limits, self._outgoing, transport)
-        self.space = space = Space(config, opened, raft, journal, turns, self.propose)
-        self._applier = Applier(state, raft, journal, requests, neighbours, space, turns)
-        self._duties = LeaderDuties(
-            raft, state.machine, requests.lessor, space.history, neighbours, loaded.boot
-        )
-        self._adoption = Adoption(raft, journal, self._applier, neighbours, space.log, turns)
+        self.space = space = Space(config, opened, raft, journal, rounds, self.propose)
+        self._applier = Applier(state, raft, journal, requests, peers, space, rounds)
+        self._duties = LeaderDuties(raft, state.machine, requests.lessor, space.history, peers, loaded.boot)
+        self._adoption = Adoption(raft, journal, self._applier, peers, space.log, rounds)
         self._receiver = SnapshotReceiver(database.arriving_path, transport.welcome, self._adoption.offer)
-        self._sender = SnapshotSender(database, transport, raft, on_ended=turns.schedule)
+        self._sender = SnapshotSender(database, transport, raft, on_ended=rounds.schedule)
         self.backups = Backups(database, raft.snapshot_at)
         self.backup_schedule = BackupSchedule(
             config, lambda: self.identity.cluster_id, lambda: space.sizes.total
@@ -113,50 +111,50 @@ class Replica:
 
     @property
     def identity(self) -> Identity:
-        return self.neighbours.identity
+        return self.peers.identity
 
     # --- requests of this node's callers ----------------------------------------------------------
 
     async def propose(self, command: Command, caller: Caller = ANONYMOUS) -> Applied:
-        self.turns.check_running()
-        levels = self.neighbours.levels
+        self.rounds.check_running()
+        levels = self.peers.levels
         if command.level > levels.reached:
             await levels.wait_for(command.level)
-            self.turns.check_running()
+            self.rounds.check_running()
         future = self._requests.proposals.submit(command, self._loop.time(), caller)
-        self.turns.schedule()
+        self.rounds.schedule()
         return await future
 
     async def read_point(self) -> None:
         """Wait until everything that was acknowledged before this call is applied here."""
-        self.turns.check_running()
+        self.rounds.check_running()
         future = self._requests.reads.wait(self._loop.time())
-        self.turns.schedule()
+        self.rounds.schedule()
         await future
 
     async def caught_up(self, index: int) -> None:
         """Wait until log entry `index` is applied here."""
-        self.turns.check_running()
+        self.rounds.check_running()
         if self.state.applied_index < index:
             await self._requests.reads.until_applied(index, self._loop.time())
 
-    async def ask(self, question: Question, lease_id: int) -> Told:
+    async def ask(self, question: Question, lease_id: int) -> AskReply:
         """Have the leader renew a lease, or say how long the lease still lives."""
-        self.turns.check_running()
+        self.rounds.check_running()
         future = self._requests.lease_questions.put(question, lease_id, self._loop.time())
-        self.turns.schedule()
+        self.rounds.schedule()
         return await future
 
     async def reconfigure(self, step: Step, member: int, peer_urls: tuple[str, ...] = ()) -> None:
         """Change the cluster's members, and return once the change is applied here."""
-        self.turns.check_running()
-        future = self.neighbours.changes.ask(step, member, peer_urls=peer_urls)
-        self.turns.schedule()
+        self.rounds.check_running()
+        future = self.peers.changes.ask(step, member, peer_urls=peer_urls)
+        self.rounds.schedule()
         await future
 
     async def flushed(self) -> None:
         """Wait until everything applied so far can be read from the file."""
-        self.turns.check_running()
+        self.rounds.check_running()
         await self.journal.flushed()
 
     async def hand_over(self, heir: int | None = None) -> None:
@@ -165,12 +163,12 @@ class Replica:
         Return once another member leads, or the attempt has failed. Commands that are proposed meanwhile wait
         for the next leader. Raises NotLeader, TransferRefused.
         """
-        self.turns.check_running()
+        self.rounds.check_running()
         heir = self.raft.successor if heir is None else heir
         if heir is None or heir == self.raft.leader == self.raft.node_id:
             return
         self.raft.transfer(heir)
-        self.turns.schedule()
+        self.rounds.schedule()
         ended: asyncio.Future[None] = self._loop.create_future()
         self._transfers.append(ended)
         await ended
@@ -205,25 +203,25 @@ class Replica:
             commits=self._database.commits,
         )
 
-    # --- the turn ---------------------------------------------------------------------------------
+    # --- a round ----------------------------------------------------------------------------------
 
-    def _turn(self) -> None:
+    def _round(self) -> None:
         if self._adoption.under_way:
             return
         self._notice_leadership()
-        self._requests.turn(self._loop.time(), disk_full=self.journal.disk_full)
-        self.neighbours.changes.send_and_append()
-        self.neighbours.levels.refuse_what_we_cannot_read()
+        self._requests.dispatch(self._loop.time(), disk_full=self.journal.disk_full)
+        self.peers.changes.send_and_append()
+        self.peers.levels.refuse_what_we_cannot_read()
         if self.raft.has_ready():
             self._carry_out(self.raft.ready())
         else:
             self._note_applied()
         self._adoption.drop_unneeded()
-        self.neighbours.dial()
+        self.peers.dial()
         self._transport.flush()
         self._end_transfers()
         if self.raft.has_ready():
-            self.turns.schedule()
+            self.rounds.schedule()
 
     def _notice_leadership(self) -> None:
         raft = self.raft
@@ -233,7 +231,7 @@ class Replica:
         if raft.leader is not None:
             self.state.counts.leaders_seen += 1
             log.info("member %x leads in term %d", raft.leader, raft.term)
-            self.neighbours.introduce()
+            self.peers.introduce()
         elif self._leadership[0] is not None:
             log.warning("no leader in term %d", raft.term)
         self._leadership = leadership
@@ -246,21 +244,21 @@ class Replica:
             self._outgoing.post(message)
         self._transport.flush()  # followers' disks work while ours does
         for offer in ready.offers:
-            self.turns.in_background(self._sender.send(offer))
+            self.rounds.in_background(self._sender.send(offer))
         if ready.snapshot is not None:
             self._adoption.begin(ready.snapshot)
-            self.turns.in_background(self._adopt_first(ready))
+            self.rounds.in_background(self._adopt_first(ready))
         else:
             self._carry_out_writes(ready)
 
     async def _adopt_first(self, ready: Ready) -> None:
         await self._adoption.make_durable(ready.hard_state)
-        if self.turns.ended:
+        if self.rounds.ended:
             return
         self._adoption.switch()
         self._carry_out_writes(ready)
         self._transport.flush()
-        self.turns.schedule()
+        self.rounds.schedule()
 
     def _carry_out_writes(self, ready: Ready) -> None:
         for message in self.journal.persist(ready):
@@ -270,7 +268,7 @@ class Replica:
             self.space.log.applied(ready.committed)
         for read in ready.reads:
             self._requests.reads.confirmed(read.context, read.index)
-        # `ready.reads_lost` needs nothing here: this turn began with _notice_leadership, which has queued
+        # `ready.reads_lost` needs nothing here: this round began with _notice_leadership, which has queued
         # those reads again, and perhaps they have been asked again since.
         self._note_applied()
 
@@ -297,25 +295,25 @@ class Replica:
     def _receive(self, message: PeerMessage) -> None:
         try:
             match message:
-                case Forward() | ForwardRefused() | Ask() | Told():
+                case Forward() | ForwardRefused() | Ask() | AskReply():
                     self._requests.receive(message, self.state.applied_index)
                 case Reconfigure() | Reconfigured():
-                    self.neighbours.changes.receive(message)
+                    self.peers.changes.receive(message)
                 case HeartbeatReply():
                     self._transport.traffic[message.sender].answered(message.context)
                     self.raft.step(message)
                 case PreVoteRequest() if not self.raft.hears_pre_votes:
-                    self._loop.call_later(PRE_VOTE_HELD_S, self.turns.handle, self.raft.step, message)
+                    self._loop.call_later(PRE_VOTE_HELD_S, self.rounds.handle, self.raft.step, message)
                 case _:
                     self.raft.step(message)
         except DataGone:
-            self.turns.ended = True
-            self.neighbours.expelled(data_is_gone(self.raft.node_id, self.identity.name))
+            self.rounds.ended = True
+            self.peers.expelled(data_is_gone(self.raft.node_id, self.identity.name))
 
     def _tick(self) -> None:
         # After a pause of the process, only one interval counts, however long the pause was. Otherwise this
         # node might begin an election although the leader is healthy.
-        self._loop.call_later(self.config.heartbeat_s, self.turns.handle, self._tick)
+        self._loop.call_later(self.config.heartbeat_s, self.rounds.handle, self._tick)
         now = self._loop.time()
         late = now - self._ticked_at > LATE_HEARTBEATS * self.config.heartbeat_s
         self.state.counts.late_heartbeats += late and self.raft.role is Role.LEADER
@@ -323,12 +321,12 @@ class Replica:
         self.raft.tick()
         self._requests.tick(now)
         self.space.trim_log()
-        self.neighbours.changes.tick(now)
-        self.neighbours.introduce()
+        self.peers.changes.tick(now)
+        self.peers.introduce()
         self._duties.tick(now, disk_full=self.journal.disk_full)
         self._ticks += 1
         if self._ticks % SIZES_EVERY_TICKS == 0:
-            self.turns.in_background(self.space.measure())
+            self.rounds.in_background(self.space.measure())
 
     # --- beginning and end ------------------------------------------------------------------------
 
@@ -347,24 +345,24 @@ class Replica:
     async def _join(self, writer: Writer) -> None:
         writer.begin(
             self._database.write,
-            on_durable=partial(self.turns.handle, self._durable),
+            on_durable=partial(self.rounds.handle, self._durable),
             on_full=self.journal.disk_filled,
-            on_failed=self.turns.fail,
+            on_failed=self.rounds.fail,
         )
-        if self.raft.node_id in self.neighbours.members.configuration.removed:
+        if self.raft.node_id in self.peers.members.configuration.removed:
             reason = f"{was_removed(self.raft.node_id)}."
             with contextlib.suppress(DiskFull):  # so the next start asks whether this node was replaced
                 await self.journal.expel(reason)
             raise StartupError(reason)
-        self.neighbours.levels.refuse_what_we_cannot_read()
+        self.peers.levels.refuse_what_we_cannot_read()
         alone = self.raft.configuration.ids == (self.raft.node_id,)
         try:
             await self._transport.listen(
                 [address(url) for url in self.config.listen_peer_urls],
-                on_message=partial(self.turns.handle, self._receive),
-                on_hello=self.neighbours.admit,
+                on_message=partial(self.rounds.handle, self._receive),
+                on_hello=self.peers.admit,
                 on_snapshot=self._receiver.receive,
-                roster=lambda: self.neighbours.roster(self.state.applied_index),
+                roster=lambda: self.peers.roster(self.state.applied_index),
             )
         except StartupError as error:
             if not alone:
@@ -373,13 +371,13 @@ class Replica:
         # The only voter of a cluster leads at once.
         while self.raft.configuration.voters == (self.raft.node_id,) and self.raft.role is Role.FOLLOWER:
             self.raft.tick()
-        self.neighbours.dial()
-        self.turns.in_background(self.neighbours.found_cluster())
-        self.turns.in_background(self.journal.sweep())
-        self.turns.in_background(self.journal.trim())
-        self.turns.in_background(self.neighbours.wait_to_be_dialled())
-        self.turns.in_background(self._inspect())
-        self.turns.handle(self._tick)
+        self.peers.dial()
+        self.rounds.in_background(self.peers.found_cluster())
+        self.rounds.in_background(self.journal.sweep())
+        self.rounds.in_background(self.journal.trim())
+        self.rounds.in_background(self.peers.wait_to_be_dialled())
+        self.rounds.in_background(self._inspect())
+        self.rounds.handle(self._tick)
 
     async def _inspect(self) -> None:
         """Check the pages of the file that the start did not read. A damaged page ends this node."""
@@ -396,17 +394,17 @@ class Replica:
         if self._closed:
             return
         self._closed = True
-        self.turns.stop()
+        self.rounds.stop()
         self._applier.end()
         self.state.watchers.stop()
         self.passwords.close()
         self._requests.stop()
-        self.neighbours.changes.stop()
+        self.peers.changes.stop()
         for ended in self._transfers:
             ended.cancel()
         self._adoption.stop()
         self._transport.flush()
         self._transport.close()
-        await self.turns.stopped()  # the writer must be the last to close the file
+        await self.rounds.stopped()  # the writer must be the last to close the file
         await asyncio.to_thread(self.state.history.close)  # it lets a read under way finish
         await self.journal.close()

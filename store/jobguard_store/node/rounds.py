@@ -1,4 +1,4 @@
-"""Take a member's turns on the event loop, and run its background work, until the member ends.
+"""Run a member's work in rounds on the event loop, and its background tasks, until the member ends.
 
 Invariant: an unexpected error ends the member. Nothing that it does later is sent or written.
 """
@@ -12,23 +12,25 @@ from typing import Any
 from jobguard_store.errors import ServerStopped
 
 
-class Turns:
-    def __init__(self, turn: Callable[[], None], *, on_failed: Callable[[], None]) -> None:
-        self._turn = turn
+class Rounds:
+    """Calls `one_round` once for all events that come in one pass of the event loop."""
+
+    def __init__(self, one_round: Callable[[], None], *, on_failed: Callable[[], None]) -> None:
+        self._one_round = one_round
         self._on_failed = on_failed  # makes sure that the member sends and writes nothing more
         self._loop = asyncio.get_running_loop()
         self._due = False
         self._background: set[asyncio.Task[None]] = set()
-        self.ended = False  # no turn is taken any more
+        self.ended = False  # no round begins any more
         self.failure: asyncio.Future[BaseException] = self._loop.create_future()  # has to end the process
 
     def schedule(self) -> None:
         if not self._due:
             self._due = True
-            self._loop.call_soon(self._take)
+            self._loop.call_soon(self._begin)
 
     def handle(self, event: Callable[..., None], *arguments: Any) -> None:
-        """Call `event`, and schedule a turn, which does what follows from it."""
+        """Call `event`, and schedule a round, which does what follows from it."""
         if not self.ended:
             self._run(event, *arguments)
             self.schedule()
@@ -64,10 +66,10 @@ class Turns:
         if self._background:
             await asyncio.wait(self._background)
 
-    def _take(self) -> None:
+    def _begin(self) -> None:
         self._due = False
         if not self.ended:
-            self._run(self._turn)
+            self._run(self._one_round)
 
     def _run(self, work: Callable[..., None], *arguments: Any) -> None:
         try:

@@ -8,9 +8,10 @@ handles a vote request only from a candidate to which it granted a pre-vote. A c
 a quorum before it asks for votes. So a leader that is still there is deposed only if a quorum has lost touch
 with it.
 
-When a leader falls silent, the voters that heard it take turns. The first voter asks for an election as soon
-as all have waited an election timeout. Each further voter waits two ticks more than the one before. Random
-delays are used only where there was no leader before, or where the turns led to no new leader.
+When a leader falls silent, the voters that heard it try one after the other. The first voter asks for an
+election as soon as all have waited an election timeout. Each further voter waits two ticks more than the one
+before. Random delays are used only where there was no leader before, or where these attempts led to no new
+leader.
 """
 
 from typing import Protocol
@@ -20,7 +21,7 @@ class Randomness(Protocol):
     def randrange(self, start: int, stop: int, /) -> int: ...
 
 
-TURN_TICKS = 2  # between two voters' turns: enough for an election, with a tick to spare
+RANK_TICKS = 2  # from one voter's attempt to the next: enough for an election, with a tick to spare
 
 
 class ElectionTimer:
@@ -74,7 +75,7 @@ class ElectionTimer:
         self._hurry_ticks = 0
         # One tick more than a timeout, because nodes do not tick at the same moment. By then, every other
         # voter has missed the leader for a whole timeout, too, and may grant a pre-vote.
-        self._timeout = self._election_ticks + 1 + TURN_TICKS * rank
+        self._timeout = self._election_ticks + 1 + RANK_TICKS * rank
 
     def leader_heard(self) -> None:
         self._elapsed = 0
@@ -95,7 +96,7 @@ class ElectionTimer:
         self._connection_closed = True
         self._hurry_ticks = self._election_ticks
         self._elapsed = 0
-        self._timeout = TURN_TICKS * rank
+        self._timeout = RANK_TICKS * rank
 
     def pre_vote_granted(self, candidate: int) -> None:
         if self._connection_closed:

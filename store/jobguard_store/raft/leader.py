@@ -37,21 +37,33 @@ from jobguard_store.raft.next_configuration import (
 from jobguard_store.raft.read_index import ReadRounds
 from jobguard_store.raft.voters import index_on_quorum, is_quorum
 
-# --- Peer progress ------------------------------------------------------------------------------------------
-# What a leader knows about one peer: which entries the peer holds, and which are on their way to it.
-# - PROBE: the leader does not know how far the logs are equal. It sends one append, and waits for the answer.
-# - REPLICATE: the leader knows that, and sends appends without waiting, up to a limit of unanswered ones. -
-# SNAPSHOT: the peer needs entries that the leader no longer holds, so it must get a snapshot first.
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limits:
+    """How much a leader sends at once, and how many entries a node applies at once."""
+
+    append_bytes: int = 1024 * 1024  # data in one AppendEntries
+    append_entries: int = 4096  # entries in one AppendEntries, because adding up their sizes takes time
+    in_flight: int = 128  # unanswered appends to one peer, which bounds the memory that a silent peer costs
+    in_flight_bytes: int = 8 * 1024 * 1024  # data in those appends; the last one may exceed it
+    committed: int = 1024  # entries in one Ready, so that a long replay leaves the node time for its peers
+
+
+LIMITS = Limits()
+
+
+class TransferRefused(Exception):
+    """Leadership cannot go to the node that was named. Nothing changed."""
 
 
 class PeerState(Enum):
-    PROBE = "probe"
-    REPLICATE = "replicate"
-    SNAPSHOT = "snapshot"
+    PROBE = "probe"  # it is not known how far the logs are equal: send one append, and wait for the answer
+    REPLICATE = "replicate"  # that is known: send appends without waiting, up to a limit of unanswered ones
+    SNAPSHOT = "snapshot"  # the peer needs entries that the leader no longer holds, so it gets a snapshot
 
 
 class PeerProgress:
-    """Decides what may be sent to one peer. It sends nothing itself."""
+    """Which entries one peer holds, which are on their way, and what may follow. It sends nothing itself."""
 
     def __init__(self, next_index: int, in_flight_max: int, in_flight_bytes_max: int) -> None:
         self._in_flight_max = in_flight_max
@@ -59,7 +71,7 @@ class PeerProgress:
         self.state = PeerState.PROBE
         self.match = 0  # up to here the peer's log equals ours, and is on its disk
         self.next_index = next_index  # the first entry of the next append
-        self.told_commit = 0  # the commit index it knows, or will know if no message is lost
+        self.known_commit = 0  # the commit index it knows, or will know if no message is lost
         self.silent_ticks = 0  # since its last answer in this term
         self._waits = False  # PROBE: an append was sent, and the peer has not answered since
         self._in_flight: deque[tuple[int, int]] = deque()  # REPLICATE: last index and size of each append
@@ -79,13 +91,13 @@ class PeerProgress:
         self.next_index = last + 1
         self._in_flight.append((last, size))
         self._in_flight_bytes += size
-        self.told_commit = max(self.told_commit, min(commit_index, last))
+        self.known_commit = max(self.known_commit, min(commit_index, last))
 
     def probe(self) -> None:
         """Find out again which entries the peer holds, because appends on their way to it may be lost."""
         self.state = PeerState.PROBE
         self.next_index = self.match + 1
-        self.told_commit = min(self.told_commit, self.match)
+        self.known_commit = min(self.known_commit, self.match)
         self._waits = False
         self._in_flight.clear()
         self._in_flight_bytes = 0
@@ -148,27 +160,6 @@ class PeerProgress:
             self._waits = True
 
 
-# --- Leader -------------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
-    """How much a leader sends at once, and how many entries a node applies at once."""
-
-    append_bytes: int = 1024 * 1024  # data in one AppendEntries
-    append_entries: int = 4096  # entries in one AppendEntries, because adding up their sizes takes time
-    in_flight: int = 128  # unanswered appends to one peer, which bounds the memory that a silent peer costs
-    in_flight_bytes: int = 8 * 1024 * 1024  # data in those appends; the last one may exceed it
-    committed: int = 1024  # entries in one Ready, so that a long replay leaves the node time for its peers
-
-
-LIMITS = Limits()
-
-
-class TransferRefused(Exception):
-    """Leadership cannot go to the node that was named. Nothing changed."""
-
-
 class Leadership:
     def __init__(
         self,
@@ -192,7 +183,7 @@ class Leadership:
         self.progress: dict[int, PeerProgress] = {}
         self.transfer_target: int | None = None
         self._transfer_ticks = 0  # how long the target still has to win
-        self._told_to_stand = False  # the target, because it holds the whole log
+        self._timeout_now_sent = False  # to the target, because it holds the whole log
         self._removed: dict[int, int] = {}  # peers that still hear from us, and the entry that removed them
         self._commits = (log.last_index, log.last_index)  # the commit index one tick and two ticks ago
         self._awaited = (log.last_index, 0)  # an entry that our disk must store, and the ticks it has taken
@@ -213,14 +204,14 @@ class Leadership:
     def transfer(self, to: int) -> None:
         """Hand leadership over to the voter `to` (thesis 3.10). Raises TransferRefused.
 
-        Nothing is appended meanwhile, so that `to` can catch up. Once it holds the whole log, it is told to
+        Nothing is appended meanwhile, so that `to` can catch up. Once it holds the whole log, it is asked to
         stand for election. If it has not won within an election timeout, this node keeps leading.
         """
         if to == self._node_id or to not in self._voters:
             raise TransferRefused(f"{to} is not another voter")
         if to != self.transfer_target:
             self.transfer_target, self._transfer_ticks = to, self._election_ticks
-            self._told_to_stand = False
+            self._timeout_now_sent = False
             self.may_send = True
 
     def successor(self) -> int | None:
@@ -310,7 +301,7 @@ class Leadership:
     def _drop_removed_peers(self) -> None:
         for peer, index in list(self._removed.items()):
             progress = self.progress[peer]
-            if progress.told_commit >= index or progress.silent_ticks >= self._election_ticks:
+            if progress.known_commit >= index or progress.silent_ticks >= self._election_ticks:
                 del self.progress[peer], self._removed[peer]
 
     # -- Sending
@@ -337,14 +328,14 @@ class Leadership:
                 self._send_append(peer, progress, entries, commit_index)
                 progress.sent(entries[-1].index, size, commit_index)
             commit = min(progress.match, commit_index)
-            if progress.told_commit < commit:
-                progress.told_commit = commit
+            if progress.known_commit < commit:
+                progress.known_commit = commit
                 self._send(Commit(sender=self._node_id, to=peer, term=self._term, commit=commit))
         if self._removed:
             self._drop_removed_peers()
         target = self.transfer_target
-        if target and not self._told_to_stand and self.progress[target].match == self._log.last_index:
-            self._told_to_stand = True
+        if target and not self._timeout_now_sent and self.progress[target].match == self._log.last_index:
+            self._timeout_now_sent = True
             self._send_timeout_now(target)
 
     def _send_append(

@@ -15,6 +15,7 @@ committed or not (thesis 4.1). If it is cut off, the one before it counts again.
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from jobguard_store.raft.configuration import NOBODY, Configuration
@@ -114,7 +115,7 @@ class RaftLog:
             return self.base
         # Terms never fall along a log. So before `other`, the other log has no term above `other.term`. We
         # skip our entries of later terms at once, because each would cost leader and follower a round trip.
-        position = bisect_right(self._entries, other.term, hi=end, key=_term)
+        position = bisect_right(self._entries, other.term, hi=end, key=attrgetter("term"))
         if position == 0:
             return self.base
         entry = self._entries[position - 1]
@@ -223,7 +224,3 @@ class RaftLog:
             return False
         self.durable_index = vouched
         return True
-
-
-def _term(entry: Entry) -> int:
-    return entry.term

@@ -1,8 +1,9 @@
-"""Count the time of leases, on the leader only. A lease may live longer than its TTL, never shorter.
+"""Count the time of leases on the leader, and ask the leader about them.
 
-Renewals are not written to the log, so a new leader does not know of them. It first gives every lease its
-full TTL again. A former leader that was paused may wake up and find leases expired that the new leader has
-renewed. That does no harm: its command to expire them carries its old term, and has no effect in a newer one.
+A lease may live longer than its TTL, never shorter. Renewals are not written to the log, so a new leader does
+not know of them. It first gives every lease its full TTL again. A former leader that was paused may wake up
+and find leases expired that the new leader has renewed. That does no harm: its command to expire them carries
+its old term, and has no effect in a newer one.
 
 The leader answers a renewal only when it has applied its log. So while one command takes long to apply, lease
 time is paused. Otherwise a lease could expire although its owner has asked in time.
@@ -17,7 +18,7 @@ import heapq
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
 
-from jobguard_store.cluster.messages import REFUSED, Ask, Question, Told, numbers
+from jobguard_store.cluster.messages import REFUSED, Ask, AskReply, Question, numbers
 from jobguard_store.config import RequestLimits
 from jobguard_store.errors import NoLeader, RequestTimedOut, ServerStopped, StoreError
 from jobguard_store.machine.commands import Command, ExpireLease, RevokeLease
@@ -27,6 +28,8 @@ from jobguard_store.machine.results import Applied, ExpireResult, GrantResult, R
 # the cluster a burst of ten thousand log entries.
 EXPIRIES_PER_TICK_MAX = 100
 RETRY_S = 3.0  # after an expiry that the state machine rejected
+# A leader in touch answers within one round trip. After half a second of silence, a message was lost.
+ASK_AGAIN_S = 0.5
 
 
 class Lessor:
@@ -96,7 +99,7 @@ class Lessor:
         self._expiries.pop(lease_id, None)
         self._ending.discard(lease_id)
 
-    def answer(self, ask: Ask, index: int, now: float) -> Told:
+    def answer(self, ask: Ask, index: int, now: float) -> AskReply:
         """Answer a question about a lease, after a majority has confirmed that this node leads.
 
         The majority must have confirmed it after the question came. An older confirmation could hide that
@@ -160,23 +163,13 @@ class Lessor:
         return expired
 
 
-# --- Lease questions ----------------------------------------------------------------------------------------
-# Ask the leader to renew a lease, or how much time the lease has left.
-# Only the leader can answer, because it alone counts lease time. Before it answers, a majority of the members
-# has to confirm that it still leads. That holds for questions from its own callers, too.
-# A question may be sent twice, because it does no harm to renew a lease twice, or to look twice.
-
-# A leader in touch answers within one round trip. After half a second of silence, a message was lost.
-ASK_AGAIN_S = 0.5
-
-
 @dataclass(slots=True)
 class LeaseQuestion:
     context: int
     question: Question
     lease_id: int
     since: float
-    future: asyncio.Future[Told]
+    future: asyncio.Future[AskReply]
     asked_at: float | None = None  # None: it is still to be sent, perhaps once more
 
     def ask(self, sender: int, to: int) -> Ask:
@@ -184,15 +177,22 @@ class LeaseQuestion:
 
 
 class LeaseQuestions:
+    """The requests of this node's callers to renew a lease, or to say how much time it has left.
+
+    Only the leader can answer, because it alone counts lease time. Before it answers, a majority of the
+    members has to confirm that it still leads. That holds for questions from its own callers, too. A question
+    may be sent twice, because it does no harm to renew a lease twice, or to look twice.
+    """
+
     def __init__(self, limits: RequestLimits) -> None:
         self._limits = limits
         self._numbers = numbers(limits.boot)
         self._pending: dict[int, LeaseQuestion] = {}
         self._any_to_ask = False
 
-    def put(self, question: Question, lease_id: int, now: float) -> asyncio.Future[Told]:
+    def put(self, question: Question, lease_id: int, now: float) -> asyncio.Future[AskReply]:
         context = next(self._numbers)
-        future: asyncio.Future[Told] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[AskReply] = asyncio.get_running_loop().create_future()
         self._pending[context] = LeaseQuestion(context, question, lease_id, now, future)
         self._any_to_ask = True
         return future
@@ -207,7 +207,7 @@ class LeaseQuestions:
             question.asked_at = now
         return to_ask
 
-    def answered(self, answer: Told) -> None:
+    def answered(self, answer: AskReply) -> None:
         if answer.index == REFUSED:
             return  # that member does not lead; `tick` has the question sent again
         question = self._pending.pop(answer.context, None)

@@ -25,7 +25,7 @@ ROUND_TICKS_MAX = 5
 
 
 @dataclass(slots=True)
-class Round:
+class ReadRound:
     """Reads and followers' questions that share one request to the leader to confirm its commit index."""
 
     context: int
@@ -43,8 +43,10 @@ class Reads:
         self._futures: list[asyncio.Future[None]] = []
         self._asks: list[Ask] = []
         self._unanswered: set[Ask] = set()  # these, and those of all rounds
-        self._rounds: deque[Round] = deque()  # not confirmed yet
-        self._unapplied: list[tuple[int, int, Round]] = []  # confirmed for an index, and not applied up to it
+        self._rounds: deque[ReadRound] = deque()  # not confirmed yet
+        self._unapplied: list[
+            tuple[int, int, ReadRound]
+        ] = []  # confirmed for an index, and not applied up to it
         self._by_age: deque[tuple[float, asyncio.Future[None]]] = deque()
         self._numbers = numbers(limits.boot)
         self.slow = 0  # timed out
@@ -66,8 +68,8 @@ class Reads:
     def gathered(self) -> bool:
         return bool(self._futures or self._asks)
 
-    def begin(self) -> Round:
-        round_ = Round(next(self._numbers), self._futures, self._asks)
+    def begin(self) -> ReadRound:
+        round_ = ReadRound(next(self._numbers), self._futures, self._asks)
         self._futures, self._asks = [], []
         self._rounds.append(round_)
         return round_
@@ -108,7 +110,7 @@ class Reads:
     def until_applied(self, index: int, now: float) -> asyncio.Future[None]:
         future: asyncio.Future[None] = self._loop.create_future()
         number = next(self._numbers)
-        heapq.heappush(self._unapplied, (index, number, Round(number, [future], [])))
+        heapq.heappush(self._unapplied, (index, number, ReadRound(number, [future], [])))
         self._by_age.append((now, future))
         return future
 

@@ -149,8 +149,7 @@ async def _expect(expected: type[Reply], reader: asyncio.StreamReader, within_s:
     return message
 
 
-# --- Copy state ---------------------------------------------------------------------------------------------
-# Copy the state of a running node to a snapshot file, without holding up writes or the event loop.
+# --- copying the state of a running node, also for backups --------------------------------------------------
 
 NameOf = Callable[[int], Snapshot | None]
 """Returns Raft's name of the state after an entry, or None if the log has forgotten that entry."""
@@ -166,7 +165,7 @@ class Overtaken(Exception):
 async def cut_state(database: Database, target: Path, name_of: NameOf) -> Snapshot:
     """Write the current state to the new file `target`. Raises Overtaken, DiskFull.
 
-    Returns the snapshot's last log entry, and the cluster's members at that entry.
+    Returns the snapshot's last log entry, and the cluster's members at that entry. Writes continue meanwhile.
     """
     cutting = asyncio.ensure_future(asyncio.to_thread(database.cut, target))
     try:

@@ -226,7 +226,7 @@ class Database:
         assert row.applied_index <= last_index, "applied an entry that the log does not hold"
         indexing, last_event = self._indexing.written(batch.events), self._last_event
         began = clock()
-        with _errors_told_apart(), transaction(self._writer):
+        with _classified_errors(), transaction(self._writer):
             if batch.entries:
                 raft_log.append(self._writer, batch.entries, before)
             if batch.events:
@@ -382,7 +382,7 @@ class Database:
 
     @contextmanager
     def _committing(self) -> Iterator[None]:
-        with _errors_told_apart(), self._writer.begin():
+        with _classified_errors(), self._writer.begin():
             yield
 
     # --- reading, on other threads ------------------------------------------------------------------
@@ -490,7 +490,7 @@ class Database:
 
 
 @contextmanager
-def _errors_told_apart() -> Iterator[None]:
+def _classified_errors() -> Iterator[None]:
     try:
         yield
     except (OperationalError, sqlite3.OperationalError) as error:

@@ -118,10 +118,8 @@ _UNUSABLE = {
 def _explained(path: Path, error: sqlite3.Error | DBAPIError) -> DatabaseDamaged | DatabaseUnusable:
     reason = str(error.orig if isinstance(error, DBAPIError) else error)
     code = sqlite_code(error)
-    if (
-        _extended_code(error) == sqlite3.SQLITE_IOERR_SHMSIZE
-    ):  # the disk is full, so the -shm file cannot grow
-        code = sqlite3.SQLITE_FULL
+    if _extended_code(error) == sqlite3.SQLITE_IOERR_SHMSIZE:
+        code = sqlite3.SQLITE_FULL  # the disk is full, so the -shm file cannot grow
     unusable = _UNUSABLE.get(code)
     if unusable:
         return _unusable(path, f"{unusable} ({reason})")

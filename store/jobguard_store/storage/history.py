@@ -1,4 +1,4 @@
-"""Read older states and past changes from the file, for reads at a revision and for watchers that catch up.
+"""Read the history in the file: older states, past changes for watchers, and a hash to compare members.
 
 A long read takes one short transaction per page, because the write-ahead log grows while a transaction is
 open. Compaction may delete rows between two pages. So each transaction checks again that the revision is not
@@ -28,6 +28,7 @@ from jobguard_store.storage.tables import history, meta, versions
 ReadTransaction = Callable[[], AbstractContextManager[Connection]]
 
 _PAGE_KEYS = 1000
+_PAGE_ROWS = 1000
 _PAGE_BYTES = 4 << 20
 
 
@@ -40,13 +41,13 @@ def range_at(
     """Answer a read at an older revision. `tail` has the newest changes, which the file's index may lack."""
     span = interval(asked.request.key, asked.request.range_end)
     newest = {record.key: record for record in _versions_at(read_transaction, span, asked.at)}
-    newest.update(versions_in(tail, span, asked.at))
+    newest.update(_versions_in(tail, span, asked.at))
     records = [newest[key] for key in sorted(newest) if newest[key].version]
     enough = records[enough_for(asked.request)]
     return select_answer(enough, len(records), asked.request, asked.revision)
 
 
-def versions_in(tail: Sequence[ChangeEvent], span: Interval, revision: int) -> dict[bytes, Record]:
+def _versions_in(tail: Sequence[ChangeEvent], span: Interval, revision: int) -> dict[bytes, Record]:
     """Return each key's newest record among the changes in `tail`, up to `revision`, or its tombstone."""
     found: dict[bytes, Record] = {}
     for event in tail:
@@ -60,7 +61,7 @@ def _versions_at(read_transaction: ReadTransaction, span: Interval, revision: in
     rest: Interval | None = span
     while rest is not None:
         with read_transaction() as tx:
-            refuse_compacted(tx, revision)
+            _refuse_compacted(tx, revision)
             page = [record_from(row) for row in tx.execute(_newest(rest, revision))]
         records += page
         rest = Interval(page[-1].key + b"\0", span.stop) if len(page) >= _PAGE_KEYS else None
@@ -118,7 +119,7 @@ def changes(
     `previous` adds each key's record before the change. Raises Compacted if `from_revision` is too old.
     """
     with read_transaction() as tx:
-        compact, indexed = refuse_compacted(tx, from_revision)
+        compact, indexed = _refuse_compacted(tx, from_revision)
         through = _last_revision(tx, span, from_revision, min(indexed, to_revision), limit)
         events: list[ChangeEvent] = []
         size = 0
@@ -183,46 +184,9 @@ def _event(row: Sequence[Any], compact_revision: int, previous: bool) -> ChangeE
     return ChangeEvent(record, old if old.version else None)
 
 
-# --- both ---------------------------------------------------------------------------------------------
-
-
-def refuse_compacted(tx: Connection, revision: int) -> tuple[int, int]:
-    """Raise Compacted if `revision` is too old. Otherwise return the compact and the indexed revision."""
-    compact, indexed = tx.execute(select(meta.c.compact_revision, meta.c.indexed_revision)).one()
-    if revision < compact:
-        raise Compacted(compact)
-    return compact, indexed
-
-
-def _is_one_key(span: Interval) -> bool:
-    return span.stop == span.start + b"\0"
-
-
-def _within(rows: FromClause, span: Interval) -> ColumnElement[bool]:
-    if _is_one_key(span):
-        return rows.c.key == span.start
-    if span.stop is None:
-        return rows.c.key >= span.start
-    return and_(rows.c.key >= span.start, rows.c.key < span.stop)
-
-
-def _position(rows: FromClause) -> tuple[ColumnElement[int], ColumnElement[int]]:
-    return rows.c.mod_revision, rows.c.sub
-
-
-def _same_position(place: FromClause) -> ColumnElement[bool]:
-    """Return the condition that joins each row of the table `place` to its row in `history`.
-
-    Use an outer join, which shows whether the row in `history` is missing.
-    """
-    return and_(history.c.mod_revision == place.c.mod_revision, history.c.sub == place.c.sub)
-
-
-# --- Hashkv -------------------------------------------------------------------------------------------------
-# Compute a hash of all keys and their history up to a revision. Members that agree have equal hashes.
-# Rows that compaction made unreadable are left out, because some members delete them sooner than others.
-
-_PAGE_ROWS = 1000
+# --- a hash up to a revision --------------------------------------------------------------------------------
+# Members that agree have equal hashes. Rows that compaction made unreadable are left out, because some
+# members delete them sooner than others.
 
 _END = text("""
     SELECT mod_revision, sub FROM history
@@ -254,11 +218,9 @@ def hash_kv(read_transaction: ReadTransaction, revision: int) -> Hash:
 
     Before this call, the table `versions` must have all changes up to the compact revision.
     """
-    while True:
-        found = _hash_kv(read_transaction, revision)
-        # None means that a compaction came in between.
-        if found is not None:
-            return found
+    while (found := _hash_kv(read_transaction, revision)) is None:
+        pass  # a compaction came in between
+    return found
 
 
 def _hash_kv(read_transaction: ReadTransaction, revision: int) -> Hash | None:
@@ -267,7 +229,7 @@ def _hash_kv(read_transaction: ReadTransaction, revision: int) -> Hash | None:
     value = 0
     while place is not None:
         with read_transaction() as tx:
-            now, indexed = refuse_compacted(tx, revision)
+            now, indexed = _refuse_compacted(tx, revision)
             assert now <= indexed, "index before hashing"
             compact = now if compact is None else compact
             if now != compact:
@@ -282,3 +244,38 @@ def _hash_kv(read_transaction: ReadTransaction, revision: int) -> Hash | None:
         place = upto if end else None
     assert compact is not None
     return Hash(value, compact, revision)
+
+
+# --- parts of the queries -----------------------------------------------------------------------------------
+
+
+def _refuse_compacted(tx: Connection, revision: int) -> tuple[int, int]:
+    """Raise Compacted if `revision` is too old. Otherwise return the compact and the indexed revision."""
+    compact, indexed = tx.execute(select(meta.c.compact_revision, meta.c.indexed_revision)).one()
+    if revision < compact:
+        raise Compacted(compact)
+    return compact, indexed
+
+
+def _is_one_key(span: Interval) -> bool:
+    return span.stop == span.start + b"\0"
+
+
+def _within(rows: FromClause, span: Interval) -> ColumnElement[bool]:
+    if _is_one_key(span):
+        return rows.c.key == span.start
+    if span.stop is None:
+        return rows.c.key >= span.start
+    return and_(rows.c.key >= span.start, rows.c.key < span.stop)
+
+
+def _position(rows: FromClause) -> tuple[ColumnElement[int], ColumnElement[int]]:
+    return rows.c.mod_revision, rows.c.sub
+
+
+def _same_position(place: FromClause) -> ColumnElement[bool]:
+    """Return the condition that joins each row of the table `place` to its row in `history`.
+
+    Use an outer join, which shows whether the row in `history` is missing.
+    """
+    return and_(history.c.mod_revision == place.c.mod_revision, history.c.sub == place.c.sub)

@@ -5,17 +5,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 import msgspec
-from sqlalchemy import (
-    ColumnElement,
-    Connection,
-    FromClause,
-    Select,
-    Table,
-    and_,
-    func,
-    select,
-    text,
-)
+from sqlalchemy import ColumnElement, Connection, FromClause, Select, Table, and_, func, select, text
 
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.auth import Auth
@@ -155,7 +145,7 @@ def load(tx: Connection, revision: int, compact_revision: int) -> Machine:
             raise Damage(f"lease {lease} has a wrong checksum")
         granted[lease] = ttl
     on = _load_alarms(tx)
-    users_and_roles = load_auth(tx)
+    users_and_roles = _load_auth(tx)
     try:
         return Machine.restore(
             revision=revision,
@@ -241,8 +231,7 @@ def sweep(tx: Connection, compact_revision: int, after: Position) -> Position | 
     return upto if end else None
 
 
-# --- Auth ---------------------------------------------------------------------------------------------------
-# Write changed users and roles to their tables, and load all of them at a start.
+# --- users and roles ----------------------------------------------------------------------------------------
 
 
 def write_auth(tx: Connection, change: AuthChange) -> None:
@@ -260,7 +249,7 @@ def write_auth(tx: Connection, change: AuthChange) -> None:
             _replace(tx, roles, name, msgspec.msgpack.encode(role))
 
 
-def load_auth(tx: Connection) -> Auth:
+def _load_auth(tx: Connection) -> Auth:
     whole = list(_rows(tx, auth))
     try:
         named = {name: User(password, _roles.decode(held)) for name, password, held in _rows(tx, users)}

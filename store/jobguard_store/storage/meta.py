@@ -1,4 +1,8 @@
-"""The single row of the table `meta`: this node's identity and votes, and how far its log and state reach."""
+"""The rows that belong to a node, and not to the store's state.
+
+The single row of the table `meta` has this node's identity and votes, and says how far its log and state
+reach. The table `lives` says which disk each other member ran on.
+"""
 
 from dataclasses import dataclass, fields, replace
 from typing import Any
@@ -132,9 +136,7 @@ def from_hex(text: str | None) -> int | None:
     return None if text is None else int(text, 16)
 
 
-# --- Disk identity ------------------------------------------------------------------------------------------
-# Remember which disk each other member ran on, so that this node can tell a restart from a lost disk.
-# `cluster.members` decides what to do about a lost disk.
+# --- the other members' disks -------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +144,7 @@ class Life:
     """One start of a member. The three numbers tell a restart from a lost or copied disk.
 
     `disk` is a random number that stays the same as long as the member keeps its data. `boot` counts the
-    starts with that data. `nonce` is a random number of this start alone.
+    starts with that data. `nonce` is a random number of this start alone. `cluster.members` compares them.
     """
 
     disk: int

@@ -65,6 +65,26 @@ def has_wal(path: Path) -> bool:
     return wal.exists() and wal.stat().st_size > 0
 
 
+def owner_only(path: str, flags: int) -> int:
+    """Open a file that only this user may read, as the `opener` of `open`. A backup contains all keys."""
+    return os.open(path, flags, mode=0o600)
+
+
+def sync(path: Path) -> None:
+    """Make the content of the file durable, even if another process has written it."""
+    with open(path, "rb") as written:
+        os.fsync(written.fileno())
+
+
+def sync_folder(path: Path) -> None:
+    """Make the name of a new file durable. Otherwise the file may be gone after a power cut."""
+    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)
+
+
 # --- generations ------------------------------------------------------------------------------------
 # A snapshot from a peer replaces a node's whole file. It gets a new name, as the next generation. If it were
 # renamed over the old file, it would inherit the old write-ahead log.
@@ -157,7 +177,7 @@ def close_keeping_wal(path: Path, close: Callable[[], None]) -> None:
 def _prepare_writer(dbapi: sqlite3.Connection, path: Path) -> None:
     new = recognise(dbapi)
     (_busy, accepted_frames, _moved) = dbapi.execute("PRAGMA wal_checkpoint").fetchone()
-    refuse_dropped_commits(Path(f"{path}-wal"), accepted_frames)
+    _refuse_dropped_commits(Path(f"{path}-wal"), accepted_frames)
     if new:  # must come before WAL and the first table, because it is ignored once the file has a page
         dbapi.execute("PRAGMA auto_vacuum = INCREMENTAL")
     (mode,) = dbapi.execute("PRAGMA journal_mode = WAL").fetchone()
@@ -320,28 +340,14 @@ def _migrate(tx: Connection, migrations: str) -> None:
     command.upgrade(config, "head")
 
 
-def sync(path: Path) -> None:
-    """Make the content of the file durable, even if another process has written it."""
-    with open(path, "rb") as written:
-        os.fsync(written.fileno())
-
-
-def sync_folder(path: Path) -> None:
-    """Make the name of a new file durable. Otherwise the file may be gone after a power cut."""
-    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
-
-
-# --- Read wal file ------------------------------------------------------------------------------------------
-# Read from SQLite's write-ahead log what SQLite does not report: dropped commits, and its length.
+# --- the write-ahead log ------------------------------------------------------------------------------------
+# SQLite reports neither the commits that it has dropped nor the length of the log, so both are read here.
+#
 # After a crash, SQLite reads the log up to the first frame with a wrong checksum, and ignores the rest
 # without a word. That is right for a commit that the crash cut off, because no client had an answer yet. But
 # if an earlier frame is damaged, the acknowledged commits and votes behind it are lost, too. The two cases
-# can be told apart. A commit begins only after the previous one was synced, so a crash cuts off one commit at
-# most.
+# differ: a commit begins only after the previous one was synced, so a crash cuts off one commit at most.
+#
 # The log is a header of 32 bytes, then frames of 24 bytes and a page each. Every frame repeats the salts of
 # the header, which change whenever the log starts over. The last frame of a commit holds the size of the
 # database, all others hold 0.
@@ -351,7 +357,7 @@ _FRAME = struct.Struct(">4I8x")  # page, size of the database, salt, salt
 _BIG_ENDIAN = 0x377F0683  # the magic number if checksums use big-endian words; one less for little-endian
 
 
-def refuse_dropped_commits(wal: Path, accepted_frames: int) -> None:
+def _refuse_dropped_commits(wal: Path, accepted_frames: int) -> None:
     """Raise Damage if SQLite has dropped more than one commit, because a crash cuts off one at most.
 
     SQLite accepted only the first `accepted_frames` frames of the log.

@@ -26,7 +26,7 @@ from jobguard_store.errors import Compacted, NoLeader, StoreError
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import Command, ExpireLease, GrantLease, Range, RevokeLease, Txn
 from jobguard_store.machine.results import ChangeEvent, HistoricRange
-from jobguard_store.node.answer_types import Answer, Header, LeaseStatus, NodeStatus
+from jobguard_store.node.node import Answer, Header, LeaseStatus, NodeStatus
 from jobguard_store.tls import TlsFiles
 from tests.simulation.fleet.kernel import Kernel, Strand
 

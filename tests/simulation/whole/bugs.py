@@ -20,7 +20,7 @@ from jobguard_store.machine.results import Applied, ChangeEvent
 from jobguard_store.node.applier import Applier
 from jobguard_store.node.journal import Journal, Writer
 from jobguard_store.node.replica import Replica
-from jobguard_store.raft import Message, Ready
+from jobguard_store.raft.messages import Message, Ready
 from jobguard_store.serving.leases import Lessor
 from jobguard_store.serving.linearizable_reads import Reads
 from jobguard_store.serving.pending_commands import Proposals

@@ -23,7 +23,7 @@ from jobguard_store.config import EXISTING
 from jobguard_store.errors import MemberNotFound, PeerURLExists
 from jobguard_store.node import applier, journal, replica, startup
 from jobguard_store.node.node import Node
-from jobguard_store.raft import Role
+from jobguard_store.raft.core import Role
 from jobguard_store.serving import watches as watchers
 from tests.simulation.invariants import Broken
 from tests.simulation.whole.clients import KEYS, Client, Lease, Record, compact, hold, watch
@@ -132,7 +132,7 @@ class World:
     # -- What must hold after every step
 
     def _watch(self, host: Host) -> None:
-        if host.node is None or host.node._replica.turns.ended:
+        if host.node is None or host.node._replica.rounds.ended:
             return
         member = host.node._replica
         raft, machine = member.raft, member.state.machine
@@ -327,7 +327,7 @@ class World:
         if host.node is None or len(others) < 2 or self.temper.change_pause or not once:
             return False
         member = host.node.header().member_id
-        return all(node is not None and member in node._replica.neighbours.members._lives for node in others)
+        return all(node is not None and member in node._replica.peers.members._lives for node in others)
 
     def _heal(self) -> None:
         self.network.hold(())

@@ -53,7 +53,7 @@ class SteppedWriter(Writer):
         self._queue: Any = Queue(self._wake)
         self._stopping = threading.Event()
         self._thread: Any = self
-        self._begun = self._gave_up = self._due = self._ended = self._told_full = False
+        self._begun = self._gave_up = self._due = self._ended = self._reported_full = False
 
     def begin(self, write: Callable[[Batch], None], **told: Any) -> None:
         """Accept batches. A node that stops with a full disk gives up one batch. Later ones find space."""
@@ -70,20 +70,20 @@ class SteppedWriter(Writer):
         if not self._due:
             self._due = True
             delay = self._disk.delay * self._loop.random.uniform(0.2, 1.8)
-            self._loop.call_later(DISK_FULL_RETRY_S if self._told_full else delay, self._step)
+            self._loop.call_later(DISK_FULL_RETRY_S if self._reported_full else delay, self._step)
 
     def _step(self) -> None:
         self._due = False
         if self._ended:
             return
-        if self._disk.full != self._told_full and self._begun:
-            self._told_full = self._disk.full
-            self._tell(self._on_full, self._told_full)
+        if self._disk.full != self._reported_full and self._begun:
+            self._reported_full = self._disk.full
+            self._notify(self._on_full, self._reported_full)
         try:
             self._do(self._queue.items)
         except BaseException as error:  # noqa: BLE001 - as on the thread
             self._ended = True
-            self._tell(self._on_failed, error)
+            self._notify(self._on_failed, error)
         if self._queue.items:
             self._wake()
 
@@ -95,7 +95,7 @@ class SteppedWriter(Writer):
             if isinstance(item, _Call):
                 self._carry_out(item)
         elif isinstance(items[0], _Call):
-            self._tell(_fail, items.popleft().future, DiskFull("simulated"))
+            self._notify(_fail, items.popleft().future, DiskFull("simulated"))
         elif all(isinstance(item, QueuedBatch) for item in items):
             items.append(None)  # what waits now is one transaction, and what comes later belongs to the next
 
