@@ -16,7 +16,7 @@ from jobguard.etcd.txn import segment
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.harmful_text import TooDeep, encode_json, read_json
 from jobguard.mirror import Mirror
-from jobguard.typed_config import trimmed_prefix
+from jobguard.typed_config import read_value, root_key, trimmed_prefix
 
 OnChange = Callable[[str, Any], None]
 
@@ -97,8 +97,7 @@ class Config(MutableMapping[str, Any]):
         return self._mirrors[root]
 
     def _root(self) -> str:
-        parts = self.prefix.split("/") if self.prefix else []
-        return self.client.key("config", *parts) + "/"
+        return root_key(self.client, self.prefix)
 
     def _name(self, key: bytes) -> str:
         return unquote(key.decode(errors="replace").removeprefix(self._root()))
@@ -135,12 +134,4 @@ def operators_value(stored: bytes) -> Any:
     try:
         return read_json(stored)
     except (msgspec.DecodeError, UnicodeDecodeError, TooDeep):
-        return stored.decode(errors="replace")
-
-
-def read_value(stored: bytes) -> Any:
-    """Decode a stored value. Bytes that are not JSON are returned as text."""
-    try:
-        return msgspec.json.decode(stored)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return stored.decode(errors="replace")

@@ -272,8 +272,7 @@ class Session:
             Thread(target=callback, name=f"jobguard-{state.value}", daemon=True).start()
 
 
-# --- spare leases ---
-#
+# --- spare leases -------------------------------------------------------------------------------------------
 # A lock has a lease of its own while it is held or waited for. After the release the lease is kept for one
 # more TTL, and serves the next lock with the same TTL. So lock and unlock take two round trips instead of
 # four. That is safe because the lease does not prove ownership: the nonce in the key and the key's
@@ -327,8 +326,6 @@ def _withdraw(session: Session) -> bool:
     """Stop keeping a session for the next lock. Returns False if another thread has just borrowed it."""
     try:
         spare_sessions(session.client)[session.asked_ttl].remove(session)
-    except ValueError:
-        return False
-    except IndexError:  # another thread changed the deque meanwhile; the next renewal tries again
+    except (ValueError, IndexError):  # the latter if another thread changed the deque; a renewal tries again
         return False
     return True

@@ -68,8 +68,7 @@ class TypedConfig(Generic[T]):
         self.prefix = trimmed_prefix(prefix)
         self.kind = kind
         self._client = client
-        parts = self.prefix.split("/") if self.prefix else []
-        self._root = client.key("config", *parts) + "/"
+        self._root = root_key(client, self.prefix)
         self._stored_names = {each.name: each.encode_name for each in msgspec.structs.fields(kind)}
         self._mirror = Mirror(client, self._root)
         self._follows = False
@@ -117,13 +116,13 @@ class TypedConfig(Generic[T]):
         One thread makes all the calls, one after the other. Read `value` only after adding the callback, or a
         change in between may be missed. `on_change` can be used as a decorator.
         """
-        told = self._latest()
+        reported = self._latest()
 
         def changed(key: bytes, kv: KeyValue | None) -> None:
-            nonlocal told
+            nonlocal reported
             value = self._latest()
-            if value is not None and value is not told:
-                told = value
+            if value is not None and value is not reported:
+                reported = value
                 callback(value)
 
         self._mirror.on_change(changed)
@@ -171,7 +170,7 @@ class TypedConfig(Generic[T]):
     def _read(self, items: Mapping[bytes, KeyValue]) -> dict[str, Any]:
         """Return the values by their names, without those of longer paths such as db/replica/host."""
         named = {key.decode(errors="replace").removeprefix(self._root): kv for key, kv in items.items()}
-        return {name_of(name): _decoded(kv.value) for name, kv in named.items() if "/" not in name}
+        return {name_of(name): read_value(kv.value) for name, kv in named.items() if "/" not in name}
 
     def _validated(self, values: Mapping[str, Any]) -> T:
         try:
@@ -184,7 +183,7 @@ class TypedConfig(Generic[T]):
     def _write(self, wanted: Mapping[str, bytes]) -> int | None:
         """Write what differs, and return the revision, or 0 if nothing differs. None: try again."""
         found = {kv.key: kv for kv in self._client.prefix(self._root).kvs}
-        stored, new = self._read(found), {name: _decoded(value) for name, value in wanted.items()}
+        stored, new = self._read(found), {name: read_value(value) for name, value in wanted.items()}
         try:
             self._validated(stored | new)
         except ConfigurationError as error:
@@ -227,8 +226,13 @@ def trimmed_prefix(prefix: str) -> str:
     return prefix.strip("/")
 
 
-def _decoded(stored: bytes) -> Any:
-    """Decode a value as `jobguard.Config` does: what is not JSON is text."""
+def root_key(client: EtcdClient, prefix: str) -> str:
+    """Return what the keys of all values below `prefix` begin with."""
+    return client.key("config", *(prefix.split("/") if prefix else ())) + "/"
+
+
+def read_value(stored: bytes) -> Any:
+    """Decode a stored value. Bytes that are not JSON are returned as text."""
     try:
         return msgspec.json.decode(stored)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -255,7 +259,7 @@ def close_configs(client: EtcdClient) -> None:
 
 
 class _Report:
-    """Tells operators that this process refuses the current values, for as long as it does."""
+    """Reports to operators that this process refuses the current values, for as long as it does."""
 
     def __init__(self, client: EtcdClient, prefix: str, type: str) -> None:
         self._client = client

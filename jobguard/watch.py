@@ -28,7 +28,7 @@ from jobguard.etcd.wire import int64
 log = logging.getLogger("jobguard.watch")
 
 IDLE = 10.0
-PATIENCE = 2.0
+NODE_TIMEOUT_S = 2.0
 """How many seconds a node has to open a watch, or to answer after a silence."""
 
 
@@ -218,7 +218,7 @@ class Watch:
             return False
         self._logged_in = True
         try:
-            refusal = node.log_in(refused, time.monotonic() + PATIENCE)
+            refusal = node.log_in(refused, time.monotonic() + NODE_TIMEOUT_S)
         except NotConnected as error:
             self._logged_in = False
             self._leave(node, str(error))
@@ -235,7 +235,7 @@ class Watch:
         if pause > 0:
             self._closed.wait(min(pause, max(deadline - time.monotonic(), 0.0)))
             return None
-        limit = time.monotonic() + PATIENCE
+        limit = time.monotonic() + NODE_TIMEOUT_S
         connection = None
         try:
             connection = node.dial(limit)
@@ -278,7 +278,7 @@ class Watch:
         """Go to the next node, unless this silent one answers a linearizable read."""
         request = wire.encode(wire.RangeRequest(key=self._key, count_only=True))
         try:
-            answer = stream.node.exchange("/v3/kv/range", request, time.monotonic() + PATIENCE)
+            answer = stream.node.exchange("/v3/kv/range", request, time.monotonic() + NODE_TIMEOUT_S)
         except (NotConnected, AnswerLost) as error:
             self._leave(stream.node, str(error))
             return

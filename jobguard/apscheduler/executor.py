@@ -240,7 +240,9 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
         # The scheduler's thread keeps running while the process waits for its last jobs.
         self._logger.warning('Job "%s" did not run here, because this process is ending', job)
         for fired in run_times:
-            self._tell(events.JobExecutionEvent(events.EVENT_JOB_MISSED, job.id, job._jobstore_alias, fired))
+            self._notify(
+                events.JobExecutionEvent(events.EVENT_JOB_MISSED, job.id, job._jobstore_alias, fired)
+            )
 
     def _do_submit_job(self, job: Any, run_times: list[datetime]) -> None:
         known = self._jobs.get(job)
@@ -278,7 +280,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
             self._workers.call(conclude)
 
     def _conclude(self, due: _Due, found: Turn | Ended | Exception) -> None:
-        """Call the job if this process has its run, and tell the listeners how that has ended."""
+        """Call the job if this process has its run, and report to the listeners how that has ended."""
         event = partial(
             events.JobExecutionEvent, job_id=due.job_id, jobstore=due.jobstore, scheduled_run_time=due.fired
         )
@@ -290,20 +292,20 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
                 self._logger.info("%s runs here", job)
                 result = self._work(due, found)
                 self._logger.info("%s executed successfully", job)
-                self._tell(event(events.EVENT_JOB_EXECUTED, retval=result))
+                self._notify(event(events.EVENT_JOB_EXECUTED, retval=result))
             elif not found.undone:
                 self._logger.info("%s is left to another process: %s", job, found.why)
             else:
                 self._logger.warning("%s did not run: %s", job, found.why)
                 if found.done and found.done.blocked_by:
                     code = events.EVENT_JOB_MAX_INSTANCES
-                    self._tell(events.JobSubmissionEvent(code, due.job_id, due.jobstore, [due.fired]))
+                    self._notify(events.JobSubmissionEvent(code, due.job_id, due.jobstore, [due.fired]))
                 else:
-                    self._tell(event(events.EVENT_JOB_MISSED))
+                    self._notify(event(events.EVENT_JOB_MISSED))
         except BaseException as error:
             self._logger.exception("%s %s: %s", job, "failed" if due.former else "did not run here", error)
             calls = "".join(traceback.format_tb(error.__traceback__))
-            self._tell(event(events.EVENT_JOB_ERROR, exception=error, traceback=calls))
+            self._notify(event(events.EVENT_JOB_ERROR, exception=error, traceback=calls))
 
     def _work(self, due: _Due, turn: Turn) -> Any:
         first = None if inspect.iscoroutinefunction(due.call) else sys._getframe()
@@ -348,7 +350,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]
             raise Interrupted("it was cancelled, and is left to a standby process")
         return tasks[0].result()
 
-    def _tell(self, event: Any) -> None:
+    def _notify(self, event: Any) -> None:
         """Call the listeners where APScheduler's own executors do: in the loop, if there is one."""
         if self._loop and self._loop.is_running():
             with suppress(RuntimeError):  # it has just been closed

@@ -1,7 +1,11 @@
-"""Follow a scheduler's jobs: name each of them, and keep intervals on their common times.
+"""Follow a scheduler's jobs, and give them names and times on which all processes agree.
+
+Two things about a trigger differ from process to process. An interval counts from the moment at which it was
+added, and jitter is drawn again. So an interval gets a common anchor, and a run is known by its time without
+jitter.
 
 APScheduler adds an interval to the time at which the job last fired. So jitter and an extra run would move
-all later runs of this process, and it would no longer stand by for the others.
+all later runs of this process, and it would no longer stand by for the others. `KnownJobs` moves them back.
 """
 
 import hashlib
@@ -27,18 +31,25 @@ from jobguard.jobs.window import utc_text
 
 log = logging.getLogger("jobguard.apscheduler")
 
-
-# --- Triggers -----------------------------------------------------------------------------------------------
-# Read APScheduler's triggers in a way on which all processes agree.
-# Two things differ from process to process. An interval counts from the moment at which it was added, and
-# jitter is drawn again. So an interval gets a common anchor, and a run is known by its time without jitter.
-
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _INSTANT = timedelta(microseconds=1)
 _QUARTER = timedelta(minutes=15)
 _JUST_NOW = timedelta(minutes=1)  # from making a trigger until its scheduler has started
 _ADDRESS = re.compile(r" at 0x\w+")
 _START_DATE = re.compile(r", start_date='[^']*'")  # of a calendar interval; by default the day it was added
+_RANDOM_ID = re.compile(r"[0-9a-f]{12}4[0-9a-f]{3}[89ab][0-9a-f]{15}")  # uuid4().hex
+_ROUNDING = timedelta(milliseconds=1)  # APScheduler adds intervals as floats
+_EVENTS = (
+    events.EVENT_SCHEDULER_STARTED
+    | events.EVENT_ALL_JOBS_REMOVED
+    | events.EVENT_JOB_ADDED
+    | events.EVENT_JOB_MODIFIED
+    | events.EVENT_JOB_REMOVED
+    | events.EVENT_JOB_SUBMITTED
+)
+
+
+# --- the times of triggers ----------------------------------------------------------------------------------
 
 
 def anchored(trigger: Any, now: datetime, first: datetime | None = None) -> Any:
@@ -52,7 +63,7 @@ def anchored(trigger: Any, now: datetime, first: datetime | None = None) -> Any:
         return trigger
     if not (trigger.start_date - _EPOCH) % trigger.interval:
         return trigger
-    period, is_default = trigger.interval, has_default_start(trigger, now)
+    period, is_default = trigger.interval, _has_default_start(trigger, now)
     start = (first if is_default and first else trigger.start_date).astimezone(UTC)
     is_from_clock = min(abs(start - now), abs(start - period - now)) < _JUST_NOW
     if (start - _EPOCH) % _QUARTER < timedelta(seconds=1) and not is_from_clock:
@@ -66,17 +77,17 @@ def anchored(trigger: Any, now: datetime, first: datetime | None = None) -> Any:
     return moved
 
 
-def has_default_start(trigger: Any, now: datetime) -> bool:
+def _has_default_start(trigger: Any, now: datetime) -> bool:
     return bool(timedelta() <= now + trigger.interval - trigger.start_date < _JUST_NOW)
 
 
-def is_one_off(trigger: Any) -> bool:
+def _is_one_off(trigger: Any) -> bool:
     return isinstance(trigger, DateTrigger)
 
 
-def without_anchor(trigger: Any) -> str:
+def _without_anchor(trigger: Any) -> str:
     """Describe a trigger without what may differ between processes by mistake."""
-    return _text(trigger) if is_one_off(trigger) else _START_DATE.sub("", _ADDRESS.sub("", str(trigger)))
+    return _text(trigger) if _is_one_off(trigger) else _START_DATE.sub("", _ADDRESS.sub("", str(trigger)))
 
 
 class Timetable:
@@ -84,7 +95,7 @@ class Timetable:
 
     def __init__(self, trigger: Any, now: datetime) -> None:
         self._trigger = deepcopy(anchored(trigger, now))
-        self.is_one_off = is_one_off(trigger)
+        self.is_one_off = _is_one_off(trigger)
         self.jitter = timedelta()
         for part in _parts(self._trigger):
             if part is not self._trigger and isinstance(part, IntervalTrigger):
@@ -147,7 +158,7 @@ def _parts(trigger: Any) -> Iterator[Any]:
 def _text(trigger: Any) -> str:
     if isinstance(trigger, IntervalTrigger):
         return Every(trigger.interval, (trigger.start_date - _EPOCH) % trigger.interval).text
-    if is_one_off(trigger):
+    if _is_one_off(trigger):
         return f"once, {utc_text(trigger.run_date)}"
     text = _ADDRESS.sub("", str(trigger))
     if text.startswith("CalendarIntervalTrigger(days=1,"):  # then its first day makes no difference
@@ -156,18 +167,7 @@ def _text(trigger: Any) -> str:
     return " ".join([text, *sorted(zone for zone in zones if zone not in text)])
 
 
-# --- Known jobs ---------------------------------------------------------------------------------------------
-
-_RANDOM_ID = re.compile(r"[0-9a-f]{12}4[0-9a-f]{3}[89ab][0-9a-f]{15}")  # uuid4().hex
-_ROUNDING = timedelta(milliseconds=1)  # APScheduler adds intervals as floats
-_EVENTS = (
-    events.EVENT_SCHEDULER_STARTED
-    | events.EVENT_ALL_JOBS_REMOVED
-    | events.EVENT_JOB_ADDED
-    | events.EVENT_JOB_MODIFIED
-    | events.EVENT_JOB_REMOVED
-    | events.EVENT_JOB_SUBMITTED
-)
+# --- the names of jobs --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,11 +216,14 @@ def name_of(job: Any) -> Name:
         return Name(job.id)
     work = Work(job)
     function = f"{work.module}.{work.function}"
-    if work.has_objects and is_one_off(job.trigger):
+    if work.has_objects and _is_one_off(job.trigger):
         # Requests add such jobs, each for its own object. A time with a fraction is in one process only.
         return Name(f"{function}-{job.id}", is_guess=not job.trigger.run_date.microsecond)
-    digest = hashlib.sha256(ascii([work.arguments, without_anchor(job.trigger)]).encode()).hexdigest()
+    digest = hashlib.sha256(ascii([work.arguments, _without_anchor(job.trigger)]).encode()).hexdigest()
     return Name(f"{function}-{digest[:12]}", is_guess=work.has_objects)
+
+
+# --- following a scheduler ----------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
@@ -268,11 +271,11 @@ class KnownJobs:
                 'Give job "%s" an id. Processes cannot compare its objects, so %s',
                 job,
                 "every process that adds it will run it"
-                if is_one_off(job.trigger)
+                if _is_one_off(job.trigger)
                 else "all jobs that differ only in them count as one",
             )
         known = KnownJob(name.text, job.next_run_time)
-        if not is_one_off(job.trigger):  # in a shared job store, another process may be the one to remove it
+        if not _is_one_off(job.trigger):  # in a shared job store, another process may be the one to remove it
             self._by_id[job.id] = known
         return known
 
@@ -292,7 +295,7 @@ class KnownJobs:
                     self._follow(job, None)
 
     def _follow(self, job: Any, fired: datetime | None) -> None:
-        if job is None or job.executor != self._alias or is_one_off(job.trigger):
+        if job is None or job.executor != self._alias or _is_one_off(job.trigger):
             return
         now = datetime.now(UTC)
         try:
@@ -304,7 +307,7 @@ class KnownJobs:
             return
         if not isinstance(trigger, IntervalTrigger):
             return
-        if trigger.start_date > job.trigger.start_date and not has_default_start(job.trigger, now):
+        if trigger.start_date > job.trigger.start_date and not _has_default_start(job.trigger, now):
             log.warning(
                 'Job "%s" runs %s, and ignores the time of day in its start_date, which has microseconds and '
                 "so differs between processes. Give it a fixed start_date in whole seconds",

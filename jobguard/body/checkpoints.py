@@ -144,12 +144,13 @@ def last_success(client: EtcdClient, keys: Keys, run: Occurrence) -> datetime | 
     return summary.succeeded_for if summary.succeeded_for and summary.succeeded_for < before else None
 
 
-# --- Commits ------------------------------------------------------------------------------------------------
-# Hold a checkpoint back until the database transactions that contain its work have committed.
-# Stored at once, it would mark work as done that a rollback takes back. A hand-over would even cause that
-# rollback, because it ends the body with an exception.
+# --- checkpoints inside database transactions ---------------------------------------------------------------
+# A checkpoint is held back until the transactions that contain its work have committed. Stored at once, it
+# would mark work as done that a rollback takes back. A hand-over would even cause that rollback, because it
+# ends the body with an exception. Django and SQLAlchemy are used only if the program has imported them.
+#
 # Invariant: a checkpoint is passed on only after all of its transactions have committed, and never after a
-# later checkpoint. Django and SQLAlchemy are used only if the program has imported them.
+# later checkpoint.
 
 
 @dataclass(eq=False, slots=True)
@@ -202,7 +203,7 @@ def _flush(committed: list[_Waiting]) -> None:
         commits.flush()
 
 
-# --- Django ---
+# --- Django's transactions ----------------------------------------------------------------------------------
 
 
 def _django_connections() -> list[Any]:
@@ -246,7 +247,7 @@ def commit_in_tests() -> None:
             _flush(committed)
 
 
-# --- SQLAlchemy ---
+# --- SQLAlchemy's transactions ------------------------------------------------------------------------------
 
 
 def _own_session(given: Any) -> Any:

@@ -1,4 +1,9 @@
-"""Answer operators who ask for the stack of a running body. They have the store, but perhaps no broker."""
+"""Read the stack of a running body without disturbing it, and answer the operators who ask for it.
+
+Requests and answers go through the store, because an operator may have no access to the broker.
+
+Invariant: no local variable is read, and no signal is sent.
+"""
 
 import gc
 import json
@@ -27,24 +32,23 @@ from jobguard.watch import Watch
 
 log = logging.getLogger("jobguard.stacks")
 
-
-# --- Stacks -------------------------------------------------------------------------------------------------
-# Read the Python stack of another thread or process, without disturbing it.
-# A process offers a stack by a thread that sleeps on a named pipe. Woken, that thread writes the stack to a
-# file. It cannot while C code holds the GIL. `faulthandler` could, but it reads frames without a lock, and
-# may crash the process if they change.
-# Invariant: no local variable is read, and no signal is sent.
-
-_PATIENCE_S = 2.0  # for the thread to get the GIL
+_ANSWER_S = 2.0  # for the thread to get the GIL
 _PAUSE_S = 0.02
 _TRIES = 5  # a greenlet may be suspended between the look at it and the look at the threads
 _ASK, _QUIT = b"?", b"q"
+_AGAIN_S = 2.0  # after an error of the store
+_SHORT_S = 2.0  # a body that ends sooner is not watched for requests
+_FRAMES_MAX = 100
+_TEXT_MAX = 300
 
 
 class Call(NamedTuple):
     file: str
     line: int
     function: str
+
+
+# --- the stack of another thread ----------------------------------------------------------------------------
 
 
 def current_greenlet() -> object:
@@ -82,6 +86,12 @@ def calls_from(first: FrameType | None, greenlet: object) -> list[Call]:
     return []
 
 
+# --- the stack of another process ---------------------------------------------------------------------------
+# A process offers a stack by a thread that sleeps on a named pipe. Woken, that thread writes the stack to a
+# file. It cannot while C code holds the GIL. `faulthandler` could, but it reads frames without a lock, and
+# may crash the process if they change.
+
+
 def offer_stack(pipe: Path, answer: Path, stack: Callable[[], list[Call]]) -> None:
     """Let `read_stack` get the result of `stack` for as long as this process lives. Raises OSError."""
     pipe.unlink(missing_ok=True)  # of an earlier process with the same id
@@ -108,7 +118,7 @@ def read_stack(pipe: Path, answer: Path) -> list[Call]:
         os.write(requests, _ASK)
     finally:
         os.close(requests)
-    until = time.monotonic() + _PATIENCE_S
+    until = time.monotonic() + _ANSWER_S
     while time.monotonic() < until:
         with suppress(FileNotFoundError, ValueError):  # it is not written yet, or only in part
             return [Call(*each) for each in json.loads(answer.read_text())]
@@ -116,12 +126,8 @@ def read_stack(pipe: Path, answer: Path) -> list[Call]:
     return []
 
 
-# --- Stack requests -----------------------------------------------------------------------------------------
+# --- the requests of operators ------------------------------------------------------------------------------
 
-_AGAIN_S = 2.0
-_SHORT_S = 2.0
-_FRAMES_MAX = 100
-_TEXT_MAX = 300
 
 StackOf = Callable[[str], list[Call] | None]
 """Returns the stack of the body whose claim has this nonce. None if another process has the claim."""

@@ -6,7 +6,7 @@ demonstration has succeeded.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -82,17 +82,8 @@ def open_outbox(path: Path) -> Engine:
 
 def send(tx: Connection, email: Email) -> None:
     """Write an e-mail into the outbox, in the caller's transaction. This stands for sending it."""
-    tx.execute(
-        insert(emails).values(
-            occurrence=email.occurrence,
-            recipient=email.recipient,
-            sender=email.sender,
-            attempt=email.attempt,
-            fencing_token=email.fencing_token,
-            worker=email.worker,
-            sent_at=datetime.now(UTC).isoformat(timespec="milliseconds"),
-        )
-    )
+    now = datetime.now(UTC).isoformat(timespec="milliseconds")
+    tx.execute(insert(emails).values(**asdict(email), sent_at=now))
 
 
 def sent(tx: Connection, occurrence: str | None = None) -> list[Email]:

@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 JOB = "digest"
 NEW_SENDER = "weekly@example.org"
-PATIENCE_S = 90.0
+STEP_TIMEOUT_S = 90.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,25 +173,21 @@ class Scenario:
 
         Raises DemoError if that takes too long, or if a process that is not in `absent` has ended by itself.
         """
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + STEP_TIMEOUT_S
         while time.monotonic() < deadline:
             self.system.require_all((*absent, *([self.killed] if self.killed else [])))
             with suppress(JobguardError):
                 if (found := condition()) is not None:
                     return found
             time.sleep(0.1)
-        raise DemoError(f"waited {PATIENCE_S:.0f} s for {what}")
+        raise DemoError(f"waited {STEP_TIMEOUT_S:.0f} s for {what}")
 
     def digest_after(self, moment: datetime) -> Done:
         """Wait until a digest that was due after `moment` has ended, and return its record."""
-
-        def ran() -> Done | None:
-            verdicts = (
-                decode(kv.value, Done) for kv in self.client.prefix(self.keys.prefix("done", JOB)).kvs
-            )
-            return next((done for done in verdicts if done.nominal > moment), None)
-
-        done = self.until(ran, "a digest to go out")
+        done = self.until(
+            lambda: next((each for each in self.verdicts() if each.nominal > moment), None),
+            "a digest to go out",
+        )
         self.say(f"        the digest continues: {title(done.occurrence)} {done.verdict}")
         return done
 
@@ -208,6 +204,9 @@ class Scenario:
     def verdict(self, occurrence: Occurrence) -> Done | None:
         kv = self.client.get(self.keys.done(occurrence))
         return decode(kv.value, Done) if kv else None
+
+    def verdicts(self) -> list[Done]:
+        return [decode(kv.value, Done) for kv in self.client.prefix(self.keys.prefix("done", JOB)).kvs]
 
     def leading_beat(self) -> str | None:
         candidates = self.client.prefix(self.keys.prefix("elections", "beat")).kvs
@@ -248,8 +247,7 @@ class Scenario:
 
     def result(self) -> Result:
         """Return the outcome of every run that was due, even if the store does not say how it ended."""
-        verdicts = (decode(kv.value, Done) for kv in self.client.prefix(self.keys.prefix("done", JOB)).kvs)
-        dones = {done.occurrence: done for done in verdicts}
+        dones = {done.occurrence: done for done in self.verdicts()}
         rejected = self.rejected | set(observe.refusals(self.client, job=JOB, limit=500).items)
         with outbox.reading(self.system.folder / "outbox.sqlite") as tx:
             emails = outbox.sent(tx)

@@ -19,7 +19,7 @@ from jobguard import observe
 from jobguard.alarms.outbox import JobEvent
 from jobguard.client import Client
 from jobguard.errors import Compacted, JobguardError, ServerError, Unavailable
-from jobguard.etcd.endpoints import AGREE_S, offset_text
+from jobguard.etcd.clocks import AGREE_S, offset_text
 from jobguard.etcd.http import NotConnected
 from jobguard.etcd.space import read_space
 from jobguard.etcd.wire import Member

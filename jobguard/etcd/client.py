@@ -20,7 +20,7 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime, timedelta
@@ -40,15 +40,8 @@ from jobguard.errors import (
     WrongCluster,
 )
 from jobguard.etcd import wire
-from jobguard.etcd.endpoints import (
-    Clock,
-    Endpoints,
-    Node,
-    classify_error,
-    majority_offset,
-    offset_text,
-    read_error_answer,
-)
+from jobguard.etcd.clocks import Clock, StoreClock, our_clock
+from jobguard.etcd.endpoints import Endpoints, Node, classify_error, read_error_answer
 from jobguard.etcd.http import AnswerLost, Endpoint, NotConnected
 from jobguard.etcd.login import Login
 from jobguard.etcd.tls import Certificates, Path, UnusableCertificate
@@ -69,11 +62,6 @@ PAGE = 1000
 
 STATUS = "/v3/maintenance/status"
 MEMBERS = "/v3/cluster/member/list"
-
-_CLOCKS_KEPT_S = 10.0
-"""While some clocks disagree, the nodes are asked for theirs this often."""
-_CLOCK_TIMEOUT_S = 0.5
-_BALANCED_ASKS = 6  # new connections to a load balancer, to meet most of the nodes behind it
 
 _NO_SPACE = "etcdserver: mvcc: database space exceeded"
 
@@ -117,15 +105,6 @@ class NodeStatus(wire.StatusResponse, frozen=True):
 
 
 build_decoders(NodeStatus)
-
-
-class _Vote(NamedTuple):
-    """The clock of the store's majority, and what was known when the nodes were asked for it."""
-
-    majority: Clock
-    answering: Clock  # of the node that had answered last
-    at: float  # by `boottime`
-    odd: frozenset[str] = frozenset()  # the nodes that disagree with the majority
 
 
 class EtcdClient:
@@ -173,8 +152,7 @@ class EtcdClient:
         self._cluster_id = 0
         self._new_cluster: tuple[int, float] | None = None  # its id, and when it first was the only one
         self._replaced_at = 0.0  # when another store took its place, by `boottime`; 0 if none has
-        self._last_date = (b"", 0.0, 0.0)  # an answer's Date, with when it was asked for and when it came
-        self._vote: _Vote | None = None
+        self._clock = StoreClock()
 
     def __repr__(self) -> str:
         return f"Client({', '.join(self.urls)}; namespace {self.namespace!r})"
@@ -191,6 +169,7 @@ class EtcdClient:
     def at(self, urls: Sequence[str], *, timeout: float | None = None) -> Self:
         """Return a client for only these nodes, with the same settings but its own connections."""
         other = copy(self)
+        other._clock = copy(self._clock)
         other.timeout = self.timeout if timeout is None else timeout
         ours = self.endpoints
         login = ours.login and ours.login.with_own_lock()
@@ -330,10 +309,10 @@ class EtcdClient:
         unknown: OutcomeUnknown | None = None
         while True:
             left = deadline - time.monotonic()
-            patience = max(min(left, self.timeout / 3), 0.001)
+            try_s = max(min(left, self.timeout / 3), 0.001)
             try:
                 response = self._call(
-                    "/v3/kv/txn", request, wire.TxnResponse, repeatable=False, timeout=patience
+                    "/v3/kv/txn", request, wire.TxnResponse, repeatable=False, timeout=try_s
                 )
                 return Known(response, unknown is not None)
             except WrongCluster:
@@ -341,7 +320,7 @@ class EtcdClient:
             except OutcomeUnknown as error:
                 unknown = error
             except Unavailable:
-                if left <= patience and unknown is None:
+                if left <= try_s and unknown is None:
                     raise
             except ServerError as error:
                 # The store refused this sending as a whole, but an earlier one may have taken effect.
@@ -374,10 +353,8 @@ class EtcdClient:
     def revoke(self, id: int, *, timeout: float | None = None) -> None:
         """End a lease and delete the keys attached to it. It is no error if the lease has already ended."""
         request = wire.LeaseRevokeRequest(ID=int64(id))
-        try:
+        with suppress(LeaseNotFound):
             self._call("/v3/lease/revoke", request, wire.Response, repeatable=True, timeout=timeout)
-        except LeaseNotFound:
-            return
 
     def keepalive(self, id: int, *, timeout: float | None = None) -> int:
         """Renew a lease. Returns its TTL in seconds, or 0 if it has ended."""
@@ -439,7 +416,7 @@ class EtcdClient:
 
     def ping(self) -> None:
         """Get an answer from any node, without a quorum, so that clock offset and cluster id are known."""
-        # Any user may list the members. Some releases of etcd tell their status only to root.
+        # Any user may list the members. Some releases of etcd report their status only to root.
         self.members(linearizable=False)
 
     def cluster_id(self) -> int:
@@ -454,77 +431,7 @@ class EtcdClient:
         The store's clock is that of most of its nodes. So this may ask them, at the first call and while some
         clocks disagree. The result is accurate to half a second, and 0 if the clocks may agree.
         """
-        if not self._last_date[0]:
-            return None
-        answering, vote = Clock.of_answer(*self._last_date), self._vote
-        if vote is None or not _still_holds(vote, answering):
-            vote = self._vote = self._vote_on_clock(answering)
-        return (answering if answering.agrees_with(vote.majority) else vote.majority).ahead_of(_our_clock())
-
-    def _vote_on_clock(self, answering: Clock) -> _Vote:
-        if (before := self._vote) is not None:  # other threads need not ask, too
-            self._vote = before._replace(answering=answering, at=boottime())
-        if before is None and len(self.urls) == 1 and answering.agrees_with(_our_clock()):
-            return _Vote(answering, answering, boottime())  # most likely there is no other node to ask
-        clocks, size = self._clocks_of_nodes()
-        clocks, size = clocks or [("", answering)], size or len(self.urls)
-        ours = _our_clock()
-        by_offset = [(clock.ahead_of(ours), clock) for _, clock in clocks]
-        if before is not None and len(clocks) == 1 < size:  # one node alone does not overrule a majority
-            by_offset.append((before.majority.ahead_of(ours), before.majority))
-        majority = dict(by_offset)[majority_offset(offset for offset, _ in by_offset)]
-        odd = {name: clock for name, clock in clocks if not clock.agrees_with(majority)}
-        for name in sorted(odd.keys() - (before.odd if before else set())):
-            text = "the clock of the store's node %s is %s the majority's, so it is ignored: fix it (NTP)"
-            write_log(log.warning, text, name, offset_text(odd[name].ahead_of(majority)))
-        return _Vote(majority, answering, boottime(), frozenset(odd))
-
-    def _clocks_of_nodes(self) -> tuple[list[tuple[str, Clock]], int]:
-        """Ask the nodes until most agree. Return their names and clocks, and the number of members."""
-        members: dict[int, wire.Member] = {}
-        clocks: dict[int, Clock] = {}
-        silent = set()
-        for endpoint in self._ways_to_nodes(members, clocks):
-            if endpoint in silent:
-                continue
-            if (heard := self._ask_for_clock(endpoint)) is None:
-                silent.add(endpoint)
-                continue
-            answer, clock = heard
-            members.update((int(each.ID), each) for each in answer.members)
-            clocks[answer.member_id] = clock
-            agreeing = sum(clock.agrees_with(each) for each in clocks.values())
-            if 2 * agreeing > len(members) or len(clocks) >= len(members):
-                break
-        names = {id: each.name for id, each in members.items()}
-        return [(names.get(id) or f"{id:x}", clock) for id, clock in clocks.items()], len(members)
-
-    def _ways_to_nodes(self, members: dict[int, wire.Member], heard: dict[int, Clock]) -> Iterator[Endpoint]:
-        """Yield the endpoints, and then other ways to the `members`. The caller keeps filling the dicts."""
-        first = self.endpoints.next()[0]
-        ours = [node.endpoint for node in sorted(self.endpoints.nodes, key=lambda node: node is not first)]
-        yield from ours
-        if len(ours) >= len(members):
-            return
-        yield from ours[:1] * _BALANCED_ASKS
-        for id, member in tuple(members.items()):
-            if id not in heard:
-                with suppress(ConfigurationError):  # etcd may announce a Unix socket
-                    yield from map(Endpoint.parse, member.clientURLs[:1])
-
-    def _ask_for_clock(self, endpoint: Endpoint) -> tuple[wire.MemberListResponse, Clock] | None:
-        # On a new connection, which a load balancer may lead to another node.
-        node, asked = Node(endpoint, self.endpoints.certificates, self.endpoints.login), boottime()
-        try:
-            answer = node.exchange(MEMBERS, b"{}", time.monotonic() + _CLOCK_TIMEOUT_S)
-            if answer.status != 200 or not answer.date:
-                return None
-            clock = Clock.of_answer(answer.date, asked, boottime())
-            return wire.decode(answer.body, wire.MemberListResponse), clock
-        except (NotConnected, AnswerLost, msgspec.DecodeError):
-            return None
-        finally:
-            node.close()
+        return self._clock.offset(self.endpoints)
 
     def store_time(self) -> datetime:
         """Return the present time by the store's clock, because this host's may be wrong."""
@@ -553,13 +460,13 @@ class EtcdClient:
         for others in reversed(range(len(self.endpoints.nodes))):
             try:
                 answer = self.endpoints.ask(
-                    path, body, repeatable=repeatable, deadline=deadline, patience=timeout / 3
+                    path, body, repeatable=repeatable, deadline=deadline, node_timeout=timeout / 3
                 )
                 break
             except ServerError as error:
                 if not (others and error.text == _NO_SPACE and self._leave_full_disk(deadline)):
                     raise
-        self._last_date = (answer.date, asked, boottime())
+        self._clock.last_date = (answer.date, asked, boottime())
         try:
             return wire.decode(answer.body, kind)
         except msgspec.DecodeError as error:
@@ -634,21 +541,6 @@ class EtcdClient:
         return (header.cluster_id or None) if isinstance(header, wire.ResponseHeader) else None
 
 
-def _our_clock() -> Clock:
-    before, now, after = boottime(), time.time(), boottime()
-    return Clock(now - after, now - before)
-
-
-def _still_holds(vote: _Vote, answering: Clock) -> bool:
-    """Whether the nodes need not be asked for their clocks again, given the clock in the last answer."""
-    if answering == vote.answering:  # no node has answered since, so asking them would only block
-        return True
-    if answering.agrees_with(vote.majority) and answering.agrees_with(_our_clock()):
-        return True
-    is_news = not answering.agrees_with(vote.majority) and not answering.agrees_with(vote.answering)
-    return not is_news and boottime() - vote.at < _CLOCKS_KEPT_S
-
-
 def _status(node: Node, timeout: float) -> NodeStatus:
     asked = boottime()
     try:
@@ -665,7 +557,7 @@ def _status(node: Node, timeout: float) -> NodeStatus:
     if not answer.date:
         return status
     clock = Clock.of_answer(answer.date, asked, boottime())
-    return msgspec.structs.replace(status, clock_offset=clock.ahead_of(_our_clock()))
+    return msgspec.structs.replace(status, clock_offset=clock.ahead_of(our_clock()))
 
 
 def _writes(request: wire.TxnRequest) -> bool:

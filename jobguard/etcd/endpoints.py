@@ -20,14 +20,12 @@ Invariant: no lock is held during I/O.
 import os
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
-from email.utils import parsedate_to_datetime
 from enum import Enum, auto
-from functools import lru_cache
 from math import inf
 from random import SystemRandom
-from typing import NamedTuple, Self
+from typing import NamedTuple
 
 import msgspec
 
@@ -168,19 +166,19 @@ class Endpoints:
         return Endpoints(tuple(node.endpoint for node in self.nodes), self.certificates, login)
 
     def ask(
-        self, path: str, body: bytes, *, repeatable: bool, deadline: float, patience: float
+        self, path: str, body: bytes, *, repeatable: bool, deadline: float, node_timeout: float
     ) -> HttpAnswer:
         """POST a request to one node after the other, until one accepts it or refuses it for good.
 
-        A node has `patience` seconds to connect, and to answer a repeatable request. Other requests may take
-        until the deadline.
+        A node has `node_timeout` seconds to connect, and to answer a repeatable request. Other requests may
+        take until the deadline.
 
         Raises Unavailable if nothing was done by the deadline, ServerError if a node refuses for good, and
         OutcomeUnknown if an unrepeatable request may have been done.
         """
         errors: dict[Node, str] = {}
         for node in self._until(deadline):
-            limit = time.monotonic() + patience
+            limit = time.monotonic() + node_timeout
             try:
                 answer = node.exchange(path, body, min(deadline, limit) if repeatable else deadline, limit)
             except NotConnected as error:
@@ -211,12 +209,12 @@ class Endpoints:
             or "timed out before the request was sent"
         )
 
-    def page(self, path: str, patience: float) -> HttpAnswer:
-        """GET a plain page from the first node that answers within `patience` seconds. Raises Unavailable."""
+    def page(self, path: str, node_timeout: float) -> HttpAnswer:
+        """GET a plain page from the first node that answers in `node_timeout` seconds. Raises Unavailable."""
         text = ""
-        for node in (*self.nodes[self._preferred :], *self.nodes[: self._preferred]):
+        for node in self._in_order():
             try:
-                return node.page(path, time.monotonic() + patience)
+                return node.page(path, time.monotonic() + node_timeout)
             except NotConnected as error:
                 text = str(error)
             except AnswerLost as error:
@@ -237,11 +235,12 @@ class Endpoints:
     def next(self) -> tuple[Node, float]:
         """Return the node to ask next, and how many seconds to wait before asking it."""
         now = time.monotonic()
-        start = self._preferred
-        in_order = [*self.nodes[start:], *self.nodes[:start]]
         # The first node that is not in back-off, or else the node whose back-off ends first.
-        node = min(in_order, key=lambda each: max(each.not_before, now))
+        node = min(self._in_order(), key=lambda each: max(each.not_before, now))
         return node, node.not_before - now
+
+    def _in_order(self) -> tuple[Node, ...]:
+        return self.nodes[self._preferred :] + self.nodes[: self._preferred]
 
     def worked(self, node: Node) -> None:
         node.worked()
@@ -254,6 +253,9 @@ class Endpoints:
     def close(self) -> None:
         for node in self.nodes:
             node.close()
+
+
+# --- what an error answer means -----------------------------------------------------------------------------
 
 
 class Repeat(Enum):
@@ -313,61 +315,3 @@ def classify_error(code: int, text: str) -> ErrorAnswer:
         return ErrorAnswer(Repeat.NEVER, NotPermitted(code, text))
     repeat = Repeat.NEVER if code in _FINAL_CODES else Repeat.IF_REPEATABLE
     return ErrorAnswer(repeat, ServerError(code, text))
-
-
-# --- Clocks -------------------------------------------------------------------------------------------------
-# Read the clocks of the store's nodes from their answers, and choose the one that the majority agrees with.
-# A clock is kept as its distance from this host's `boottime`, which is never set and also counts while the
-# host sleeps. So a reading stays valid when this host's wall clock jumps, and the jump shows at once.
-
-AGREE_S = 2.0
-"""Two clocks agree if they differ by no more than this. The store's answers have whole seconds."""
-
-_DATE_LAG_S = 1.1
-"""How far an answer's Date may be behind the store's clock: it has whole seconds, and released nodes renew
-it every tenth of a second."""
-
-
-class Clock(NamedTuple):
-    """The least and the most by which a wall clock can be ahead of this host's `boottime`, in seconds."""
-
-    least: float
-    most: float
-
-    @classmethod
-    def of_answer(cls, date: bytes, asked: float, answered: float) -> Self:
-        """Read an answer's Date. `asked` and `answered` are by `boottime`."""
-        # The node took the date at an unknown moment between question and answer. So a pause of this process
-        # widens the range, and does not look like an offset.
-        read = _seconds(date)
-        return cls(read - answered, read + _DATE_LAG_S - asked)
-
-    def ahead_of(self, other: "Clock") -> float:
-        """Return how many seconds this clock is ahead of `other`, to half a second; 0 if they may agree."""
-        if self.least > other.most:
-            return self.least - other.most + _DATE_LAG_S / 2
-        if self.most < other.least:
-            return self.most - other.least - _DATE_LAG_S / 2
-        return 0.0
-
-    def agrees_with(self, other: "Clock") -> bool:
-        return abs(self.ahead_of(other)) <= AGREE_S
-
-
-@lru_cache(maxsize=16)  # beats look at their clocks several times a second
-def _seconds(date: bytes) -> float:
-    return parsedate_to_datetime(date.decode()).timestamp()
-
-
-def majority_offset(offsets: Iterable[float]) -> float:
-    """Return the median of the nodes' offsets from this host's clock, which a minority cannot move.
-
-    With an even number of nodes, this host's clock breaks the tie. There must be at least one offset.
-    """
-    ordered = sorted(offsets)
-    return min(ordered[(len(ordered) - 1) // 2], ordered[len(ordered) // 2], key=abs)
-
-
-def offset_text(offset: float) -> str:
-    """Return words such as `60 s ahead of`."""
-    return f"{abs(offset):.0f} s {'ahead of' if offset > 0 else 'behind'}"

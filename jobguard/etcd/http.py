@@ -213,13 +213,14 @@ class Connection:
             raise NotConnected(f"{self._url}: timed out before the request was sent")
         self._socket.settimeout(left)
         self._send(request)
+        return _read_head(self._until_empty_line(deadline))
+
+    def _until_empty_line(self, deadline: float) -> bytes:
         while (end := self._buffer.find(b"\r\n\r\n")) < 0:
             if len(self._buffer) > HEAD_BYTES_MAX:
                 raise ValueError("the answer is not HTTP")
             self._receive(deadline)
-        head = _read_head(bytes(self._buffer[:end]))
-        del self._buffer[: end + 4]
-        return head
+        return self._take(0, end, end + 4)
 
     def _send(self, request: bytes) -> None:
         try:
@@ -245,20 +246,12 @@ class Connection:
             self._receive(deadline)
         size = int(self._buffer[:end].partition(b";")[0], 16)
         if not size:
-            self._end_chunks(deadline)
+            self._until_empty_line(deadline)  # etcd 3.4 sends trailers before it
             return None
         whole = end + 2 + size + 2
         while len(self._buffer) < whole:
             self._receive(deadline)
         return self._take(end + 2, size, whole)
-
-    def _end_chunks(self, deadline: float) -> None:
-        # etcd 3.4 sends trailers before the empty line that ends the body.
-        while (end := self._buffer.find(b"\r\n\r\n")) < 0:
-            if len(self._buffer) > HEAD_BYTES_MAX:
-                raise ValueError("the answer is not HTTP")
-            self._receive(deadline)
-        del self._buffer[: end + 4]
 
     def _rest(self, deadline: float) -> bytes:
         try:

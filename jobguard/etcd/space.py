@@ -82,5 +82,5 @@ def disarm(client: EtcdClient) -> None:
 def _ask(client: EtcdClient, path: str, request: wire.Message, timeout: float) -> bytes:
     deadline = time.monotonic() + timeout
     return client.endpoints.ask(
-        path, wire.encode(request), repeatable=False, deadline=deadline, patience=client.timeout / 3
+        path, wire.encode(request), repeatable=False, deadline=deadline, node_timeout=client.timeout / 3
     ).body

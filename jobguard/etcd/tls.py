@@ -1,4 +1,4 @@
-"""TLS contexts from certificate files that may be renewed at any time.
+"""Make TLS contexts from certificate files that may be renewed at any time, and explain their problems.
 
 The files are checked before each connection, with one `stat` each, and read again if one has changed.
 Existing connections stay as they are. While only one of a certificate and its key is replaced, the two do not
@@ -189,16 +189,15 @@ def _words(error: ssl.SSLError) -> str:
     return error.reason.lower().rpartition("alert_")[2].replace("_", " ")
 
 
-# --- Expiry -------------------------------------------------------------------------------------------------
-# Read when the certificates in PEM files expire.
+# --- when certificates expire -------------------------------------------------------------------------------
 # The standard library decodes only a peer's certificate, and workers do not install `cryptography`. So this
-# module walks the few fields of X.509 (RFC 5280, section 4.1) that come before the dates.
+# walks the few fields of X.509 (RFC 5280, section 4.1) that come before the dates.
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
 _VERSION, _UTC_TIME = 0xA0, 0x17  # tags
 
 
-class _Certificate(NamedTuple):
+class _Validity(NamedTuple):
     issuer: bytes
     subject: bytes
     expires: datetime
@@ -211,13 +210,13 @@ def expiries(cert: Path | None, cacert: Path | None) -> dict[str, datetime]:
     decides, because an old one stays in the file during a renewal. Files that cannot be read are left out:
     loading them for a connection reports that.
     """
-    chain, trusted = _read(cert), _read(cacert)
+    chain, trusted = _validities(cert), _validities(cacert)
     signers = [each for each in trusted if any(each.subject == link.issuer for link in chain)]
     found = {str(cacert): max(each.expires for each in signers or trusted)} if trusted else {}
     return found | ({str(cert): min(each.expires for each in chain)} if chain else {})
 
 
-def _read(path: Path | None) -> list[_Certificate]:
+def _validities(path: Path | None) -> list[_Validity]:
     if not path:
         return []
     try:
@@ -227,7 +226,7 @@ def _read(path: Path | None) -> list[_Certificate]:
         return []
 
 
-def _decode(der: bytes) -> _Certificate:
+def _decode(der: bytes) -> _Validity:
     (_, whole), *_ = _fields(der)
     (_, signed), *_ = _fields(whole)
     _serial, _algorithm, issuer, validity, subject, *_ = (
@@ -236,7 +235,7 @@ def _decode(der: bytes) -> _Certificate:
     _, (tag, end) = _fields(validity)
     century = b"" if tag != _UTC_TIME else b"20" if end < b"50" else b"19"
     expires = datetime.strptime((century + end).decode(), "%Y%m%d%H%M%S%z").astimezone(UTC)
-    return _Certificate(issuer, subject, expires)
+    return _Validity(issuer, subject, expires)
 
 
 def _fields(der: bytes) -> Iterator[tuple[int, bytes]]:

@@ -262,6 +262,13 @@ class WatchResponse(Response, frozen=True):
     events: tuple[Event, ...] = ()
 
 
+class WatchLine(msgspec.Struct, frozen=True, kw_only=True):
+    """One line of a watch's answer, which has either a `result` or an `error`."""
+
+    result: WatchResponse | None = None
+    error: StreamError | None = None
+
+
 # --- lease --------------------------------------------------------------------------------------
 
 
@@ -313,13 +320,6 @@ class LeaseStatus(Message, frozen=True):
 
 class LeaseLeasesResponse(Response, frozen=True):
     leases: tuple[LeaseStatus, ...] = ()
-
-
-class WatchLine(msgspec.Struct, frozen=True, kw_only=True):
-    """One line of a watch's answer, which has either a `result` or an `error`."""
-
-    result: WatchResponse | None = None
-    error: StreamError | None = None
 
 
 class LeaseKeepAliveLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -462,6 +462,9 @@ class HashResponse(Response, frozen=True):
 class DowngradeRequest(Message, frozen=True):
     action: Literal["VALIDATE", "ENABLE", "CANCEL", 0, 1, 2] = "VALIDATE"
     version: str = ""
+
+
+# --- users and roles ------------------------------------------------------------------------------
 
 
 class AuthStatusResponse(Response, frozen=True):

@@ -1,7 +1,7 @@
 """Keep a namespace's history within its budget, so that it never fills the store. See `runs.trimming`.
 
 Every beat does this, whether it leads or not, because no beat can be elected in a full store. Where no beat
-does it, hosts do at the end of a run. They take turns by the record under the key history.
+does it, hosts do at the end of a run. They share the work by the record under the key history.
 
 While the store is less than a quarter full, a look costs one request.
 """
@@ -33,12 +33,24 @@ from jobguard.runs.trimming import SHARE, HistoryUse, budget, is_routine, look_e
 
 log = logging.getLogger("jobguard.history")
 
-
-# --- Weigh --------------------------------------------------------------------------------------------------
-# Estimate how much space the history of each job takes, without reading all of it.
-
 _SAMPLE = 20  # keys from each end of a job's history
 _PAGE_MAX = 1000
+
+_LOWERED = 0.8  # each round cuts the largest histories at least to this part of their size
+_AUDIT_SHARE = 1 / 4
+_CALLS_AT_ONCE = 500  # a run may have 100,000, and the store serves no other write while it deletes
+_SOON, _NEVER = timedelta(minutes=1), timedelta.max
+
+SHRUNK_TO = 0.8  # of the budget, so that the next looks have nothing to do
+_WEIGH_EVERY = timedelta(minutes=10)
+_WEIGH_EVERY_FOR_JOB = timedelta(milliseconds=50)  # each job costs requests, or is read whole
+_HEAVY_RUN = 16 << 10
+
+_KEPT = 1000  # verdicts of each job, as the beats keep them by default
+_TRIMMED = 50  # at a time
+
+
+# --- how much space the history takes, estimated without reading all of it ----------------------------------
 
 
 @dataclass(slots=True)
@@ -51,7 +63,7 @@ class JobHistory:
     revision: int = 0  # of the newest record that was seen
 
 
-def weigh_jobs(client: EtcdClient) -> list[JobHistory]:
+def _weigh_jobs(client: EtcdClient) -> list[JobHistory]:
     keys = Keys(client.namespace)
     found: dict[str, JobHistory] = defaultdict(JobHistory)
     for part in (*RUN_RECORDS, SUBTASKS_ONCE):
@@ -64,7 +76,7 @@ def weigh_jobs(client: EtcdClient) -> list[JobHistory]:
     return [each for each in found.values() if each.verdicts]
 
 
-def weigh_audit(client: EtcdClient) -> tuple[int, float]:
+def _weigh_audit(client: EtcdClient) -> tuple[int, float]:
     """Return the number of audit entries, and their bytes."""
     prefix = Keys(client.namespace).prefix("audit")
     oldest = client.range(prefix, prefix_end(prefix), limit=_SAMPLE).kvs
@@ -101,17 +113,12 @@ def _name(segment: bytes) -> str:
     return name_of(segment.decode(errors="replace"))
 
 
-# --- Shrink -------------------------------------------------------------------------------------------------
-# Delete history until it fits a size: first what an operator is least likely to miss.
-# Each stage cuts the largest histories first. So a frequent job loses hours before a yearly one loses
-# anything.
+# --- deleting history until it fits a size ------------------------------------------------------------------
+# What an operator is least likely to miss goes first. Each stage cuts the largest histories first, so a
+# frequent job loses hours before a yearly one loses anything.
+#
 # Invariant: only deletions are sent, because a full store accepts nothing else. They need no leadership, and
 # several processes may send them at the same time.
-
-_LOWERED = 0.8  # each round cuts the largest histories at least to this part of their size
-_AUDIT_SHARE = 1 / 4
-_CALLS_AT_ONCE = 500  # a run may have 100,000, and the store serves no other write while it deletes
-_SOON, _NEVER = timedelta(minutes=1), timedelta.max
 
 
 class _Stage(NamedTuple):
@@ -132,14 +139,14 @@ _STAGES = (
 
 def forget_completed_calls(client: EtcdClient, keys: Keys, runs: Sequence[Occurrence]) -> None:
     """Delete what `"window": "run"` has recorded for these runs of one job, if their history is gone."""
-
-    def first_calls(prefix: bytes, limit: int) -> Sequence[KeyValue]:
-        return client.range(prefix, prefix_end(prefix), limit=limit, keys_only=True).kvs
-
-    for run in runs if first_calls(keys.prefix(SUBTASKS_ONCE, runs[0].job), 1) else ():
-        while calls := first_calls(keys.completed_within(run), _CALLS_AT_ONCE):
+    for run in runs if _first_keys(client, keys.prefix(SUBTASKS_ONCE, runs[0].job), 1) else ():
+        while calls := _first_keys(client, keys.completed_within(run), _CALLS_AT_ONCE):
             if not trimming.forget_calls_within(keys, run, calls[-1].key).send(client):
                 break
+
+
+def _first_keys(client: EtcdClient, prefix: bytes, limit: int) -> Sequence[KeyValue]:
+    return client.range(prefix, prefix_end(prefix), limit=limit, keys_only=True).kvs
 
 
 @dataclass
@@ -167,13 +174,11 @@ class Shrink:
             self._cut_jobs(stage, target)
 
     def _cut_audit(self, target: float) -> None:
-        count, size = weigh_audit(self.client)
+        count, size = _weigh_audit(self.client)
         if size <= target:
             return
         prefix, surplus = self._keys.prefix("audit"), count - max(int(count * target / size), 1)
-        if surplus and (
-            oldest := self.client.range(prefix, prefix_end(prefix), limit=surplus, keys_only=True).kvs
-        ):
+        if surplus and (oldest := _first_keys(self.client, prefix, surplus)):
             self.client.delete(prefix, oldest[-1].key + b"\0")
             self.size -= size * surplus / count
 
@@ -250,12 +255,13 @@ class Shrink:
             start, unread = page.kvs[-1].key + b"\0", unread - len(page.kvs)
 
 
-# --- Budget -------------------------------------------------------------------------------------------------
+def weighed(client: EtcdClient) -> Shrink:
+    """Weigh the namespace's whole history, and prepare to shrink it."""
+    jobs = _weigh_jobs(client)
+    return Shrink(client, jobs, sum(each.bytes for each in jobs) + _weigh_audit(client)[1])
 
-SHRUNK_TO = 0.8  # of the budget, so that the next looks have nothing to do
-_WEIGH_EVERY = timedelta(minutes=10)
-_WEIGH_EVERY_FOR_JOB = timedelta(milliseconds=50)  # each job costs requests, or is read whole
-_HEAVY_RUN = 16 << 10
+
+# --- when to weigh and to delete ----------------------------------------------------------------------------
 
 
 @dataclass
@@ -367,12 +373,6 @@ def _allowed(space: Space, use: HistoryUse, size: float) -> int:
     return budget(space.quota, int(space.used - size) if is_settled else 0)
 
 
-def weighed(client: EtcdClient) -> Shrink:
-    """Weigh the namespace's whole history, and prepare to shrink it."""
-    jobs = weigh_jobs(client)
-    return Shrink(client, jobs, sum(each.bytes for each in jobs) + weigh_audit(client)[1])
-
-
 def summarise_if_possible(client: EtcdClient) -> None:
     try:
         catch_up(client)
@@ -391,11 +391,7 @@ def _assumed_space(client: EtcdClient) -> Space:
     return Space(min(_verdicts(client).count * _HEAVY_RUN, DEFAULT_QUOTA // 2), DEFAULT_QUOTA)
 
 
-# --- After run ----------------------------------------------------------------------------------------------
-# Trim the history at the end of a run that a host started itself, since perhaps no beat does.
-
-_KEPT = 1000  # verdicts of each job, as the beats keep them by default
-_TRIMMED = 50  # at a time
+# --- after a run that a host has started, since perhaps no beat trims ---------------------------------------
 
 _budgets: dict[tuple[str, ...], tuple[Budget, float]] = {}  # by namespace and URLs, with the next look
 

@@ -24,7 +24,7 @@ import sys
 import time
 from contextlib import suppress
 
-PATIENCE_S = 10.0
+GRACE_S = 10.0
 """How long a command may take to end after SIGTERM. It gets less if its lease ends before."""
 
 LEFT_BEHIND_S = 2.0
@@ -132,7 +132,7 @@ class Group:
             self._pass_on_sigterm(now)
         if not self._stopping and due:
             self._stopping = TIMEOUT if now >= self._timeout_at else LEASE
-            self.kill_at = min(self.kill_at, now + PATIENCE_S)
+            self.kill_at = min(self.kill_at, now + GRACE_S)
             self._terminate()
         if now >= self.kill_at:
             self.cut_short |= self.status is not None

@@ -61,7 +61,7 @@ log = logging.getLogger("jobguard.once")
 
 _WATCH_MAX_S = 30.0  # then the store is read again, as in lock_queue
 _PAUSE_S = 0.5  # after the store has not answered
-_PATIENCE_S = 300.0  # with the store, once a try has begun. No other host can take over without it, either
+_STORE_WAIT_S = 300.0  # after a try has begun. Without the store, no other host can take over either
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ class Start(ABC):
 
     def _asks_again(self, waited_s: float) -> bool:
         """Whether to keep asking a store that does not answer."""
-        return self.former != "" and waited_s < _PATIENCE_S and not self.wait.cancelled
+        return self.former != "" and waited_s < _STORE_WAIT_S and not self.wait.cancelled
 
     def read(self, planned: datetime) -> host_runs.Situation:
         return host_runs.read(self.keys, self.name, planned).send(self.client)
@@ -342,7 +342,7 @@ class Turn:
         return again
 
     def _write_end(self, error: str, output: str, *, stays: bool, final: bool) -> bool:
-        start, until, sent = self._start, time.monotonic() + _PATIENCE_S, False
+        start, until, sent = self._start, time.monotonic() + _STORE_WAIT_S, False
         while True:
             try:
                 now, at = start.read(self.planned), start.client.store_time()

@@ -1,8 +1,4 @@
-"""Keep what users wrote from doing harm: control characters in terminals, and JSON that is nested too deeply.
-
-A task's error may quote a remote server, whose escape sequences could overwrite what an operator reads. So
-they are escaped on their way out, and no command or log call has to remember it.
-"""
+"""Keep what users wrote from doing harm: control characters, and JSON that is nested too deeply."""
 
 import logging
 import re
@@ -17,9 +13,17 @@ import msgspec
 
 from jobguard.errors import ConfigurationError
 
+DEPTH_MAX = 200
+TOO_DEEP = f"nested too deeply: use at most {DEPTH_MAX} levels of lists and objects"
+
 # All but tab and newline; then the line separators, and the characters that reorder text.
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 _OUR_LOGGER = re.compile(r"jobguard(_webui)?(\.|$)")
+
+
+# --- control characters -------------------------------------------------------------------------------------
+# A task's error may quote a remote server, whose escape sequences could overwrite what an operator reads. So
+# they are escaped on their way out, and no command or log call has to remember it.
 
 
 def escaped(text: str) -> str:
@@ -76,11 +80,13 @@ def _escape(record: logging.LogRecord) -> None:
         record.exc_text = escaped(text.rstrip())
 
 
-# --- Nested json --------------------------------------------------------------------------------------------
-# Refuse JSON that is nested so deeply that masking or showing it would exceed Python's recursion limit.
+# --- JSON that is nested too deeply -------------------------------------------------------------------------
+# Masking or showing it would exceed Python's recursion limit, so it is refused on its way in.
 
-DEPTH_MAX = 200
-TOO_DEEP = f"nested too deeply: use at most {DEPTH_MAX} levels of lists and objects"
+
+class TooDeep(ConfigurationError):
+    def __init__(self, message: str = f"the value is {TOO_DEEP}") -> None:
+        super().__init__(message)
 
 
 def is_too_deep(value: object) -> bool:
@@ -114,8 +120,3 @@ def encode_json(value: object) -> bytes:
         return msgspec.json.encode(value)
     except RecursionError:
         raise TooDeep from None
-
-
-class TooDeep(ConfigurationError):
-    def __init__(self, message: str = f"the value is {TOO_DEEP}") -> None:
-        super().__init__(message)

@@ -1,6 +1,6 @@
-"""Read lists of endpoints, take the user and password out of URLs, and tell who can reach them.
+"""Read lists of endpoints, take the user and password out of URLs, and say who can reach them.
 
-Invariant: this happens before the URLs are checked, kept or printed, and no error here contains them.
+Invariant: the login is taken out before URLs are checked, kept or printed, and no error here contains a URL.
 """
 
 import re
@@ -85,11 +85,8 @@ def endpoints_and_login(value: str | Iterable[object]) -> UrlLogin:
         raise ConfigurationError(str(error)) from None
 
 
-# --- Loopback -----------------------------------------------------------------------------------------------
-# Tell whether other hosts can reach a URL.
-
-
 def is_loopback(url: str) -> bool:
+    """Whether only this host can reach the URL."""
     host = urlsplit(url).hostname or ""
     try:
         return ip_address(host).is_loopback

@@ -142,7 +142,7 @@ def _change(client: Client, path: str, request: wire.Message, kind: type[R]) -> 
     deadline = time.monotonic() + max(client.timeout, ANSWER_S)
     try:
         answer = client.endpoints.ask(
-            path, wire.encode(request), repeatable=False, deadline=deadline, patience=client.timeout
+            path, wire.encode(request), repeatable=False, deadline=deadline, node_timeout=client.timeout
         )
     except NotPermitted:
         raise

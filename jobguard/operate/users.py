@@ -138,6 +138,6 @@ def _ask(client: Client, path: str, request: wire.Message, kind: type[R]) -> R:
         wire.encode(request),
         repeatable=path.endswith(("/get", "/list")),
         deadline=time.monotonic() + client.timeout,
-        patience=client.timeout,
+        node_timeout=client.timeout,
     )
     return wire.decode(answer.body, kind)

@@ -24,17 +24,23 @@ from jobguard.inputs.urls import endpoint_urls
 from jobguard.provision.certificates import Authority, expiry
 from jobguard.provision.files import Files, create_folders, explained, replace_file
 
-# --- Hosts --------------------------------------------------------------------------------------------------
-# Read the hosts of a cluster as the operator writes them, `[NAME=]HOST[:PORT]`, and derive their URLs.
-
 APP, ADMIN = "app", "admin"
 """The folders of the clients. No node may have these names."""
 
 CLIENT_PORT = 2379
 
+CA, CA_KEY = "ca.pem", "ca-key.pem"
+NODE_CERT, NODE_KEY = "node.pem", "node-key.pem"
+PASSWORD, USERS = "password", "users.json"
+
+_BCRYPT_COST = 10  # the store's own, so the time of a login does not reveal which users exist
+_ENDPOINTS = re.compile(r"""^endpoints\s*=\s*(\[.*?["',\s]\]|".*?"|'.*?')""", re.MULTILINE | re.DOTALL)
 _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,127}", re.ASCII)
 _HOST_AND_PORT = re.compile(r"(?:\[(?P<v6>[^\]]+)\]|(?P<host>[^:]+))(?::(?P<port>\d+))?", re.ASCII)
 _DNS_NAME = re.compile(r"([a-z0-9_][\w-]{0,62}\.)*(?!\d+$)[a-z0-9_][\w-]{0,62}", re.ASCII)
+
+
+# --- hosts, as the operator writes them: [NAME=]HOST[:PORT] -------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,14 +110,7 @@ def _url(address: str | IPv4Address | IPv6Address, port: int) -> str:
     return f"https://[{address}]:{port}" if isinstance(address, IPv6Address) else f"https://{address}:{port}"
 
 
-# --- Folders ------------------------------------------------------------------------------------------------
-
-CA, CA_KEY = "ca.pem", "ca-key.pem"
-NODE_CERT, NODE_KEY = "node.pem", "node-key.pem"
-PASSWORD, USERS = "password", "users.json"
-
-_BCRYPT_COST = 10  # the store's own, so the time of a login does not reveal which users exist
-_ENDPOINTS = re.compile(r"""^endpoints\s*=\s*(\[.*?["',\s]\]|".*?"|'.*?')""", re.MULTILINE | re.DOTALL)
+# --- the folders --------------------------------------------------------------------------------------------
 
 
 def create(out: Path, hosts: Sequence[Host]) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-PATIENCE_S = 0.5
+DELAY_MAX_S = 0.5
 """How long a fork waits for threads in a `no_fork` block. A longer block mostly waits for the network."""
 
 _blocks = 0
@@ -25,7 +25,7 @@ _log_locks: list[Any] = []  # held during a fork
 
 @contextmanager
 def no_fork() -> Iterator[None]:
-    """Delay forks until the end of the `with` block, for `PATIENCE_S` at most."""
+    """Delay forks until the end of the `with` block, for `DELAY_MAX_S` at most."""
     global _blocks
     with _changed:
         _blocks += 1
@@ -38,9 +38,9 @@ def no_fork() -> Iterator[None]:
 
 
 def _before_fork() -> None:
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + DELAY_MAX_S
     _changed.acquire()  # so no block begins before the fork is over
-    _changed.wait_for(lambda: _blocks == 0, PATIENCE_S)
+    _changed.wait_for(lambda: _blocks == 0, DELAY_MAX_S)
     # While a handler writes, it holds its own lock, too. The lock of `logging` comes first, as `dictConfig`
     # takes them in that order.
     if _take(logging._lock, until):  # type: ignore[attr-defined]

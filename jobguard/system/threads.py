@@ -30,10 +30,13 @@ from jobguard.errors import JobguardError
 
 logger = logging.getLogger("jobguard.background")
 
-_PATIENCE_AT_EXIT_S = 2.0  # with a thread that waits for an answer of the store
+_WAIT_AT_EXIT_S = 2.0  # for a thread that waits for an answer of the store
 
 _this_thread = local()
 """`starter` is the gevent hub that started this thread. Only a `_ThreadBesideGreenlets` has one."""
+
+
+# --- threads alongside greenlets ----------------------------------------------------------------------------
 
 
 def green() -> bool:
@@ -93,8 +96,8 @@ def _kept_by_threads() -> Any:
 def _end_threads() -> None:
     for stop in [life.stop for life in _lives]:  # a variable for the last life would keep it
         stop()
-    patience = time.monotonic() + _PATIENCE_AT_EXIT_S
-    while _lives and time.monotonic() < patience:
+    deadline = time.monotonic() + _WAIT_AT_EXIT_S
+    while _lives and time.monotonic() < deadline:
         time.sleep(0.001)  # lets greenlets run: one takes each thread from its pool
 
 
@@ -131,10 +134,7 @@ class _ThreadBesideGreenlets(Thread):
         return self._result is not None and not self._result.ready()
 
 
-# --- Background ---------------------------------------------------------------------------------------------
-# Repeat work in a thread, for which neither a beat's tick nor a worker's event loop waits.
-# Invariant: `add` and `close` never wait for a lock. Signal handlers call `close`, and the code that the
-# signal has interrupted might hold that lock.
+# --- work that is repeated ----------------------------------------------------------------------------------
 
 Work = Callable[[], float | None]
 """Does a piece of work. Returns in how many seconds to call it again, or None when it is done."""
@@ -147,7 +147,13 @@ _TOGETHER_S = 0.5
 
 
 class BackgroundWork:
-    """A thread that calls functions, and repeats a call after a second if it raises JobguardError."""
+    """A thread that calls functions, and repeats a call after a second if it raises JobguardError.
+
+    Neither a beat's tick nor a worker's event loop waits for this work.
+
+    Invariant: `add` and `close` never wait for a lock. Signal handlers call `close`, and the code that the
+    signal has interrupted might hold that lock.
+    """
 
     def __init__(self, name: str = "background") -> None:
         self._name = f"jobguard-{name}"
@@ -172,7 +178,7 @@ class BackgroundWork:
         A store that is down only postpones the work, without a warning.
         """
 
-        def once() -> float:
+        def repeated() -> float:
             try:
                 pause = work()
             except JobguardError as error:
@@ -180,7 +186,7 @@ class BackgroundWork:
                 return seconds
             return seconds if pause is None else pause
 
-        self.add(once, seconds if first_s is None else first_s)
+        self.add(repeated, seconds if first_s is None else first_s)
         return self
 
     def close(self) -> None:
@@ -188,11 +194,11 @@ class BackgroundWork:
         self._closed = True
         self._wake()
 
-    def stop(self, patience_s: float) -> None:
-        """Start no more work, and wait up to `patience_s` seconds for the work that is being done."""
+    def stop(self, timeout_s: float) -> None:
+        """Start no more work, and wait up to `timeout_s` seconds for the work that is being done."""
         self.close()
         if self._thread is not None:
-            self._thread.join(patience_s)
+            self._thread.join(timeout_s)
 
     def _wake(self) -> None:
         with suppress(RuntimeError):  # it is awake already

@@ -177,7 +177,7 @@ def test_a_fork_waits_for_the_look_ups_of_other_threads(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise one child in some hundreds hung for ever when it looked the store's host up."""
-    monkeypatch.setattr("jobguard.system.forks.PATIENCE_S", 30.0)
+    monkeypatch.setattr("jobguard.system.forks.DELAY_MAX_S", 30.0)
     look_up, begun, ended = socket.getaddrinfo, threading.Event(), threading.Event()
 
     def slowly(*asked: Any, **more: Any) -> Any:
@@ -203,7 +203,7 @@ def test_a_fork_waits_for_the_look_ups_of_other_threads(
 
 def test_a_fork_waits_for_the_log_lines_of_other_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise one child in some hundreds hung for ever when it wrote to the log."""
-    monkeypatch.setattr("jobguard.system.forks.PATIENCE_S", 30.0)
+    monkeypatch.setattr("jobguard.system.forks.DELAY_MAX_S", 30.0)
     begun, ended = threading.Event(), threading.Event()
 
     class Slow(logging.Handler):

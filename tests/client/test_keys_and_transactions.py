@@ -225,8 +225,9 @@ def offset_read(
     monkeypatch: pytest.MonkeyPatch, clocks: Clocks, late_there: float, late_here: float, sleeps: float = 0.0
 ) -> float:
     """Return the offset that a client computes if the store takes `late_there` seconds to answer."""
-    monkeypatch.setattr("jobguard.etcd.client.time", clocks)
-    monkeypatch.setattr("jobguard.etcd.client.boottime", clocks.boottime)
+    for module in ("client", "clocks"):
+        monkeypatch.setattr(f"jobguard.etcd.{module}.time", clocks)
+        monkeypatch.setattr(f"jobguard.etcd.{module}.boottime", clocks.boottime)
     client = Client("http://127.0.0.1:1", timeout=600)
     (node,) = client.endpoints.nodes
 

@@ -79,7 +79,7 @@ def logins(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         return exchange(self, path, *rest)
 
     monkeypatch.setattr(Node, "_exchange", counting)
-    monkeypatch.setattr("jobguard.watch.PATIENCE", 30.0)
+    monkeypatch.setattr("jobguard.watch.NODE_TIMEOUT_S", 30.0)
     return asked
 
 

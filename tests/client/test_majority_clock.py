@@ -103,7 +103,8 @@ def test_nodes_are_asked_again_only_while_clocks_disagree(
     client, wall = Client(URLS), time.time
 
     def a_minute_passes(minutes: int) -> None:
-        monkeypatch.setattr("jobguard.etcd.client.boottime", lambda: boottime() + 60 * minutes)
+        for module in ("client", "clocks"):
+            monkeypatch.setattr(f"jobguard.etcd.{module}.boottime", lambda: boottime() + 60 * minutes)
         monkeypatch.setattr(time, "time", lambda: wall() + 60 * minutes)
 
     hours_ahead(client)
@@ -133,7 +134,7 @@ def test_a_store_that_has_gone_silent_is_not_asked_for_its_clocks(
     store.ahead, client = [5, 5, 5], Client(URLS)
     hours_ahead(client)
     store.reachable, before = [], store.asked
-    monkeypatch.setattr("jobguard.etcd.client._CLOCKS_KEPT_S", 0.0)
+    monkeypatch.setattr("jobguard.etcd.clocks._CLOCKS_KEPT_S", 0.0)
     assert (client.clock_offset(), store.asked) == (pytest.approx(5, abs=1), before)
 
 

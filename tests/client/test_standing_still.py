@@ -38,7 +38,7 @@ def test_a_watch_that_is_closed_while_it_connects_ends(monkeypatch: pytest.Monke
     with socket.create_server(("127.0.0.1", 0)) as listener:
         watch = Client(f"http://127.0.0.1:{listener.getsockname()[1]}").watch("k", start_revision=1)
         monkeypatch.setattr(watches, "IDLE", 1000.0)
-        monkeypatch.setattr(watches, "PATIENCE", 1000.0)
+        monkeypatch.setattr(watches, "NODE_TIMEOUT_S", 1000.0)
         monkeypatch.setattr(Node, "worked", closed_by_another)
         reader = threading.Thread(target=lambda: watch.poll(1000), daemon=True)
         reader.start()

@@ -114,7 +114,7 @@ def test_a_watch_leaves_a_node_that_fell_silent(
 ) -> None:
     """A dead connection looks like a quiet prefix. Only a question to the node shows the difference."""
     monkeypatch.setattr("jobguard.watch.IDLE", 0.2)
-    monkeypatch.setattr("jobguard.watch.PATIENCE", 0.3)
+    monkeypatch.setattr("jobguard.watch.NODE_TIMEOUT_S", 0.3)
     key = client.key("k")
     with (
         proxied(store.endpoints[0]) as silent,
@@ -135,7 +135,7 @@ def test_a_watch_on_a_quiet_prefix_stays_after_a_check(
     store: Cluster, monkeypatch: pytest.MonkeyPatch, namespace: str
 ) -> None:
     monkeypatch.setattr("jobguard.watch.IDLE", 0.1)
-    monkeypatch.setattr("jobguard.watch.PATIENCE", 30.0)
+    monkeypatch.setattr("jobguard.watch.NODE_TIMEOUT_S", 30.0)
     with (
         proxied(store.endpoints[0]) as wire,
         Client([wire.url], namespace=namespace) as client,

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from jobguard.client import Client
 from jobguard.errors import JobguardError, NotPermitted, Unavailable, WrongCluster
 from jobguard.etcd.client import MEMBERS, NodeStatus
-from jobguard.etcd.endpoints import majority_offset, offset_text
+from jobguard.etcd.clocks import majority_offset, offset_text
 from jobguard.etcd.tls import expiries
 from jobguard.etcd.wire import BackupStatus, KeyValue, MemberListResponse, NodeReport, StatusResponse, decode
 from jobguard.etcd.wire import Member as WireMember
@@ -252,7 +252,9 @@ def _members(client: Client) -> Sequence[WireMember]:
         return client.members(linearizable=False)
     except WrongCluster:  # that is for this module to explain
         deadline = time.monotonic() + PATIENCE_S
-        answer = client.endpoints.ask(MEMBERS, b"{}", repeatable=True, deadline=deadline, patience=PATIENCE_S)
+        answer = client.endpoints.ask(
+            MEMBERS, b"{}", repeatable=True, deadline=deadline, node_timeout=PATIENCE_S
+        )
         return decode(answer.body, MemberListResponse).members
 
 

@@ -170,7 +170,7 @@ def test_a_clock_that_jumps_ends_leadership_at_once(bench: Bench, monkeypatch: p
         wait_for_lead(campaign)
         real = time.time
         assert campaign.clock() > datetime.now(UTC) - timedelta(seconds=60)
-        patch.setattr("jobguard.etcd.client.time", Jumped(real() + 3600))
+        patch.setattr("jobguard.etcd.clocks.time", Jumped(real() + 3600))
         assert campaign.fence() is None
         with pytest.raises(LeadershipEnded):  # in a turn that began before
             campaign.clock()
