@@ -55,7 +55,8 @@ def running(folder: Path, environment: dict[str, str], *commands: list[str]) -> 
 
 
 @pytest.mark.parametrize(
-    ("example", "name", "table"), [("plain", "proj", "outbox"), ("django", "shop", "shop_sent")]
+    ("example", "name", "table"),
+    [pytest.param("plain", "proj", "outbox", marks=pytest.mark.long), ("django", "shop", "shop_sent")],
 )
 def test_an_example(bench: Bench, example: str, name: str, table: str) -> None:
     """Two beats and two workers: one run each occurrence, one row for each."""

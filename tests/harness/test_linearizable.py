@@ -154,6 +154,7 @@ operations = st.builds(
 
 @settings(max_examples=1000, deadline=None)
 @given(st.lists(operations, max_size=5))
+@pytest.mark.long
 def test_it_agrees_with_trying_every_order(record: list[Operation]) -> None:
     assert (check(record) is None) is any(is_right(order) for order in orders(record))
 

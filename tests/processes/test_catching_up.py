@@ -119,6 +119,7 @@ def agree(cluster: Cluster) -> None:
     assert len({(answer["hash"], answer.get("compact_revision")) for answer in answers}) == 1, answers
 
 
+@pytest.mark.long
 def test_a_paused_node_catches_up_under_load_and_its_watchers_see_everything(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -25,6 +25,8 @@ from tests.harness.ports import free_ports
 from tests.harness.redis_broker import running as redis
 from tests.harness.stores import eventually
 
+pytestmark = pytest.mark.long
+
 PROJECT = """
 import os
 from celery import Celery
