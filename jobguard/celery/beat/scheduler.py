@@ -81,10 +81,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         return min(pause, self.max_interval)
 
     def finish_ticks_at_sigterm(self) -> None:
-        """Delay beat's own signal handler until the leader's tick has published the runs that it has planned.
-
-        The next leader could not tell whether their messages had left, and may not dare to send them.
-        """
+        """Delay beat's own signal handler until the leader has published the runs that it has planned."""
+        # The next leader could not tell whether their messages had left, and might not send them.
         handler = signal.getsignal(signal.SIGTERM)
         if not callable(handler) or green() or threading.current_thread() is not threading.main_thread():
             return

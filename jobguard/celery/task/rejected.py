@@ -10,6 +10,7 @@ from functools import cache, partial
 from typing import Any
 
 from celery.utils.log import get_logger
+from msgspec.structs import replace
 
 from jobguard.celery.task import resend
 from jobguard.celery.task.delivery import Delivery
@@ -226,12 +227,12 @@ def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] 
 
 
 def _skip_if_in_the_way(process: PoolProcess, delivery: Delivery, refused: Rejected) -> None:
-    header, reason = delivery.header, _running_instead(process, refused)
-    if not reason:
+    header, blocked_by = delivery.header, refused.other and refused.other.nominal
+    skipped = delivery.done_without_claim(Verdict.SKIPPED, "", pid=process.pid, blocked_by=blocked_by)
+    if not (reason := _running_instead(process, refused)):  # may take seconds, so the verdict is dated before
         return
     _log_first_skip(header.job)
-    blocked_by = refused.other and refused.other.nominal
-    done = delivery.done_without_claim(Verdict.SKIPPED, reason, pid=process.pid, blocked_by=blocked_by)
+    done = replace(skipped, reason=reason)
     at = claims.retry_to_settle(refused.waiting, header.n, delivery.r)
     step = claims.settle(process.keys, delivery.occurrence, header.n, at, done, identity=header.identity)
     process.send_briefly(delivery.nonce, step, time.monotonic() + process.settings.timeout)
