@@ -26,6 +26,7 @@ from benchmarks.session import PATIENCE_S, ROOT, Session, nodes_processor_s, pro
 from benchmarks.tasks import JOB, NAMESPACE, opened
 from jobguard import Client
 from jobguard.observe.facts.subtasks import subtasks_of
+from jobguard.observe.reader import Reader
 from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.header import HEADER, header
@@ -73,7 +74,7 @@ class Side:
 
     def _succeeded(self, run: Occurrence) -> int:
         time.sleep(0.3)  # or these reads would be most of the store's work
-        return sum(each.succeeded for each in subtasks_of(self.client, [run]).values())
+        return sum(each.succeeded for each in subtasks_of(Reader(self.client), [run]).values())
 
     def _cpu_s(self) -> tuple[float, float]:
         children = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()

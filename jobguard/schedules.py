@@ -21,10 +21,10 @@ import msgspec
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, put_op
 from jobguard.observe import schedules as list
-from jobguard.observe.consistent_reads import run_id
-from jobguard.observe.facts.runs import occurrence_of
 from jobguard.observe.facts.schedules import defined, no_such_job
 from jobguard.observe.facts.schedules import schedule as read_schedule
+from jobguard.observe.ids import occurrence_of, run_id
+from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
 from jobguard.operate.definition import Definition
 from jobguard.operate.manual_runs import NotConfirmed, Window, backfill, preview_backfill, started_by_hand
@@ -137,7 +137,7 @@ def _write_control(
         if commit(client, audit, seen, [put_op(key, encode(new))]):
             return new
         if client.get(planned) is None:
-            raise no_such_job(client, job)
+            raise no_such_job(Reader(client), job)
 
 
 def trigger(client: "Client", job: str, *, actor: Actor, key: str = "") -> Occurrence:

@@ -1,8 +1,16 @@
 """Decide when a problem is new, is due for a reminder or has recovered, and which messages people get. Pure.
 
-The causes are the cards of the first page. A new cause is reported once no more jobs are joining it, so that
-the message names them all. Jobs that join later add no message, but they must recover, too. If their problem
-outlasts that of the reported jobs by a minute, it is a new cause.
+People get one incident for each cause (`Causes`), and the webhook one for each job (`webhook.news`). Both
+follow this state machine:
+
+    none ── NEW ──▶ reported ── RECOVERED ──▶ none
+                      ▲   │
+                      └───┘  CONTINUED or REPEATED; NEW if its event has changed
+
+A job also looks healthy while its late run has only just started, after an operator has stopped its hanging
+run, while its late run waits for another one, and while it is paused. None of that is a recovery.
+
+Invariant: an incident about jobs ends only when each has succeeded, or has been disabled or removed.
 """
 
 from collections.abc import Container, Iterator, Mapping, Sequence
@@ -13,10 +21,10 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from jobguard.observe.facts.runs import occurrence_of
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.overdue import LATE
+from jobguard.observe.ids import occurrence_of
 from jobguard.observe.problems import KINDS, STORE, UNDONE, Kind
 from jobguard.runs.keys import REPEATS
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Sighting
@@ -28,12 +36,114 @@ RESTART = timedelta(seconds=30)
 """A problem of the beats or the store must last so long, because a deploy restarts them."""
 REMIND = timedelta(days=1)
 """A cause is reported again after this time. If more runs have gone wrong, already after `AGAIN`."""
+AGAIN = timedelta(hours=1)
+"""If later runs have the same problem, it is reported again, but not sooner than this after the last time.
+
+So a job that fails every night is reported each night, and one that fails every second is reported each hour.
+"""
+
 
 _CLOSED_AT_ONCE = 20  # so that a step fits into a transaction
 
 
+# --- the state machine, for both channels ---------------------------------------------------------
+
+
+class Transition(Enum):
+    NEW = auto()
+    CONTINUED = auto()  # there is nothing to report
+    REPEATED = auto()
+    RECOVERED = auto()
+
+
 @dataclass(frozen=True, slots=True)
-class Problem:
+class Reported:
+    """The last report of an incident. It is over when its `jobs` have recovered, or else when it is gone."""
+
+    at: datetime
+    event: str
+    runs: str
+    jobs: Mapping[str, Sighting]
+    is_hidden: bool = False  # by a worse problem, so it may not be gone
+
+
+@dataclass(frozen=True, slots=True)
+class Present:
+    """A problem that is worth an alarm now. `runs` differs as soon as other runs have it."""
+
+    event: str
+    runs: str
+    is_muted: bool = False
+
+
+def changes(
+    reported: Mapping[str, Reported],
+    present: Mapping[str, Present],
+    jobs: Mapping[str, JobHealth],
+    unended: Container[str],
+    now: datetime,
+    remind: timedelta = timedelta.max,
+) -> Iterator[tuple[str, Transition]]:
+    """Yield the key of each incident that has recovered, and then of each present one, with its change.
+
+    `unended` has the ids of the open runs. A problem of the same runs is repeated only after `remind`.
+    """
+    lasting = {}
+    for key, last in reported.items():
+        recovered = (
+            name not in jobs or has_recovered(jobs[name], seen, unended) for name, seen in last.jobs.items()
+        )
+        if all(recovered) if last.jobs else (key not in present and not last.is_hidden):
+            yield key, Transition.RECOVERED
+        else:
+            lasting[key] = last
+    for key, each in present.items():
+        if key not in lasting or lasting[key].event != each.event:
+            yield key, Transition.NEW
+        elif each.is_muted or now - lasting[key].at < (remind if each.runs == lasting[key].runs else AGAIN):
+            yield key, Transition.CONTINUED
+        else:
+            yield key, Transition.REPEATED
+
+
+def event_of(job: JobHealth) -> str:
+    """Return the event of a job's problem; empty if it has none that ever raises an alarm."""
+    return job.kind.row.event if job.kind else ""
+
+
+def is_alarming(job: JobHealth) -> bool:
+    """Whether a job has a problem that is worth an alarm. `alert_after` counts only runs that have ended."""
+    is_tolerated = job.kind and job.kind.is_verdict and max(job.failed_in_a_row, 1) < job.about.alert_after
+    return bool(event_of(job)) and not is_tolerated
+
+
+def has_recovered(job: JobHealth, seen: Sighting, unended: Container[str]) -> bool:
+    """Whether the job has no problem now, and is disabled, or has succeeded since the alarm's run ended."""
+    if job.disabled:
+        return not event_of(job)
+    if event_of(job) or not job.last_succeeded:
+        return False
+    if seen.run_id in unended:
+        return False
+    assert job.last_run
+    # Planned times need no clocks that agree. But a run that was due between the alarm's run and the alarm
+    # may have succeeded long before, if the alarm is about a backfill.
+    planned = planned_time(seen.run_id, seen.since) or seen.at
+    if planned <= job.last_run < planned + REPEATS or job.last_run >= max(planned, seen.at):
+        return True
+    return job.succeeded_at is not None and job.succeeded_at > seen.at
+
+
+def planned_time(run_id: str, since: datetime | None) -> datetime | None:
+    """Return the planned time of an alarm's run. A run without an id is late since that time."""
+    return occurrence_of(run_id).nominal if run_id else since
+
+
+# --- one incident for each cause, for people ------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Alert:
     """Report a cause. `jobs` are those of its jobs that raise the alarm."""
 
     concern: Concern
@@ -54,7 +164,7 @@ class Step:
 
     keep: Alarm | None = None
     close: Sequence[str] = ()
-    report: Problem | Recovery | None = None
+    report: Alert | Recovery | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +175,12 @@ class _Gathering:
 
 
 class Causes:
-    """Remembers since when it has seen each cause that is not reported yet."""
+    """Decides the steps for the cards of the first page, and remembers those that are not reported yet.
+
+    A new cause is reported once no more jobs are joining it, so that the message names them all. Jobs that
+    join later add no message, but they must recover, too. If their problem outlasts that of the reported jobs
+    by a minute, it is a new cause.
+    """
 
     def __init__(self) -> None:
         self._gathering: dict[str, _Gathering] = {}
@@ -103,17 +218,21 @@ class Causes:
         self._ending = {
             cause: self._ending.get(cause, now)
             for cause, change in found
-            if change is Change.RECOVERED and cause in alarming and ending[cause].jobs != alarms[cause].jobs
+            if change is Transition.RECOVERED
+            and cause in alarming
+            and ending[cause].jobs != alarms[cause].jobs
         }
         awaited = {cause for cause, since in self._ending.items() if now - since < GATHER_MAX}
         found = [(cause, change) for cause, change in found if cause not in awaited]
-        over = {cause: ending[cause] for cause, change in found if change is Change.RECOVERED}
+        over = {cause: ending[cause] for cause, change in found if change is Transition.RECOVERED}
         lingering = [each for cause, each in alarms.items() if cause not in alarming and cause not in over]
         steps = list(_recoveries([*over.values()]))
         for cause, change in found[len(over) :]:
             concern, names = alarming[cause]
-            if change is not Change.NEW:
-                steps += _follow_up(alarms[cause], concern, names, jobs, now, again=change is Change.REPEATED)
+            if change is not Transition.NEW:
+                steps += _follow_up(
+                    alarms[cause], concern, names, jobs, now, again=change is Transition.REPEATED
+                )
             elif (settled or concern.state not in LATE) and self._has_gathered(before, concern, names, now):
                 steps += _first_report(concern, names, jobs, lingering, now)
         return steps
@@ -167,7 +286,7 @@ def _first_report(
         runs=_runs(names, jobs),
         jobs=_sightings(names[:JOBS_KEPT], jobs, now),
     )
-    yield Step(alarm, [each.cause for each in replaced], Problem(concern, names, again=False))
+    yield Step(alarm, [each.cause for each in replaced], Alert(concern, names, again=False))
 
 
 def _follow_up(
@@ -186,7 +305,7 @@ def _follow_up(
     grown = replace(alarm, jobs=alarm.jobs | new) if new else alarm
     if again:
         reported = replace(grown, at=now, runs=_runs(names, jobs), headline=concern.headline)
-        yield Step(reported, report=Problem(concern, names, again=True))
+        yield Step(reported, report=Alert(concern, names, again=True))
     elif grown is not alarm:
         yield Step(grown)
 
@@ -230,111 +349,3 @@ def _recoveries(over: Sequence[Alarm]) -> Iterator[Step]:
 def _runs(names: Sequence[str], jobs: Mapping[str, JobHealth]) -> str:
     runs = sorted(f"{name} {jobs[name].nominal_time}" for name in names)
     return sha256("\n".join(runs).encode()).hexdigest()[:16]
-
-
-# --- Incidents ----------------------------------------------------------------------------------------------
-# Decide whether a problem is new, is due for a reminder, or has recovered. Reads no clock.
-# People get one incident for each cause (`causes`), and the webhook one for each job (`webhook`). Both follow
-# this state machine:
-#     none ── NEW ──▶ reported ── RECOVERED ──▶ none
-#                       ▲   │
-#                       └───┘  CONTINUED or REPEATED; NEW if its event has changed
-# A job also looks healthy while its late run has only just started, after an operator has stopped its hanging
-# run, while its late run waits for another one, and while it is paused. None of that is a recovery.
-# Invariant: an incident about jobs ends only when each has succeeded, or has been disabled or removed.
-
-AGAIN = timedelta(hours=1)
-"""If later runs have the same problem, it is reported again, but not sooner than this after the last time.
-
-So a job that fails every night is reported each night, and one that fails every second is reported each hour.
-"""
-
-
-class Change(Enum):
-    NEW = auto()
-    CONTINUED = auto()  # there is nothing to report
-    REPEATED = auto()
-    RECOVERED = auto()
-
-
-@dataclass(frozen=True, slots=True)
-class Reported:
-    """The last report of an incident. It is over when its `jobs` have recovered, or else when it is gone."""
-
-    at: datetime
-    event: str
-    runs: str
-    jobs: Mapping[str, Sighting]
-    is_hidden: bool = False  # by a worse problem, so it may not be gone
-
-
-@dataclass(frozen=True, slots=True)
-class Present:
-    """A problem that is worth an alarm now. `runs` differs as soon as other runs have it."""
-
-    event: str
-    runs: str
-    is_muted: bool = False
-
-
-def changes(
-    reported: Mapping[str, Reported],
-    present: Mapping[str, Present],
-    jobs: Mapping[str, JobHealth],
-    unended: Container[str],
-    now: datetime,
-    remind: timedelta = timedelta.max,
-) -> Iterator[tuple[str, Change]]:
-    """Yield the key of each incident that has recovered, and then of each present one, with its change.
-
-    `unended` has the ids of the open runs. A problem of the same runs is repeated only after `remind`.
-    """
-    lasting = {}
-    for key, last in reported.items():
-        recovered = (
-            name not in jobs or has_recovered(jobs[name], seen, unended) for name, seen in last.jobs.items()
-        )
-        if all(recovered) if last.jobs else (key not in present and not last.is_hidden):
-            yield key, Change.RECOVERED
-        else:
-            lasting[key] = last
-    for key, each in present.items():
-        if key not in lasting or lasting[key].event != each.event:
-            yield key, Change.NEW
-        elif each.is_muted or now - lasting[key].at < (remind if each.runs == lasting[key].runs else AGAIN):
-            yield key, Change.CONTINUED
-        else:
-            yield key, Change.REPEATED
-
-
-def event_of(job: JobHealth) -> str:
-    """Return the event of a job's problem; empty if it has none that ever raises an alarm."""
-    return job.kind.row.event if job.kind else ""
-
-
-def is_alarming(job: JobHealth) -> bool:
-    """Whether a job has a problem that is worth an alarm. `alert_after` counts only runs that have ended."""
-    is_tolerated = job.kind and job.kind.is_verdict and max(job.failed_in_a_row, 1) < job.about.alert_after
-    return bool(event_of(job)) and not is_tolerated
-
-
-def has_recovered(job: JobHealth, seen: Sighting, unended: Container[str]) -> bool:
-    """Whether the job has no problem now, and is disabled, or has succeeded since the alarm's run ended."""
-    if job.disabled:
-        return not event_of(job)
-    if event_of(job) or not job.last_succeeded:
-        return False
-    if seen.run_id in unended:
-        return False
-    assert job.last_run
-    # Planned times need no clocks that agree. But a run that was due between the alarm's run and the alarm
-    # may have succeeded long before, if the alarm is about a backfill.
-    planned = planned_time(seen.run_id, seen.since) or seen.at
-    if planned <= job.last_run < planned + REPEATS or job.last_run >= max(planned, seen.at):
-        return True
-    return job.succeeded_at is not None and job.succeeded_at > seen.at
-
-
-def planned_time(run_id: str, since: datetime | None) -> datetime | None:
-    """Return the planned time of an alarm's run. A run without an id is late since that time."""
-    return occurrence_of(run_id).nominal if run_id else since

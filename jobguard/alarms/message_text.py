@@ -17,12 +17,12 @@ from urllib.parse import quote, urlsplit
 
 from msgspec.structs import replace
 
-from jobguard.alarms.incidents import Problem, Recovery
-from jobguard.observe.duration_text import duration
-from jobguard.observe.facts.schedules import job_id
+from jobguard.alarms.incidents import Alert, Recovery
 from jobguard.observe.health.concern import Acknowledged
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.ids import job_id
 from jobguard.observe.problems import NEVER_RECOVER
+from jobguard.observe.wording import duration
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Message
 
 _TITLE_MAX, _LINE_MAX, _FIX_MAX = 200, 500, 2000
@@ -100,7 +100,7 @@ class Writer:
     namespace: str
     ui_url: str | None
 
-    def message(self, report: Problem | Recovery, jobs: Mapping[str, JobHealth], now: datetime) -> Message:
+    def message(self, report: Alert | Recovery, jobs: Mapping[str, JobHealth], now: datetime) -> Message:
         if isinstance(report, Recovery):
             if report.alarm.state in NEVER_RECOVER:
                 return self.closed(report.alarm, now)
@@ -161,7 +161,7 @@ class Writer:
         title, body = f"{sender}: {plain(title, _TITLE_MAX - len(sender))}", "\n".join(lines)
         return Message(id=secrets.token_hex(16), at=now, subject=subject, kind=kind, title=title, body=body)
 
-    def _problem(self, report: Problem, jobs: Mapping[str, JobHealth]) -> Iterator[str]:
+    def _problem(self, report: Alert, jobs: Mapping[str, JobHealth]) -> Iterator[str]:
         concern = report.concern
         named = [jobs[name] for name in report.jobs]
         yield f"What happened: {plain(concern.text)}"

@@ -1,15 +1,19 @@
-"""Send people one message for each cause, through the services in `jobguard_notify`."""
+"""Send people one message for each cause, through the services in `jobguard_notify`.
 
+Invariant: an alarm's acknowledgement and its end go to the receivers that got the alarm.
+"""
+
+import re
 import socket
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.alarms.incidents import Causes, Problem, Recovery, Step
+from jobguard.alarms.incidents import Alert, Causes, Recovery, Step
 from jobguard.alarms.message_text import Writer
-from jobguard.alarms.outbox import Outbox, incident_of, is_shared, receivers_of, write
+from jobguard.alarms.outbox import BURST, BURST_WINDOW, Outbox, write
 from jobguard.alarms.services import services
 from jobguard.client import Client
 from jobguard.etcd.txn import delete_op, put_op
@@ -17,6 +21,7 @@ from jobguard.etcd.wire import RequestOp
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import Kind
+from jobguard.observe.reader import Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
 from jobguard.runs.keys import Keys
@@ -25,11 +30,14 @@ from jobguard.runs.records.encoding import encode
 from jobguard.runs.transaction_parts import TOGETHER, Fence
 from jobguard.settings import Settings
 
+ALWAYS = "always"
+"""As in Apprise, a URL with this tag gets every message."""
+
 Jobs = Mapping[str, JobHealth]
 
 
 class Notify:
-    """The channel for people. It carries out what `Causes` and `routing` decide."""
+    """The channel for people. It carries out what `Causes` decides."""
 
     election = NOTIFY
     is_sent_by_released_beats = False
@@ -53,7 +61,7 @@ class Notify:
     def write_news(self, view: Overview, fence: Fence, *, settled: bool) -> None:
         if fence != self._fence:  # what this process saw in an earlier term may have ended since
             self._causes, self._fence = Causes(), fence
-        read_again(self._client, [self._stored], [])
+        read_again(Reader(self._client), [self._stored])
         self._open = {  # 0.2.0 sent each alarm to all receivers, and named no incident
             cause: each if each.incident else replace(each, incident=cause, receivers=[*self._tags])
             for cause, each in self._stored.records.items()
@@ -65,7 +73,7 @@ class Notify:
             self._write(self._carry_out(step, jobs, view.at))
         for concern in concerns:
             if concern.cause in self._open:
-                self._write(self._tell_new_owners(concern, jobs, view.at))
+                self._write(self._notify_new_owners(concern, jobs, view.at))
                 self._write(self._announce_acknowledgement(concern, view.at))
 
     def report_store(self, error: str) -> None:
@@ -77,49 +85,49 @@ class Notify:
         closed = [self._open.pop(cause) for cause in step.close if cause in self._open]
         if alarm := step.keep:
             if not alarm.incident:
-                alarm = replace(alarm, incident=incident_of(alarm, closed, self._open.values()))
-            if isinstance(step.report, Problem):
+                alarm = replace(alarm, incident=_incident_of(alarm, closed, self._open.values()))
+            if isinstance(step.report, Alert):
                 chosen = self._chosen_by(step.report.jobs, jobs)
                 alarm = replace(alarm, receivers=sorted({*alarm.receivers, *chosen}))
                 yield from self._put(self._writer.message(step.report, jobs, now), alarm, chosen)
             yield self._keep(alarm)
         for each in closed:
-            told = self._told(each)
+            notified = self._notified(each)
             if isinstance(step.report, Recovery):
-                yield from self._put(self._writer.message(step.report, jobs, now), each, told)
+                yield from self._put(self._writer.message(step.report, jobs, now), each, notified)
             else:  # that is no news for people, but its incidents must be resolved
-                on_call = [name for name in told if name in self._on_call]
+                on_call = [name for name in notified if name in self._on_call]
                 yield from self._put(self._writer.closed(each, now), each, on_call)
         for each in closed:
             yield delete_op(self._keys.alarm(each.cause))
             if each.state != Kind.ENDED_WITHOUT_JOB:  # without its acknowledgement, it would come back
                 yield delete_op(self._keys.acknowledged(each.cause))
 
-    def _tell_new_owners(self, concern: Concern, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
+    def _notify_new_owners(self, concern: Concern, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
         """Send an open alarm to the receivers of jobs that have joined it since its last message."""
         alarm = self._open[concern.cause]
         names = [name for name in concern.jobs if name in alarm.jobs]
         new = [name for name in self._chosen_by(names, jobs) if name not in alarm.receivers]
         if names and new:
-            yield from self._put(self._writer.message(Problem(concern, names, False), jobs, now), alarm, new)
+            yield from self._put(self._writer.message(Alert(concern, names, False), jobs, now), alarm, new)
             yield self._keep(replace(alarm, receivers=sorted([*alarm.receivers, *new])))
 
     def _announce_acknowledgement(self, concern: Concern, now: datetime) -> Iterator[RequestOp]:
         alarm, said = self._open[concern.cause], concern.acknowledged
         if said and said.at != alarm.acknowledged_at:
-            yield from self._put(self._writer.acknowledged(alarm, said, now), alarm, self._told(alarm))
+            yield from self._put(self._writer.acknowledged(alarm, said, now), alarm, self._notified(alarm))
             yield self._keep(replace(alarm, acknowledged_at=said.at))
 
     def _chosen_by(self, names: Sequence[str], jobs: Jobs) -> list[str]:
         return receivers_of({jobs[name].about.owner for name in names}, self._tags)
 
-    def _told(self, alarm: Alarm) -> list[str]:
+    def _notified(self, alarm: Alarm) -> list[str]:
         """Return the receivers that got an alarm, unless their incident also stands for other alarms."""
         return [
             name
             for name in alarm.receivers
             if name in self._tags
-            and not (name in self._on_call and is_shared(alarm, name, self._open.values()))
+            and not (name in self._on_call and _is_shared(alarm, name, self._open.values()))
         ]
 
     def _put(self, message: Message, alarm: Alarm, receivers: Sequence[str]) -> Iterator[RequestOp]:
@@ -136,3 +144,47 @@ class Notify:
         writes = list(operations)
         for start in range(0, len(writes), TOGETHER):
             write(self._client, self._fence, *writes[start : start + TOGETHER])
+
+
+# --- which receivers get a message, and to which incident of an on-call service it belongs --------
+
+
+def receivers_of(owners: Collection[str], tags: Mapping[str, Sequence[str]]) -> list[str]:
+    """Choose the receivers for jobs with these `owners`, given each receiver's `tags`.
+
+    An owner's alarms go to the receivers with its tag. All other alarms, also those about no job, go to the
+    receivers without a tag. If that would leave an alarm without any receiver, all of them get it.
+    """
+    always = {name for name, own in tags.items() if ALWAYS in own}
+    default = {name for name, own in tags.items() if not own} or always or {*tags}
+    chosen = set(always)
+    for owner in {*map(_tag, owners)} or {""}:
+        chosen |= {name for name, own in tags.items() if owner in map(_tag, own)} or default
+    return [name for name in tags if name in chosen]
+
+
+def _tag(owner: str) -> str:
+    """Spell an owner as a tag: "Platform team" is platform-team."""
+    return "-".join(re.findall(r"[^\W_]+", owner.casefold()))
+
+
+def _incident_of(new: Alarm, replaced: Sequence[Alarm], others: Iterable[Alarm]) -> str:
+    """Name the incident of a new alarm. It is a new one, unless only its jobs' error has changed.
+
+    The rest of a burst shares one, too. But a problem of the store or the beats always gets its own.
+    """
+    if same_jobs := [each for each in replaced if each.jobs.keys() == new.jobs.keys()]:
+        return same_jobs[0].incident
+    recent = sorted((each.began, each.incident) for each in others if each.jobs)
+    recent = [each for each in recent if new.at - each[0] < BURST_WINDOW]
+    if new.jobs and len(recent) >= BURST:
+        return recent[-1][1]
+    return f"{new.cause} {new.at.isoformat()}"
+
+
+def _is_shared(alarm: Alarm, receiver: str, alarms: Iterable[Alarm]) -> bool:
+    """Whether a receiver's incident also stands for one of the other open `alarms`, and so must stay open."""
+    return any(
+        each.incident == alarm.incident and receiver in each.receivers and each.cause != alarm.cause
+        for each in alarms
+    )

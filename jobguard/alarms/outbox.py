@@ -5,10 +5,9 @@ Each receiver has an outbox with its own keys and its own thread. So a slow one 
 
 import logging
 import math
-import re
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from typing import Generic, TypeVar
@@ -19,18 +18,29 @@ from jobguard.errors import NotHolder
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp
 from jobguard.jobs.policy import NOTHING, About
+from jobguard.observe.reader import Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import Alarm, Delivery, Message
+from jobguard.runs.records.alarm import Delivery, Message
 from jobguard.runs.records.encoding import Record, encode
 from jobguard.runs.transaction_parts import TOGETHER, Fence, only_if
 from jobguard.system.struct_types import build_decoders, structs_in
 
 logger = logging.getLogger("jobguard.alarms")
 
+KEPT = timedelta(days=1)
+"""For how long a message is tried again."""
 
-# --- Webhook events -----------------------------------------------------------------------------------------
-# Keep the events for the webhook in the store until its receiver has taken them.
+_PAUSE_S = (5.0, 300.0)
+"""The shortest and the longest pause between two tries. In between, it is a fifth of the message's age."""
+
+_RETRY_AFTER_MAX_S = 3600.0
+"""A faulty proxy must not silence all alarms for a day."""
+
+_COMBINED_EVERY_S = 120.0
+
+BURST, BURST_WINDOW = 10, timedelta(minutes=10)
+"""So many messages, or new incidents, may come within this time. Further ones are combined."""
 
 RECOVERED = "recovered"
 
@@ -62,86 +72,10 @@ class JobEvent(Record, frozen=True, kw_only=True):
         return f"{self.event!r} of {self.job!r}"
 
 
-def tell(keys: Keys, events: Sequence[JobEvent]) -> tuple[RequestOp, ...]:
-    """Return the operations that store up to 60 events for the webhook, at most one for each job."""
-    return (
-        *(put_op(keys.event(each.id), encode(each)) for each in events),
-        *(
-            delete_op(keys.told(each.job))
-            if each.event == RECOVERED
-            else put_op(keys.told(each.job), encode(each))
-            for each in events
-        ),
-    )
-
-
 build_decoders(*structs_in(globals()))
 
 
-# --- Routing ------------------------------------------------------------------------------------------------
-# Decide which receivers get a message, and to which incident of an on-call service it belongs. Pure.
-# Invariant: an alarm's acknowledgement and its end go to the receivers that got the alarm.
-
-ALWAYS = "always"
-"""As in Apprise, a URL with this tag gets every message."""
-
-BURST, BURST_WINDOW = 10, timedelta(minutes=10)
-"""So many messages, or new incidents, may come within this time. Further ones are combined."""
-
-
-def receivers_of(owners: Collection[str], tags: Mapping[str, Sequence[str]]) -> list[str]:
-    """Choose the receivers for jobs with these `owners`, given each receiver's `tags`.
-
-    An owner's alarms go to the receivers with its tag. All other alarms, also those about no job, go to the
-    receivers without a tag. If that would leave an alarm without any receiver, all of them get it.
-    """
-    always = {name for name, own in tags.items() if ALWAYS in own}
-    default = {name for name, own in tags.items() if not own} or always or {*tags}
-    chosen = set(always)
-    for owner in {*map(_tag, owners)} or {""}:
-        chosen |= {name for name, own in tags.items() if owner in map(_tag, own)} or default
-    return [name for name in tags if name in chosen]
-
-
-def _tag(owner: str) -> str:
-    """Spell an owner as a tag: "Platform team" is platform-team."""
-    return "-".join(re.findall(r"[^\W_]+", owner.casefold()))
-
-
-def incident_of(new: Alarm, replaced: Sequence[Alarm], others: Iterable[Alarm]) -> str:
-    """Name the incident of a new alarm. It is a new one, unless only its jobs' error has changed.
-
-    The rest of a burst shares one, too. But a problem of the store or the beats always gets its own.
-    """
-    if same_jobs := [each for each in replaced if each.jobs.keys() == new.jobs.keys()]:
-        return same_jobs[0].incident
-    recent = sorted((each.began, each.incident) for each in others if each.jobs)
-    recent = [each for each in recent if new.at - each[0] < BURST_WINDOW]
-    if new.jobs and len(recent) >= BURST:
-        return recent[-1][1]
-    return f"{new.cause} {new.at.isoformat()}"
-
-
-def is_shared(alarm: Alarm, receiver: str, alarms: Iterable[Alarm]) -> bool:
-    """Whether a receiver's incident also stands for one of the other open `alarms`, and so must stay open."""
-    return any(
-        each.incident == alarm.incident and receiver in each.receivers and each.cause != alarm.cause
-        for each in alarms
-    )
-
-
-# --- Outbox -------------------------------------------------------------------------------------------------
-
 Item = TypeVar("Item", JobEvent, Message)
-
-KEPT = timedelta(days=1)
-"""For how long a message is tried again."""
-
-_PAUSE_S = (5.0, 300.0)
-"""The shortest and the longest pause between two tries. In between, it is a fifth of the message's age."""
-_RETRY_AFTER_MAX_S = 3600.0
-"""A faulty proxy must not silence all alarms for a day."""
-_COMBINED_EVERY_S = 120.0
 
 
 def write(client: Client, fence: Fence, *writes: RequestOp) -> None:
@@ -198,9 +132,8 @@ class Outbox(Generic[Item]):
                 self._forget(fence, stands_for, *delivered(self._keys, self.name))
             else:
                 if self._failure:
-                    write(
-                        self._client, fence, put_op(self._keys.undelivered(self.name), encode(self._failure))
-                    )
+                    note = put_op(self._keys.undelivered(self.name), encode(self._failure))
+                    write(self._client, fence, note)
                 return
 
     def _forget(self, fence: Fence, items: Sequence[Item], *also: RequestOp) -> None:
@@ -223,7 +156,7 @@ class Outbox(Generic[Item]):
     def _due(self) -> Iterator[Item]:
         """Yield each subject's messages in their order. A message that is refused delays no other subject."""
         stored = self._stored
-        read_again(self._client, [stored], [])
+        read_again(Reader(self._client), [stored])
         queues: dict[str, list[Item]] = {}
         for id in sorted(stored.records, key=stored.revisions.__getitem__):
             queues.setdefault(stored.records[id].subject, []).append(stored.records[id])

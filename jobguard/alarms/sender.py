@@ -87,15 +87,15 @@ class Sender:
         for thread in (self._thread, *self._outboxes):
             thread.start()
 
-    def close(self, patience_s: float = _RESIGN_S) -> None:
+    def close(self, timeout_s: float = _RESIGN_S) -> None:
         """Let another process take over at once. A signal handler may call this, even twice."""
         if self._closed:
             return
         self._closed = True
         for thread in (self._thread, *self._outboxes):
             thread.close()
-        self._resign(patience_s)
-        self._thread.stop(patience_s)  # if it waits in the election's queue, it must leave that itself
+        self._resign(timeout_s)
+        self._thread.stop(timeout_s)  # if it waits in the election's queue, it must leave that itself
 
     def fence(self) -> Fence | None:
         """Return the proof that this process is the one to send, or None if it is not."""
@@ -159,10 +159,10 @@ class Sender:
             self.channel.report_store(str(error) or type(error).__name__)
             self._has_reported_outage = True
 
-    def _resign(self, patience_s: float = _RESIGN_S) -> None:
+    def _resign(self, timeout_s: float = _RESIGN_S) -> None:
         self._fence, self._was_elected_last = None, False
         with suppress(JobguardError):  # then the lease expires
-            self._election.resign(patience_s)
+            self._election.resign(timeout_s)
 
 
 def senders(
@@ -177,14 +177,12 @@ def senders(
     return found
 
 
-# --- Note emptied -------------------------------------------------------------------------------------------
-# Record in the store that it has lost its data, if it has come back empty.
-# An emptied store looks like a new installation. Only a process that also used the old store can notice the
-# loss.
-
-
 class EmptiedWatch:
-    """Remembers which cluster a long-lived client uses, and since when."""
+    """Records in the store that it has lost its data, if it has come back empty.
+
+    An emptied store looks like a new installation. Only a process that also used the old store can notice the
+    loss, so this remembers which cluster a long-lived client uses, and since when.
+    """
 
     def __init__(self, client: Client) -> None:
         self._client, self._keys = client, Keys(client.namespace)

@@ -1,6 +1,7 @@
 """Send messages through Apprise, to the services in `jobguard_notify`.
 
 Invariant: no text that comes from Apprise is passed on, because it may contain a part of the URL.
+Invariant: nothing is remembered between messages, because another process may resolve an incident.
 """
 
 import logging
@@ -19,6 +20,10 @@ from jobguard.runs.records.alarm import Message
 _STATUS = re.compile(r"\berror=([1-5]\d\d)\b")
 _RECIPIENTS = ("targets", "channels", "topics")  # what Apprise's plugins call their list of recipients
 _TITLE_MARKUP = 16  # what Apprise may add to a title that shares the room of the body
+_SUMMARY_MAX = 1024  # PagerDuty answers 400 to a longer one
+
+ThroughApprise = Callable[[str], None]
+"""Sends the message through the plugin, as one of Apprise's kinds: failure, success or info."""
 
 
 class Service:
@@ -126,16 +131,9 @@ def _reason(logged: Iterable[logging.LogRecord]) -> str:
     return "Apprise could not deliver the message"
 
 
-# --- On call ------------------------------------------------------------------------------------------------
-# Open, acknowledge and resolve incidents in on-call services. All messages of a subject are one incident.
+# --- on-call services, in which all messages of a subject are one incident ------------------------
 # Apprise reads each URL into a plugin, and sends what it can. Where it cannot name the incident, the
 # service's API is called directly, with the plugin's settings.
-# Invariant: nothing is remembered between messages, because another process may resolve the incident.
-
-ThroughApprise = Callable[[str], None]
-"""Sends the message through the plugin, as one of Apprise's kinds: failure, success or info."""
-
-_SUMMARY_MAX = 1024  # PagerDuty answers 400 to a longer one
 
 
 def _pagerduty(plugin: Any, message: Message, _: ThroughApprise) -> None:

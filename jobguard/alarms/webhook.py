@@ -10,19 +10,30 @@ from typing import Any
 
 import msgspec
 
-from jobguard.alarms import outbox
 from jobguard.alarms.call_url import call
-from jobguard.alarms.incidents import Change, Present, Reported, changes, event_of, is_alarming, planned_time
+from jobguard.alarms.incidents import (
+    Present,
+    Reported,
+    Transition,
+    changes,
+    event_of,
+    is_alarming,
+    planned_time,
+)
 from jobguard.alarms.message_text import link
 from jobguard.alarms.outbox import RECOVERED, JobEvent, Outbox, write
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import to_json
+from jobguard.etcd.txn import delete_op, put_op
+from jobguard.etcd.wire import RequestOp
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import KINDS, Kind
+from jobguard.observe.reader import Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
+from jobguard.observe.wording import to_json
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import WEBHOOK, Sighting
+from jobguard.runs.records.encoding import encode
 from jobguard.runs.transaction_parts import TOGETHER, Fence
 from jobguard.settings import Settings
 
@@ -38,18 +49,20 @@ class Webhook:
         assert settings.webhook_secret
         self._url, self._secret, self._ui_url = settings.webhook, settings.webhook_secret, settings.ui_url
         self._client, self._keys = client, Keys(client.namespace)
-        self._told = RecordsByJob(self._keys, "told", JobEvent)
+        self._last_events = RecordsByJob(self._keys, "told", JobEvent)
         self.outboxes: Sequence[Outbox[Any]] = [Outbox(client, "webhook", "events", JobEvent, self.post)]
 
     def write_news(self, view: Overview, fence: Fence, *, settled: bool) -> None:
-        read_again(self._client, [self._told], [])
+        read_again(Reader(self._client), [self._last_events])
         muted = {job for each in view.attention if each.acknowledged for job in each.jobs}
-        told = self._told.records
+        last_events = self._last_events.records
         events = list(
-            news(view.health, told, view.at, late_jobs=settled, acknowledged=muted, unended=view.unended)
+            news(
+                view.health, last_events, view.at, late_jobs=settled, acknowledged=muted, unended=view.unended
+            )
         )
         for position in range(0, len(events), TOGETHER):
-            write(self._client, fence, *outbox.tell(self._keys, events[position:][:TOGETHER]))
+            write(self._client, fence, *_stored(self._keys, events[position:][:TOGETHER]))
 
     def report_store(self, error: str) -> None:
         """Do nothing, because each event is about a job."""
@@ -81,6 +94,19 @@ class Webhook:
         call(self._url, "POST", body, {"Content-Type": "application/json", **headers})
 
 
+def _stored(keys: Keys, events: Sequence[JobEvent]) -> tuple[RequestOp, ...]:
+    """Return the operations that store up to 60 events for the webhook, at most one for each job."""
+    return (
+        *(put_op(keys.event(each.id), encode(each)) for each in events),
+        *(
+            delete_op(keys.told(each.job))
+            if each.event == RECOVERED
+            else put_op(keys.told(each.job), encode(each))
+            for each in events
+        ),
+    )
+
+
 def signed(secret: str, id: str, timestamp: int, body: bytes) -> dict[str, str]:
     """Return the headers by which a receiver knows who sent `body`, as Standard Webhooks defines them."""
     key = base64.b64decode(secret.removeprefix("whsec_"))
@@ -97,14 +123,14 @@ def signed(secret: str, id: str, timestamp: int, body: bytes) -> dict[str, str]:
 
 def news(
     jobs: Iterable[JobHealth],
-    told: Mapping[str, JobEvent],
+    last_events: Mapping[str, JobEvent],
     now: datetime,
     *,
     late_jobs: bool = True,
     acknowledged: Collection[str] = (),
     unended: Container[str] = (),
 ) -> Iterator[JobEvent]:
-    """Yield the events that are new since `told`, which has the last event of each unhealthy job.
+    """Yield the events that are new since `last_events`, which has one for each unhealthy job.
 
     Without `late_jobs`, nothing is said about jobs that are late at the moment. The event of a job that
     is `acknowledged` is not repeated. `unended` has the ids of the runs that have not ended.
@@ -117,22 +143,22 @@ def news(
             last.run_id,
             {name: Sighting(at=last.at, run_id=last.run_id, since=last.since)},
         )
-        for name, last in told.items()
+        for name, last in last_events.items()
     }
     present = {
         name: Present(event_of(job), job.run_id, is_muted=name in acknowledged)
         for name, job in by_name.items()
         if is_alarming(job) and (late_jobs or event_of(job) != "late")
-        if name not in told or not _is_old(job, told[name])
+        if name not in last_events or not _is_old(job, last_events[name])
     }
     for name, change in changes(reported, present, by_name, unended, now):
-        job, last = by_name.get(name), told.get(name)
+        job, last = by_name.get(name), last_events.get(name)
         if job is None:
             yield _event(RECOVERED, JobHealth(job=name, state="removed"), last, now, "The job was removed.")
-        elif change is Change.RECOVERED:
+        elif change is Transition.RECOVERED:
             why = "The job was disabled. It has not recovered." if job.disabled else "A run has succeeded."
             yield _event(RECOVERED, job, last, now, why)
-        elif change is not Change.CONTINUED:
+        elif change is not Transition.CONTINUED:
             yield _event(event_of(job), job, last, now, job.why)
 
 

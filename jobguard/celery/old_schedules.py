@@ -28,8 +28,8 @@ from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import Policy
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron
-from jobguard.observe.duration_text import named
 from jobguard.observe.facts.beats import OtherBeat, other_beats
+from jobguard.observe.wording import named
 from jobguard.operate.definition import Definition
 from jobguard.operate.import_schedules import OldSchedule
 from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule

@@ -8,10 +8,12 @@ import click
 from jobguard import observe
 from jobguard.cli.command import Invocation, command, one_line, page_options, print_table, utc
 from jobguard.jobs.policy import Unchosen, as_chosen
-from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.runs import shown_as
 from jobguard.observe.facts.subtasks import subtasks_of
-from jobguard.observe.health.job_health import JobHealth, job_health
+from jobguard.observe.health.check import job_health
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.reader import Reader
+from jobguard.observe.wording import duration
 from jobguard.runs.keys import Occurrence, stamp
 
 _LAST_RUNS = 5
@@ -114,7 +116,7 @@ def _state(job: JobHealth) -> str:
 
 def _last_runs(call: Invocation, jobs: list[JobHealth]) -> dict[str, str]:
     verdicts = {Occurrence(job.job, job.last_run): job.last_verdict for job in jobs if job.last_run}
-    subtasks = subtasks_of(call.client, verdicts, stale=call.stale)
+    subtasks = subtasks_of(Reader(call.client, call.stale), verdicts)
     return {run.job: f"{run.stamp} {shown_as(each, subtasks.get(run))}" for run, each in verdicts.items()}
 
 

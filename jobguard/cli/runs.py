@@ -24,11 +24,10 @@ from jobguard.cli.command import (
 from jobguard.cli.schedule_options import read_moment, read_start
 from jobguard.inputs.masking import arguments_text
 from jobguard.observe import run_id
-from jobguard.observe.duration_text import duration
-from jobguard.observe.facts.runs import clock
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.facts.subtasks import RunSubtasks
-from jobguard.observe.health.job_health import job_health
+from jobguard.observe.health.check import job_health
+from jobguard.observe.wording import clock, duration
 from jobguard.operate import stacks
 from jobguard.operate.manual_runs import BadRuns, Wanted, bad_runs, next_repeat, run_all_again
 from jobguard.operate.release_holders import Then, effect_on_process, run_to_stop, stop_run

@@ -6,7 +6,7 @@ import click
 
 from jobguard import observe
 from jobguard.cli.command import Invocation, command, one_line, print_table, utc
-from jobguard.observe.duration_text import named
+from jobguard.observe.wording import named
 
 _EXIT_CODES = {"well": 0, "trouble": 1, "down": 6}
 _QUEUES_MAX = 4

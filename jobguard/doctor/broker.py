@@ -13,7 +13,7 @@ from jobguard.celery.ask_workers import WorkerNode, route_of, task_names
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.doctor.store import Finding, failed, passed, warned
-from jobguard.observe.duration_text import named
+from jobguard.observe.wording import named
 from jobguard.runs.records.schedule import CLEAN_UP
 
 _VISIBILITY_S = 3600.0  # kombu's default for Redis

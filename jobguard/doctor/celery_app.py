@@ -59,8 +59,8 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.inputs.variables import variable
 from jobguard.jobs.policy import DEFAULTS
 from jobguard.observe import confirm
-from jobguard.observe.duration_text import named
 from jobguard.observe.facts.beats import Schedulers, schedulers
+from jobguard.observe.wording import named
 from jobguard.operate.import_schedules import imported
 from jobguard.runs.records.schedule import RUN_TIME
 from jobguard.runs.records.worker import Worker

@@ -27,10 +27,10 @@ from jobguard.client import Client
 from jobguard.doctor.store import Finding, failed, passed, warned
 from jobguard.jobs.policy import DEFAULTS, Policy
 from jobguard.jobs.times import At
-from jobguard.observe.consistent_reads import read_records
-from jobguard.observe.duration_text import named
 from jobguard.observe.facts.beats import Schedulers
 from jobguard.observe.facts.schedules import Deploy, find_deploy
+from jobguard.observe.reader import Reader
+from jobguard.observe.wording import named
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, StoredSchedule
 from jobguard.settings import is_enabled
@@ -78,7 +78,7 @@ def active_schedule(client: Client, planned: Mapping[str, Job], version: int) ->
     deploy = find_deploy(client)
     if deploy is None:
         return  # no beat has led yet, and another check says so
-    stored = {each.job: each for each in read_records(client, "schedules", StoredSchedule)}
+    stored = {each.job: each for each in Reader(client).records("schedules", StoredSchedule)}
     yield compared(planned, stored, deploy, version)
 
 
@@ -130,7 +130,7 @@ def jobs_of_scheduler(client: Client, scheduler: str) -> dict[str, Job]:
     """Return the stored jobs of one source, such as a project's own scheduler, without their times."""
     return {
         each.job: Job(each.job, each.task, At(each.since), Policy(), reruns=0, options=each.options)
-        for each in read_records(client, "schedules", StoredSchedule)
+        for each in Reader(client).records("schedules", StoredSchedule)
         if each.source == scheduler
     }
 

@@ -26,12 +26,13 @@ from jobguard.etcd.wire import Member
 from jobguard.inputs.urls import is_loopback
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times
-from jobguard.observe.consistent_reads import last_written, read, read_records
-from jobguard.observe.duration_text import duration, named
 from jobguard.observe.facts.alarms import alarms
-from jobguard.observe.facts.cluster import PATIENCE_S, make_room
-from jobguard.observe.health.attention import store_concerns
+from jobguard.observe.facts.cluster import ANSWER_S
+from jobguard.observe.facts.locks import leading_beat
+from jobguard.observe.health.store_health import etcd_room_commands, store_concerns
 from jobguard.observe.problems import RENEW, STORE, STORE_FIRST, Kind
+from jobguard.observe.reader import Reader, last_written
+from jobguard.observe.wording import duration, named
 from jobguard.operate.error_codes import kind_of
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Delivery
@@ -243,7 +244,7 @@ def _open_ports(client: Client, members: Sequence[observe.Member]) -> tuple[set[
 
 
 def _needs_a_user(client: Client) -> bool:
-    with client.at(client.urls, timeout=PATIENCE_S) as stranger:
+    with client.at(client.urls, timeout=ANSWER_S) as stranger:
         for node in stranger.endpoints.nodes:
             node.login = None
         try:
@@ -290,7 +291,7 @@ def _check_space(client: Client, cluster: observe.Cluster) -> Iterator[Finding]:
     if space.counted < _FULL * space.quota:
         yield passed("space", text)
     elif cluster.etcd:
-        yield warned("space", f"{text}: when it is full, no job runs", make_room(cluster.revision))
+        yield warned("space", f"{text}: when it is full, no job runs", etcd_room_commands(cluster.revision))
     else:
         yield warned(
             "space", f"{text}: when it is full, no job runs", "delete keys, or raise --quota-backend-bytes"
@@ -338,7 +339,7 @@ def _finding(concern: observe.Concern) -> Finding:
 def _check_problems(client: Client) -> Iterator[Finding]:
     """Report what `jobguard status` does. The check `quorum` has reported what the nodes themselves say."""
     view = observe.overview(client)
-    beat = next((each for each in view.leaders if each.election == "beat"), None)
+    beat = leading_beat(view.leaders)
     if beat is None and not view.needs_beat:
         yield NO_BEAT_NEEDED
     elif beat and view.cluster.health == "down":
@@ -368,7 +369,7 @@ def _check_heartbeat(client: Client) -> Finding:
 def _check_webhook(client: Client) -> Iterator[Finding]:
     """Warn if events about jobs wait for the webhook's receiver."""
     now = datetime.now(UTC)
-    ages = [(now - each.at).total_seconds() for each in read_records(client, "events", JobEvent)]
+    ages = [(now - each.at).total_seconds() for each in Reader(client).records("events", JobEvent)]
     # Older ones are left from a webhook that was turned off.
     waiting = [age for age in ages if _TAKEN_WITHIN_S < age < _EVENT_KEPT_S]
     if waiting:
@@ -398,7 +399,7 @@ def _check_notify(client: Client) -> Iterator[Finding]:
 
 def _check_clock_changes(client: Client) -> Iterator[Finding]:
     """Warn of jobs made at run time that a change of the clocks would skip or repeat."""
-    made = [each for each in read_records(client, "schedules", StoredSchedule) if each.made_at_run_time]
+    made = [each for each in Reader(client).records("schedules", StoredSchedule) if each.made_at_run_time]
     ambiguous = {
         each.job: f"{each.job} ({each.text}): {note}"
         for each in made
@@ -440,10 +441,10 @@ def longest_runs(client: Client) -> dict[str, float]:
 
 
 def latest_verdicts(client: Client) -> Iterator[Done]:
-    (found,) = read(client, [last_written(Keys(client.namespace).prefix("done"), _RUNS_MAX)]).ranges
-    return readable(found, Done)
+    reader = Reader(client)
+    return readable(reader.read_one(last_written(reader.keys.prefix("done"), _RUNS_MAX)), Done)
 
 
 def guarding_workers(client: Client) -> dict[str, Worker]:
     """Return the records of the workers that run jobguard, by Celery's node name."""
-    return {worker.worker: worker for worker in read_records(client, "workers", Worker)}
+    return {worker.worker: worker for worker in Reader(client).records("workers", Worker)}

@@ -1,12 +1,20 @@
 """Read from the store what operators want to know: who leads, what runs, what is planned, what is wrong.
 
-The commands and the pages show these values. REST answers and `-o json` have them as JSON. With `stale=True`,
-a single node answers from what it remembers. That needs no leader, but the answer may be out of date.
+    reader ──▶ facts/ ──▶ health/ ──▶ views/ ──▶ pages, REST, commands, the doctor, metrics, alarms
+               what is    whether it  what one
+               stored     is wrong    page shows
+
+`problems` is the table of all that can be wrong, and `wording` has the sentences that several parts share.
+
+The functions that are exported here take a client. With `stale=True`, a single node answers from what it
+remembers. That needs no leader, but the answer may be out of date. Inside, both travel as a `Reader`.
+
+Invariant: nothing here writes to the store.
+Invariant: most structs are also the JSON of the REST API and of `-o json`, so released fields stay.
 """
 
-from jobguard.observe.consistent_reads import BadCursor, NotFound, Page, confirm, run_id, to_json
 from jobguard.observe.facts.audit import Change, Entry, audit, schedule_changes
-from jobguard.observe.facts.cluster import Cluster, Member, cluster
+from jobguard.observe.facts.cluster import Member
 from jobguard.observe.facts.config import (
     ConfigEntry,
     Difference,
@@ -15,7 +23,6 @@ from jobguard.observe.facts.config import (
     config_since,
     config_value,
 )
-from jobguard.observe.facts.due_runs import job_names
 from jobguard.observe.facts.locks import Holder, Leader, Lock, leaders, lock, locks
 from jobguard.observe.facts.rejected_deliveries import Refusal, refusals
 from jobguard.observe.facts.runs import (
@@ -36,19 +43,24 @@ from jobguard.observe.facts.schedules import (
     deploy,
     find_deploy,
     installed_versions,
-    job_id,
-    job_of,
     schedule,
     schedules,
     upcoming_fires,
 )
+from jobguard.observe.facts.verdicts import job_names
 from jobguard.observe.facts.workers import WorkerAtWork, workers
+from jobguard.observe.health.check import health_of
 from jobguard.observe.health.concern import Concern
-from jobguard.observe.health.job_health import JobHealth, health_of
+from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.overdue import Late, late
+from jobguard.observe.health.store_health import Cluster, cluster
+from jobguard.observe.ids import NotFound, job_id, job_of, run_id
+from jobguard.observe.paging import BadCursor, Page
+from jobguard.observe.reader import confirm
 from jobguard.observe.views.jobs import JobOverview, job, jobs, overlap
 from jobguard.observe.views.overview import FirstPage, Overview, Status, Trouble, overview, status, status_of
 from jobguard.observe.views.run_in_full import run_in_full
+from jobguard.observe.wording import to_json
 
 __all__ = [
     "FILTERS",

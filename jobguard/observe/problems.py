@@ -3,7 +3,8 @@
 `jobguard status`, the doctor, the pages, the metrics, the alarms and the webhook all go by this table.
 
 To add a kind, add a row here, and a case to tests/webui/test_problems.py. Then find it in
-`health.job_health` if it is a job's own, or else in `health.attention`.
+`health.job_health` if it is a job's own, in `health.store_health` if it is the store's, or else in
+`health.attention`.
 
 Invariant: decisions go by a problem's kind and its facts. Sentences are made last, and are never read again.
 """
@@ -46,7 +47,7 @@ URGENT, UNDONE, ADVICE = Level
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class KindRow:
     """All that follows from a problem's kind. The sentences are templates, which its facts fill in."""
 
     name: str
@@ -71,20 +72,20 @@ class Row:
 
 def _job(
     name: str, level: Level, event: str, headline: str, several: str, fix: str = "{repeat}", state: str = ""
-) -> Row:
-    return Row(name, JOB, level, headline, several, fix=fix, event=event, state=state)
+) -> KindRow:
+    return KindRow(name, JOB, level, headline, several, fix=fix, event=event, state=state)
 
 
-def _degraded(name: str, headline: str) -> Row:
-    return Row(name, STORE, ADVICE, headline, check="quorum", state="degraded")
+def _degraded(name: str, headline: str) -> KindRow:
+    return KindRow(name, STORE, ADVICE, headline, check="quorum", state="degraded")
 
 
 class Kind(StrEnum):
     """What is wrong. Later releases may add kinds."""
 
-    row: Row
+    row: KindRow
 
-    def __new__(cls, row: Row) -> Self:
+    def __new__(cls, row: KindRow) -> Self:
         kind = str.__new__(cls, row.name)
         kind._value_, kind.row = row.name, row
         return kind
@@ -98,56 +99,57 @@ class Kind(StrEnum):
         """Whether it is about a run that is over, and not about one that waits or runs."""
         return self.state in _VERDICTS or self in (Kind.SUBTASKS_FAILED, Kind.AFTER_KILL)
 
+    # fmt: off
     # --- a run has not ended
     HANGING = _job(
-        *("hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging"),
+        "hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging",
         fix="{where}; to stop it: jobguard runs stop {name}; to end such runs automatically, set {limit}",
     )
     SUBTASKS_HANGING = _job(
-        *("subtasks hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging"),
+        "subtasks hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging",
         fix="{show}, with the outstanding subtasks; check their queue's workers; to stop waiting for them: "
         "jobguard runs stop {name}",
         state="hanging",
     )
     CRASHING = _job(
-        *("crashing", URGENT, "lost", "A run of {job} keeps crashing", "Runs of {jobs} keep crashing"),
+        "crashing", URGENT, "lost", "A run of {job} keeps crashing", "Runs of {jobs} keep crashing",
         fix="{show}; look for a memory limit or restarts of hosts; to stop it: jobguard runs stop {name}",
     )
     NOT_PLANNED = _job(
         "not planned", URGENT, "late", "{job} is late", "{jobs} are due and not planned", "jobguard doctor"
     )
     NOT_PUBLISHED = _job(
-        *("not published", URGENT, "late", "{job} is late", "{jobs} are due, and the beat cannot send them"),
+        "not published", URGENT, "late", "{job} is late", "{jobs} are due, and the beat cannot send them",
         fix=_CHECK_THE_BROKER,
     )
     UNCONFIRMED = _job(
-        *("unconfirmed", URGENT, "late", "{job} is late", "{jobs} are due, and may not have been sent"),
+        "unconfirmed", URGENT, "late", "{job} is late", "{jobs} are due, and may not have been sent",
         fix="see the leading beat's log, and check the broker with celery -A proj jobguard doctor; after a "
         "takeover, just wait, because the beat resends them once the queue is empty",
         state="not published",
     )
     NOT_STARTED = _job(
-        *("not started", URGENT, "late", "{job} is late", "{jobs} are due, and no worker starts them"),
+        "not started", URGENT, "late", "{job} is late", "{jobs} are due, and no worker starts them",
         fix="{route}; to abandon the run: jobguard runs stop {name}",
     )
     WAITING = _job(
-        *("waiting", ADVICE, "", "{job} waits for a worker", "{jobs} wait for a worker"),
+        "waiting", ADVICE, "", "{job} waits for a worker", "{jobs} wait for a worker",
         fix="nothing yet, because the run can still start. To start it sooner: {route}",
     )
     STRANDED = _job(
-        *("stranded", URGENT, "late", "{job} is late", "{jobs} have lost the message of a retry"),
+        "stranded", URGENT, "late", "{job} is late", "{jobs} have lost the message of a retry",
         fix="wait for the broker to deliver it again, or abandon the run: jobguard runs stop {name}; "
         "celery -A proj jobguard doctor says whether beats can resend messages",
         state="not started",
     )
     NO_HOST = _job(
-        *("no host", URGENT, "late", "{job} is late", "{jobs} are due, and no host starts them"),
+        "no host", URGENT, "late", "{job} is late", "{jobs} are due, and no host starts them",
         fix="check that cron or its scheduler runs on its hosts; if they no longer start it: "
         "jobguard schedules remove {name}",
         state="not started",
     )
     ABANDONED = _job(
-        *("abandoned", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason"),
+        "abandoned", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason",
         fix="{again}; to abandon the run instead: jobguard runs stop {name}",
         state="lost",
     )
@@ -158,105 +160,99 @@ class Kind(StrEnum):
         "subtasks failed", URGENT, "failed", "{job}: {subtasks}", "Subtasks of {jobs} failed for one reason"
     )
     SUBTASKS_NOT_REPORTED = _job(
-        *("subtasks not reported", UNDONE, "", "Subtasks of {job} have not reported"),
+        "subtasks not reported", UNDONE, "", "Subtasks of {job} have not reported",
         several="Subtasks of {jobs} have not reported",
         fix="look in the workers' logs whether they ran; only if they were lost: {again}. If they take "
         "longer, raise the policy subtasks_timeout. If they run on workers without jobguard, set the policy "
         '"subtasks": "ignore"',
     )
     SUBTASKS_OUTSTANDING = _job(
-        *("subtasks outstanding", ADVICE, "", "Subtasks of {job} are outstanding"),
+        "subtasks outstanding", ADVICE, "", "Subtasks of {job} are outstanding",
         several="Subtasks of {jobs} are outstanding",
         fix="nothing yet, because they may be waiting or running; check that a worker consumes their queue",
     )
     LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason")
     LATE = _job("late", URGENT, "late", "{job} did not run", "{jobs} did not run")
     NEVER_SENT = _job(
-        *("never sent", URGENT, "late", "{job} did not run", "{jobs} did not run"),
+        "never sent", URGENT, "late", "{job} did not run", "{jobs} did not run",
         fix=f"{_CHECK_THE_BROKER}; then {{again}}",
         state="late",
     )
     MISSED = _job("missed", UNDONE, "missed", "{job} missed a run", "{jobs} were missed for one reason")
     RESTORED = _job(
-        *("restored", URGENT, "missed", "The store was restored, and it is unknown whether {job} ran"),
+        "restored", URGENT, "missed", "The store was restored, and it is unknown whether {job} ran",
         several="The store was restored, and it is unknown whether {jobs} ran",
         fix=f"look in your own logs or data whether the run took place; {_ONLY_IF_NOT}",
         state="missed",
     )
     EXPIRED = _job("expired", UNDONE, "missed", "{job} did not run", "{jobs} did not run")
     UNCLAIMED = _job(
-        *(
-            "unclaimed",
-            UNDONE,
-            "missed",
-            "It is unknown whether {job} ran",
-            "It is unknown whether {jobs} ran",
-        ),
+        "unclaimed", UNDONE, "missed", "It is unknown whether {job} ran", "It is unknown whether {jobs} ran",
         fix=f"look in the logs of workers without jobguard whether the run took place; {_ONLY_IF_NOT}",
     )
     UNRECORDED = _job(
-        *("unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim"),
+        "unrecorded", UNDONE, "lost", "{job} finished after it had lost its claim",
         several="{jobs} finished after they had lost their claims",
         fix="{show}; the work was done, so do not start it again",
     )
     AFTER_KILL = _job(
-        *("ran after a kill", UNDONE, "lost", "{job} was killed, and its rerun may have done nothing"),
+        "ran after a kill", UNDONE, "lost", "{job} was killed, and its rerun may have done nothing",
         several="{jobs} were killed, and their reruns may have done nothing",
         fix="{show}; if the task takes a lock of its own, free it and check that the work was done",
     )
     BLOCKED = _job(
-        *("blocked", URGENT, "missed", "All runs of {job} are skipped", "All runs of {jobs} are skipped"),
+        "blocked", URGENT, "missed", "All runs of {job} are skipped", "All runs of {jobs} are skipped",
         fix="{show}; jobguard locks list shows what is in its way. If it should not run, pause it",
     )
     CLEAN_UP_IDLE = _job(
-        *("clean-up idle", ADVICE, "", "No worker runs Celery's clean-up job", ""),
+        "clean-up idle", ADVICE, "", "No worker runs Celery's clean-up job", "",
         fix="if your task results are in a database or in files, let a worker consume its queue. Otherwise "
         "it has nothing to do: jobguard pause {name} --reason unneeded",
         state="idle",
     )
     SLOWER = _job(
-        *("slower", ADVICE, "", "{job} has become slower", "{jobs} have become slower"),
+        "slower", ADVICE, "", "{job} has become slower", "{jobs} have become slower",
         fix="the job's page in the web UI shows the last 90 days",
     )
 
     # --- the beats and the workers
-    NO_LEADER = Row(
-        *("no leader", BEATS, URGENT, "No beat leads, so no job is planned"),
+    NO_LEADER = KindRow(
+        "no leader", BEATS, URGENT, "No beat leads, so no job is planned",
         text="Scheduled runs wait until a beat starts.{due}",
         fix="start a beat with JOBGUARD_ENABLED=1; if one runs, its log says why it does not lead",
         check="beats",
     )
-    ALONE = Row(
-        *("alone", BEATS, ADVICE, "Only one beat runs"),
+    ALONE = KindRow(
+        "alone", BEATS, ADVICE, "Only one beat runs",
         text="The beat on {beat} has no standby.",
         fix="start a second beat on another host",
         check="beats",
     )
-    NO_BROKER = Row(
-        *("no broker", BEATS, URGENT, "The leading beat cannot reach the broker"),
+    NO_BROKER = KindRow(
+        "no broker", BEATS, URGENT, "The leading beat cannot reach the broker",
         text="No run is sent: {error}",
         fix="check that the broker is up, and that the beat's host can reach it; a standby that reaches it "
         "takes over by itself",
         check="beats",
     )
-    SENT_TWICE = Row(
-        *("sent twice", BEATS, URGENT, "A beat without jobguard on {host} sends jobs twice"),
+    SENT_TWICE = KindRow(
+        "sent twice", BEATS, URGENT, "A beat without jobguard on {host} sends jobs twice",
         fix="stop that process; this problem ends with the next run that it does not send",
         check="schedulers",
     )
-    DIFFERENT_SCHEDULERS = Row(
-        *("different schedulers", BEATS, URGENT, "The beats use different schedulers"),
+    DIFFERENT_SCHEDULERS = KindRow(
+        "different schedulers", BEATS, URGENT, "The beats use different schedulers",
         fix="start all beats with the same scheduler and the same JOBGUARD_ENABLED",
         check="entries",
     )
-    NO_WORKER = Row(
-        *("no worker", WORKERS, ADVICE, "No worker is connected"),
+    NO_WORKER = KindRow(
+        "no worker", WORKERS, ADVICE, "No worker is connected",
         text="No worker with jobguard is connected. A Celery job that becomes due waits for one, unless a "
         "worker without jobguard runs it unguarded.",
         fix="start a worker with jobguard; if one is running, check that it can reach the store",
     )
-    UNGUARDED = Row(
-        *("unguarded", WORKERS, URGENT, "It is unknown whether {runs} took place"),
+    UNGUARDED = KindRow(
+        "unguarded", WORKERS, URGENT, "It is unknown whether {runs} took place",
         text="No worker with jobguard has claimed the run of {job}, and {worker} may have taken it. Such "
         "runs are not sent again.",
         fix="look the runs up in that worker's log, and switch jobguard on for all workers; without remote "
@@ -264,80 +260,80 @@ class Kind(StrEnum):
     )
 
     # --- the schedule
-    UNREADABLE = Row(
-        *("unreadable", SCHEDULE, URGENT, "The schedule cannot be read"),
+    UNREADABLE = KindRow(
+        "unreadable", SCHEDULE, URGENT, "The schedule cannot be read",
         text="The leading beat cannot read {scheduler} ({error}). It plans the jobs as it last saw them.",
         fix="check that the scheduler's database is up; the beat's log has the whole error",
         check="entries",
     )
-    NOT_SENT = Row(
-        *("not sent", SCHEDULE, URGENT, "No beat sends {entries}"),
+    NOT_SENT = KindRow(
+        "not sent", SCHEDULE, URGENT, "No beat sends {entries}",
         fix="correct or disable each of these entries",
         check="entries",
     )
-    WITHOUT_JOB = Row(
-        *("without job", SCHEDULE, URGENT, "Waiting although the job is gone: {runs}"),
+    WITHOUT_JOB = KindRow(
+        "without job", SCHEDULE, URGENT, "Waiting although the job is gone: {runs}",
         text="{jobs_named}{job} was removed, renamed or disabled while its run of {due} was open: {why}.",
         fix="check that a worker reads its queue; or bring the job back, if its arguments are not plain "
         "JSON; or end the run with: jobguard runs stop {quoted}",
         check="entries",
     )
-    ENDED_WITHOUT_JOB = Row(
-        *("ended without job", SCHEDULE, UNDONE, "Ended badly after the job was removed or disabled: {runs}"),
+    ENDED_WITHOUT_JOB = KindRow(
+        "ended without job", SCHEDULE, UNDONE, "Ended badly after the job was removed or disabled: {runs}",
         text="{jobs_named}The run of {job} was due at {due}. {why}",
         fix="jobguard runs list shows what went wrong. If the work is still needed, do it by hand. To end "
         "this problem now, and not after a day: jobguard acknowledge {cause}",
         check="entries",
     )
-    EMPTY = Row(
-        *("empty", SCHEDULE, ADVICE, "The schedule is empty"),
+    EMPTY = KindRow(
+        "empty", SCHEDULE, ADVICE, "The schedule is empty",
         text="A beat leads, but its schedule has no jobs of your own.",
         fix="check that the beats run with the right app and scheduler",
         check="entries",
     )
-    TOO_LARGE = Row("too large", SCHEDULE, ADVICE, "The schedule has {count:,} jobs", check="size")
-    LONG_NAMES = Row(
-        *("long names", SCHEDULE, ADVICE, "Some names are too long"),
+    TOO_LARGE = KindRow("too large", SCHEDULE, ADVICE, "The schedule has {count:,} jobs", check="size")
+    LONG_NAMES = KindRow(
+        "long names", SCHEDULE, ADVICE, "Some names are too long",
         text="The name of {names}, or of its task, has more than {most:,} bytes. Pages or runs may fail.",
         fix="choose a shorter name",
         check="size",
     )
-    UNREADABLE_RECORDS = Row(  # urgent, because no beat plans a job whose schedule it cannot read
-        *("unreadable records", SCHEDULE, URGENT, "Some records cannot be read"),
+    UNREADABLE_RECORDS = KindRow(  # urgent, because no beat plans a job whose schedule it cannot read
+        "unreadable records", SCHEDULE, URGENT, "Some records cannot be read",
         text="The state of {names} is unknown: a record is damaged, or from a newer version.",
         fix="upgrade jobguard here; if that does not help, see the leading beat's log; jobguard schedules "
         "remove deletes a damaged schedule",
     )
-    UNKNOWN_TIMES = Row(
-        *("unknown times", SCHEDULE, ADVICE, "The times of some jobs cannot be read"),
+    UNKNOWN_TIMES = KindRow(
+        "unknown times", SCHEDULE, ADVICE, "The times of some jobs cannot be read",
         text="This host cannot tell when {names} is due, so it does not notice if no host starts a run.",
         fix="update the time zone database (tzdata) and jobguard on this host",
     )
 
     # --- the store. Its facts say if a problem is more urgent than its row
-    DOWN = Row(
+    DOWN = KindRow(
         "down", STORE, URGENT, "All jobs have stopped, because the store accepts no writes", check="quorum"
     )
-    SPLIT = Row("split", STORE, URGENT, "The store's nodes belong to different clusters", check="quorum")
+    SPLIT = KindRow("split", STORE, URGENT, "The store's nodes belong to different clusters", check="quorum")
     SLOW_STORE = _degraded("slow store", "The store is slow to answer")
     NODE_LOST = _degraded("node lost", "The store has lost {nodes}")
     DISK_FULL = _degraded("disk full", "The disk of {nodes} is full")
     WRONG_CLOCK = _degraded("wrong clock", "The clock of {nodes} is wrong")
     TWO_VOTERS = _degraded("two voters", "The store has only two voting members")
     DEGRADED = _degraded("degraded", "The store is degraded")
-    CERTIFICATES = Row(
-        *("certificates", STORE, ADVICE, "A certificate {expires}"),
+    CERTIFICATES = KindRow(
+        "certificates", STORE, ADVICE, "A certificate {expires}",
         text="New connections fail once a certificate has expired: {files}.",
         fix=RENEW,
         check="certificates",
     )
-    BACKUPS = Row(
-        *("backups", STORE, ADVICE, "The backups of {nodes} have stopped"),
+    BACKUPS = KindRow(
+        "backups", STORE, ADVICE, "The backups of {nodes} have stopped",
         fix="check that the node can write to its backup folder; its log has each failure",
         check="backups",
     )
-    EMPTIED = Row(
-        *("emptied", STORE, URGENT, "The store has lost its data"),
+    EMPTIED = KindRow(
+        "emptied", STORE, URGENT, "The store has lost its data",
         text="It came back empty on {at:%Y-%m-%d %H:%M} UTC, as cluster {cluster} instead of {former}. "
         "Run-time schedules, pauses, config values and history are gone, and fencing rejects the new tokens.",
         fix='start the nodes with their old data, or restore a backup: see "The store is suddenly empty" in '
@@ -345,6 +341,7 @@ class Kind(StrEnum):
         "acknowledge emptied",
         check="data",
     )
+    # fmt: on
 
 
 WORST = (Kind.DOWN, Kind.SPLIT, Kind.EMPTIED, Kind.NO_LEADER, Kind.NO_BROKER, Kind.RESTORED)

@@ -5,15 +5,13 @@ there are fewer than are known, some were deleted. Counting the keys part by par
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from collections.abc import Iterable, Sequence
 from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.consistent_reads import ConsistentRead, read, readable_by_name, under
+from jobguard.observe.reader import ConsistentRead, Found, Reader, Wanted, readable_by_name, under
 from jobguard.runs.job_summary import JobSummary, Summarised, add, ended_after
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, first_readable, readable
@@ -24,6 +22,8 @@ R = TypeVar("R", bound=Record)
 PAGE = 1000
 """How many records one answer has at most. More of them could take longer than the client waits."""
 _PARTS_MAX = 100  # etcd allows 128 operations in a transaction
+NEWER_MAX = 1000
+"""How many later verdicts count. There are more only if no beat of this version has led for a long time."""
 
 
 class RecordsByJob(Generic[R]):
@@ -47,6 +47,7 @@ class RecordsByJob(Generic[R]):
         return set() if len(self.revisions) == len(self.records) else self.revisions.keys() - self.records
 
     def asked(self) -> RangeRequest:
+        """Ask for the next page of the first reading, or else for what has changed since the last one."""
         if self._rest is not None:
             return msgspec.structs.replace(self._rest, limit=int64(PAGE))
         return msgspec.structs.replace(self._all, min_mod_revision=int64(self._known[1] + 1))
@@ -73,7 +74,7 @@ class RecordsByJob(Generic[R]):
         self._has_deleted = len(self.revisions) > count
         return not self._has_deleted
 
-    def drop_deleted(self, reading: Callable[[Sequence[RangeRequest]], ConsistentRead]) -> None:
+    def drop_deleted(self, reader: Reader) -> None:
         """If `learn` has counted fewer records than are known, find out which are gone."""
         if not self._has_deleted:
             return
@@ -81,10 +82,10 @@ class RecordsByJob(Generic[R]):
         jobs = {self._keys.key(self._prefix, job): job for job in self.revisions}
         known, size = sorted(jobs), max(PAGE, math.ceil(len(jobs) / _PARTS_MAX))
         parts = [known[start : start + size] for start in range(0, len(known), size)]
-        counts = reading([_spanning(part, count_only=True) for part in parts]).counts
+        counts = reader.read(*(_spanning(part, count_only=True) for part in parts)).counts
         gone: set[bytes] = set()
         for part in (part for part, count in zip(parts, counts, strict=True) if count != len(part)):
-            found = reading([_spanning(part, keys_only=True)])
+            found = reader.read(_spanning(part, keys_only=True))
             if found.cluster == self._known[0] and found.revision >= self._known[1]:
                 gone |= {*part} - {kv.key for kv in found.ranges[0]}
         for key in gone:
@@ -104,30 +105,23 @@ def _spanning(keys: Sequence[bytes], *, count_only: bool = False, keys_only: boo
     return RangeRequest(key=keys[0], range_end=keys[-1] + b"\0", count_only=count_only, keys_only=keys_only)
 
 
-def read_again(
-    client: Client, known: Sequence[RecordsByJob[Any]], asked: Sequence[RangeRequest], *, stale: bool = False
-) -> ConsistentRead:
-    """Bring `known` up to date, and read some ranges at the same revision."""
+def read_again(reader: Reader, known: Sequence[RecordsByJob[Any]], *wanted: Wanted) -> ConsistentRead:
+    """Bring `known` up to date, and read what is `wanted` at the same revision."""
     while True:
-        found = read(client, [*(each.asked() for each in known), *asked], stale=stale)
+        found = reader.read(*(each.asked() for each in known), *wanted)
         answers = zip(known, found.ranges, found.counts, strict=False)
         if all(each.learn(kvs, count, found.cluster, found.revision) for each, kvs, count in answers):
             return ConsistentRead(found.ranges[len(known) :], found.revision, cluster=found.cluster)
         for each in known:
-            each.drop_deleted(partial(read, client, stale=stale))
-
-
-# --- Job summaries ------------------------------------------------------------------------------------------
-# Read how the runs of all jobs have ended, at a cost that does not grow with the history.
-# The leading beat writes the summaries every few seconds. Later verdicts are added here, so a failure of a
-# second ago counts, also while no beat leads.
-
-NEWER_MAX = 1000
-"""How many later verdicts count. There are more only if no beat of this version has led for a long time."""
+            each.drop_deleted(reader)
 
 
 class JobSummaries:
-    """The summaries of all jobs, which are cheap to read again."""
+    """How the runs of all jobs have ended, at a cost that does not grow with the history.
+
+    The leading beat writes the summaries every few seconds. Later verdicts are added here, so a failure of a
+    second ago counts, also while no beat leads. A reading calls `asked`, `continues` and `found` in turn.
+    """
 
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
@@ -135,21 +129,22 @@ class JobSummaries:
         self._later: dict[bytes, KeyValue] = {}  # verdicts that the written summaries do not count yet
         self._known: tuple[int, int] | None = None  # the cluster, and the revision of the last reading
 
-    def asked(self, client: Client, *, stale: bool) -> list[RangeRequest]:
+    def asked(self, reader: Reader) -> list[Wanted]:
         """Return what to read in one transaction with `written`, for `found`."""
-        mark = RangeRequest(key=self._keys.summarised())
+        mark = self._keys.summarised()
         if self._known is None:
-            counted = read(client, [mark], stale=stale)
+            counted = reader.read(mark)
             self._known, self._later = (counted.cluster, _revision(counted.ranges[0])), {}
         return [mark, ended_after(self._keys, self._known[1], limit=NEWER_MAX, newest=True)]
 
     def continues(self, cluster: int, revision: int) -> bool:
         """Note who has answered `asked`. After a restored store or a node that lags, ask again."""
-        went_on = self._known is not None and self._known[0] == cluster and self._known[1] <= revision
-        self._known = (cluster, revision) if went_on else None
-        return went_on
+        follows = self._known is not None and self._known[0] == cluster and self._known[1] <= revision
+        self._known = (cluster, revision) if follows else None
+        return follows
 
-    def found(self, mark: tuple[KeyValue, ...], ended: Iterable[KeyValue]) -> dict[str, JobSummary]:
+    def found(self, mark: Found, ended: Iterable[KeyValue]) -> dict[str, JobSummary]:
+        """Return each job's summary, with the verdicts that the written one does not count yet."""
         counted = _revision(mark)
         self._later.update((kv.key, kv) for kv in ended)
         later = [kv for kv in self._later.values() if kv.mod_revision > counted]
@@ -161,6 +156,6 @@ class JobSummaries:
         return found
 
 
-def _revision(mark: tuple[KeyValue, ...]) -> int:
+def _revision(mark: Found) -> int:
     found = first_readable(mark, Summarised)
     return found.revision if found else 0

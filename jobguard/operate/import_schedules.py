@@ -15,7 +15,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, put_op
 from jobguard.etcd.wire import KeyValue, RequestOp
-from jobguard.observe.consistent_reads import NotFound
+from jobguard.observe.ids import NotFound
 from jobguard.operate.audited import Actor, commit
 from jobguard.operate.definition import Definition
 from jobguard.operate.schedules import get, preview_add, preview_change

@@ -25,12 +25,14 @@ from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, pref
 from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.message_times import timing_of
 from jobguard.jobs.times import DAY, times_of
-from jobguard.observe.consistent_reads import NotFound, read, read_each
-from jobguard.observe.facts.runs import WENT_WRONG, RunProgress, occurrence_of
+from jobguard.observe.facts.runs import WENT_WRONG, RunProgress
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.health.attention import cause_of
-from jobguard.observe.health.job_health import HealthCheck, JobHealth
+from jobguard.observe.health.check import job_health
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.ids import NotFound, occurrence_of
 from jobguard.observe.problems import Kind
+from jobguard.observe.reader import Reader
 from jobguard.observe.views.run_in_full import latest_repeat
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
 from jobguard.operate.schedules import record_at
@@ -90,7 +92,7 @@ def next_repeat(client: Client, run_id: str, *, actor: Actor, start_over: bool =
 
     Raises NotFound if the run is not known, or if its last repeat has succeeded.
     """
-    last = latest_repeat(client, occurrence_of(run_id))
+    last = latest_repeat(Reader(client), occurrence_of(run_id))
     if last and not last.ended:
         return occurrence_of(last.id)
     if last and last.verdict == Verdict.RAN and not (last.subtasks and last.subtasks.failed):
@@ -130,7 +132,7 @@ def run_again(client: Client, run_id: str, *, actor: Actor, start_over: bool = F
             compare_absent(keys.done(after)),
         ]
         writes, how = [put_op(keys.open(after), encode(opened))], ""
-        if not start_over and (last := next(_checkpoints(client, [before]))):
+        if not start_over and (last := next(_checkpoints(Reader(client), [before]))):
             if client.txn(seen).succeeded:
                 _check_same_call(client, before, last, schedule.record)
             copy = msgspec.structs.replace(last, lost=0, opened=0)
@@ -159,17 +161,15 @@ def _check_same_call(client: Client, run: Occurrence, last: Checkpoint, present:
 
 def resumable(client: Client, run_ids: Sequence[str], *, stale: bool = False) -> dict[str, RunProgress]:
     """Return where those of these runs would continue that can be resumed, by their ids."""
-    found = _checkpoints(client, [occurrence_of(each) for each in run_ids], stale)
+    found = _checkpoints(Reader(client, stale), [occurrence_of(each) for each in run_ids])
     return {id: RunProgress.of(last) for id, last in zip(run_ids, found, strict=True) if last}
 
 
-def _checkpoints(
-    client: Client, runs: Sequence[Occurrence], stale: bool = False
-) -> Iterator[Checkpoint | None]:
+def _checkpoints(reader: Reader, runs: Sequence[Occurrence]) -> Iterator[Checkpoint | None]:
     """Yield for each run its checkpoint, if it is resumable and has ended without success."""
-    keys = Keys(client.namespace)
-    asked = [RangeRequest(key=of(run)) for run in runs for of in (keys.done, keys.checkpoint)]
-    found = list(read_each(client, asked, stale=stale))
+    found = list(
+        reader.read_each(of(run) for run in runs for of in (reader.keys.done, reader.keys.checkpoint))
+    )
     for verdicts, checkpoints in zip(found[::2], found[1::2], strict=True):
         done, last = first_readable(verdicts, Done), first_readable(checkpoints, Checkpoint)
         yield last if done and done.verdict is not Verdict.RAN and last and last.resumable else None
@@ -235,10 +235,10 @@ def bad_runs(client: Client, wanted: Wanted, *, stale: bool = False) -> BadRuns:
 
     Jobs that hosts start themselves are left out, because no beat can start them.
     """
-    check = HealthCheck(client)
-    found = [each for each in check.look(stale=stale).items if not each.by_hosts and wanted.has(each)]
+    report = job_health(client, stale=stale)
+    found = [each for each in report.items if not each.by_hosts and wanted.has(each)]
     found.sort(key=lambda each: each.job)
-    unended = {run.job for run in check.runs}
+    unended = {run.job for run in report.runs}
     ready = [each for each in found if each.job not in unended]
     runs = [
         BadRun(
@@ -368,7 +368,7 @@ def _shift(client: Client, job: str, nominals: Sequence[datetime]) -> timedelta:
         RangeRequest(key=of(first)[:-1], range_end=prefix_end(of(last)[:-1]), keys_only=True)
         for of in (keys.open, keys.done)
     ]
-    there = {keys.occurrence(kv.key).nominal for each in read(client, asked).ranges for kv in each}
+    there = {keys.occurrence(kv.key).nominal for each in Reader(client).read(*asked).ranges for kv in each}
     while any(nominal + shift in there for nominal in nominals):
         shift += _MICROSECOND
     return shift

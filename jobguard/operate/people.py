@@ -10,7 +10,8 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import compare_absent, compare_present, delete_op, put_op
 from jobguard.observe import NotFound
-from jobguard.observe.consistent_reads import Page, read_parts
+from jobguard.observe.paging import Page
+from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, commit
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode, readable
@@ -35,13 +36,14 @@ def digest(token: str) -> str:
 
 
 def list_people(client: Client, *, stale: bool = False) -> Page[KnownPerson]:
-    snapshot = read_parts(client, "people", stale=stale)
+    reader = Reader(client, stale)
+    snapshot = reader.read_parts("people")
     found = readable(snapshot.ranges[0], Person)
     items = [
         KnownPerson(name=each.name, role=each.role, has_token=bool(each.digest), since=each.since, by=each.by)
         for each in found
     ]
-    return Page(items=items, revision=snapshot.revision, stale=stale)
+    return reader.page(items, snapshot.revision)
 
 
 def add(client: Client, name: str, role: Role, *, actor: Actor, with_token: bool = True) -> str:

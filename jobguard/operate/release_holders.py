@@ -17,7 +17,9 @@ from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd.txn import compare_created, delete_op
 from jobguard.etcd.wire import RequestOp
 from jobguard.observe.facts.locks import queue_key
-from jobguard.observe.facts.runs import occurrence_of, unended
+from jobguard.observe.facts.runs import unended
+from jobguard.observe.ids import occurrence_of
+from jobguard.observe.reader import Reader
 from jobguard.operate.audited import COMMIT_TIMEOUT_S, Actor, commit, store_time
 from jobguard.runs import claim_endings, host_runs
 from jobguard.runs.call_limits import KEY_OF_RUN
@@ -201,7 +203,7 @@ def run_to_stop(client: Client, job: str, planned: datetime | None = None) -> ob
 
     If no run has started, return the one that has waited the longest. Raises NotFound if there is none.
     """
-    runs, _ = unended(client, Keys(client.namespace), job, stale=False)
+    runs, _ = unended(Reader(client), job)
     runs = [each for each in runs if planned in (None, each.nominal_time)]
     if not runs:
         observe.schedule(client, job)  # raises NotFound if the name is misspelt

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.alarms.incidents import Causes, Problem, Recovery
+from jobguard.alarms.incidents import Alert, Causes, Recovery
 from jobguard.jobs.policy import About
 from jobguard.observe import run_id
 from jobguard.observe.health.job_health import JobHealth
@@ -53,7 +53,7 @@ class Person:
             self.alarms = {cause: each for cause, each in self.alarms.items() if cause not in step.close}
             self.alarms |= {step.keep.cause: step.keep} if step.keep else {}
             match step.report:
-                case Problem(concern, names, again):
+                case Alert(concern, names, again):
                     found.append(f"{'still ' * again}{concern.cause} {len(names)}")
                 case Recovery(alarm):
                     found.append(f"recovered {alarm.cause} {len(alarm.jobs)}")

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from jobguard import Client, install, observe, schedules
 from jobguard.alarms import incidents, outbox, sender
-from jobguard.alarms.outbox import receivers_of
+from jobguard.alarms.notify import receivers_of
 from jobguard.alarms.sender import WEB
 from jobguard.alarms.services import services
 from jobguard.doctor.store import check_store

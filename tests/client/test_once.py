@@ -18,7 +18,7 @@ from jobguard.observe.facts.locks import locks
 from jobguard.observe.facts.runs import run, runs
 from jobguard.observe.facts.schedules import schedules, upcoming_fires
 from jobguard.observe.health import overdue
-from jobguard.observe.health.job_health import job_health
+from jobguard.observe.health.check import job_health
 from jobguard.observe.views.overview import overview
 from jobguard.once import Ended, Turn
 from jobguard.operate.release_holders import Then, release

@@ -11,7 +11,8 @@ from jobguard.client import Client, put_op
 from jobguard.history.budget import forget_completed_calls, weighed
 from jobguard.history.one_offs import REMEMBERED, remove_finished
 from jobguard.history.summarise import catch_up
-from jobguard.observe.facts.due_runs import names_in_history
+from jobguard.observe.facts.verdicts import names_in_history
+from jobguard.observe.reader import Reader
 from jobguard.operate.definition import Definition
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.job_summary import JobSummary
@@ -153,7 +154,7 @@ def test_a_job_that_hosts_started_after_their_last_summary_is_found(client: Clie
     catch_up(client)
     client.put(Keys(client.namespace).once("new"), "{}")
     ended(client, "new", range(1))
-    assert names_in_history(client) == ["new", "old"]
+    assert names_in_history(Reader(client)) == ["new", "old"]
 
 
 def test_a_large_audit_log_loses_its_oldest_entries(client: Client) -> None:

@@ -14,7 +14,7 @@ from jobguard import Client
 from jobguard.celery.beat.election import BeatElection
 from jobguard.celery.beat.leader_store import isolated
 from jobguard.cli import main
-from jobguard.observe.facts import cluster as store_notices
+from jobguard.observe.health import store_health
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Identity
@@ -222,7 +222,7 @@ def test_a_store_that_comes_back_empty_is_reported_but_not_one_that_is_brought_b
             assert "restore a backup" in status.stdout
             assert "fail  data" in told(store.endpoints, "doctor").stdout
             with monkeypatch.context() as tomorrow:
-                tomorrow.setattr(store_notices, "EMPTIED_FOR", timedelta())
+                tomorrow.setattr(store_health, "EMPTIED_FOR", timedelta())
                 assert "lost its data" not in told(store.endpoints, "status").stdout
             assert told(store.endpoints, "acknowledge emptied").exit_code == 0
             assert "lost its data" not in told(store.endpoints, "status").stdout

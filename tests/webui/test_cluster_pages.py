@@ -12,7 +12,8 @@ from jobguard import Client
 from jobguard.etcd.wire import BackupStatus, NodeReport, ResponseHeader, StatusResponse, int64
 from jobguard.etcd.wire import Member as WireMember
 from jobguard.observe import Member
-from jobguard.observe.facts.cluster import State, advice, answer_of, ask_all, assess, build, state
+from jobguard.observe.facts.cluster import State, answer_of, ask_all, build, state
+from jobguard.observe.health.store_health import advice, assess
 from tests.harness.stores import Kind, eventually
 
 
@@ -32,7 +33,7 @@ LEADER, FOLLOWER, GONE = member("s1", "leader"), member("s2", "follower"), membe
 
 def test_the_thread_that_asks_a_hanging_member_ends_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """A process waits for its threads before it ends. So a command went on for a minute after its answer."""
-    monkeypatch.setattr("jobguard.observe.facts.cluster.PATIENCE_S", 0.2)
+    monkeypatch.setattr("jobguard.observe.facts.cluster.ANSWER_S", 0.2)
     before = set(threading.enumerate())
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         url = f"http://127.0.0.1:{deaf.getsockname()[1]}"
@@ -72,10 +73,9 @@ def test_each_problem_of_the_cluster_has_advice(members: list[Member], begins: l
         (StatusResponse(version="3.5.1", jobguard="1.2.3"), "", "jobguard 1.2.3"),
         (StatusResponse(version="3.5.1"), "", "older jobguard"),  # before nodes told their version
         (StatusResponse(version="3.6.14"), "3.6.14", "etcd 3.6.14"),
-        ("did not answer within 1 s", "", ""),
     ],
 )
-def test_each_member_shows_its_version(answer: StatusResponse | str, release: str, runs: str) -> None:
+def test_each_member_shows_its_version(answer: StatusResponse, release: str, runs: str) -> None:
     assert build(answer, release) == runs
 
 

@@ -9,7 +9,7 @@ from flask.testing import FlaskClient
 from msgspec.structs import replace
 
 from jobguard import Client, observe
-from jobguard.observe.facts import due_runs
+from jobguard.observe.facts import verdicts
 from jobguard.runs.keys import Keys, stamp
 from jobguard.runs.records.run import Open, Verdict
 from tests.harness.sample_records import NOW, done, ended, put, run_of
@@ -80,7 +80,7 @@ def test_a_window_has_each_run_once_on_whatever_page(client: Client, monkeypatch
     inside = [*together, *between, *rare[:3]]
     expected = sorted(inside, key=lambda each: (-each.nominal.timestamp(), each.job))
     ages = [(each.job, (NOW - each.nominal).total_seconds() / HOUR) for each in expected]
-    monkeypatch.setattr(due_runs, "READ_MAX", 3)
+    monkeypatch.setattr(verdicts, "READ_MAX", 3)
     for limit in (1, 7, 55, 500):
         assert found(client, limit, **NIGHT) == ages, limit
         assert found(client, limit, **NIGHT, verdict="late") == [("rare", 9), ("rare", 19.5), ("rare", 20)]

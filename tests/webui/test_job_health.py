@@ -10,7 +10,8 @@ from flask.testing import FlaskClient
 from jobguard import Client, observe, schedules
 from jobguard.etcd.txn import put_op
 from jobguard.observe import records_by_job
-from jobguard.observe.health.job_health import HealthCheck, JobHealth, is_slower, job_health
+from jobguard.observe.health.check import HealthCheck, job_health
+from jobguard.observe.health.job_health import JobHealth, is_slower
 from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import JobSummary, Pace, Summarised, add, summed_up
 from jobguard.runs.keys import Keys, Occurrence

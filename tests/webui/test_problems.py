@@ -22,7 +22,7 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 from jobguard import Client, observe
-from jobguard.alarms.incidents import Causes, Problem
+from jobguard.alarms.incidents import Alert, Causes
 from jobguard.alarms.webhook import news
 from jobguard.celery.beat.monitoring import Heartbeat
 from jobguard.cli import main
@@ -32,7 +32,7 @@ from jobguard.etcd.client import NodeStatus
 from jobguard.jobs.policy import About
 from jobguard.jobs.times import Every
 from jobguard.observe.facts import workers
-from jobguard.observe.facts.cluster import State
+from jobguard.observe.facts.cluster import Answer, NoStatus, State
 from jobguard.observe.problems import KINDS, Kind, Part
 from jobguard.runs import recovery
 from jobguard.runs.claim_endings import held_open
@@ -160,11 +160,11 @@ class Scene:
         """Let the store's members answer with these fields in their status. None does not answer."""
         ids = [wire.int64(each + 1) for each in range(len(nodes))]
         members = [wire.Member(ID=id, name=f"s{id}") for id in ids]
-        answers: list[wire.StatusResponse | str] = []
+        answers: list[Answer] = []
         for id, node in zip(ids, nodes, strict=True):
             fields = {"leader": 1, "clock_offset": 0.0, "cluster": self.client.cluster_id()} | (node or {})
             header = wire.ResponseHeader(cluster_id=fields.pop("cluster"), member_id=id)
-            answers.append("refused" if node is None else NodeStatus(header=header, **fields))
+            answers.append(NoStatus("refused") if node is None else NodeStatus(header=header, **fields))
         self.patch.setattr("jobguard.observe.facts.cluster._members", lambda _: members)
         self.patch.setattr("jobguard.observe.facts.cluster.ask_all", lambda *_: (answers, {}))
 
@@ -306,7 +306,7 @@ def judge(
             doctor=(doctor_code, [(each["check"], each["status"]) for each in doctor["findings"]]),
             cards=[bool(each) for each in re.findall(r'<article class="concern( urgent)?"', page)],
             metrics=re.findall(r"^jobguard_problems(.*)$", api.get("/metrics").text, re.MULTILINE),
-            alarms=[each.report.concern.cause for each in steps if isinstance(each.report, Problem)],
+            alarms=[each.report.concern.cause for each in steps if isinstance(each.report, Alert)],
             events=[each.event for each in news(view.health, {}, view.at)],
             headlines=[each["headline"] for each in status["attention"]],
             findings="\n".join(each["text"] for each in doctor["findings"]),
@@ -587,7 +587,7 @@ def test_the_reasons_that_beats_write_are_understood() -> None:
 # --- rewording ----------------------------------------------------------------------------------
 
 JUDGES = ("jobguard.observe.", "jobguard.doctor.store", "jobguard.cli.doctor", "jobguard.alarms.")
-NAMES = {*KINDS, *Part, *get_args(State), *get_args(workers.Problem)}
+NAMES = {*KINDS, *Part, *get_args(State), *get_args(workers.Obstacle)}
 """Values of JSON fields that have a blank. They are released, and so are never reworded."""
 
 

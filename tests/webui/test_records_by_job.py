@@ -8,7 +8,7 @@ import pytest
 from jobguard import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.observe import records_by_job
-from jobguard.observe.consistent_reads import ConsistentRead, read
+from jobguard.observe.reader import ConsistentRead, Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
@@ -25,23 +25,23 @@ def controls(client: Client, monkeypatch: pytest.MonkeyPatch) -> RecordsByJob[Co
     for job in JOBS:
         client.put(keys.control(job), encode(Control()))
     found = RecordsByJob(keys, "controls", Control)
-    read_again(client, [found], [])
+    read_again(Reader(client), [found])
     return found
 
 
 def test_after_a_deletion_only_the_keys_near_it_are_read_again(
     client: Client, controls: RecordsByJob[Control], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    received = []
+    received, read = [], Reader.read
 
     def recorded(*arguments: Any, **named: Any) -> ConsistentRead:
         found = read(*arguments, **named)
         received.extend(kv for kvs in found.ranges for kv in kvs)
         return found
 
-    monkeypatch.setattr(records_by_job, "read", recorded)
+    monkeypatch.setattr(Reader, "read", recorded)
     client.delete(Keys(client.namespace).control(JOBS[17]))
-    read_again(client, [controls], [])
+    read_again(Reader(client), [controls])
     assert controls.records.keys() == controls.revisions.keys() == {*JOBS} - {JOBS[17]}
     assert [kv.value for kv in received] == [b""] * (PAGE - 1)
 
@@ -60,5 +60,5 @@ def test_a_repeated_reading_finds_what_a_first_one_does(
             client.delete(keys.prefix("controls"), prefix_end(keys.prefix("controls")))
         fresh = RecordsByJob(keys, "controls", Control)
         for each in (controls, fresh):
-            read_again(client, [each], [])
+            read_again(Reader(client), [each])
         assert (controls.records, controls.revisions) == (fresh.records, fresh.revisions)

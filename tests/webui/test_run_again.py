@@ -8,7 +8,7 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, schedules
 from jobguard.observe import job_id, late, run_id
-from jobguard.observe.facts.runs import occurrence_of
+from jobguard.observe.ids import occurrence_of
 from jobguard.operate import people
 from jobguard.operate.audited import Actor
 from jobguard.operate.manual_runs import run_again

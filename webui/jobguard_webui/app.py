@@ -23,7 +23,6 @@ from jobguard.settings import Settings
 from jobguard_webui import api, auth, charts, errors, formats, monitoring
 from jobguard_webui.auth import People, ProxySignOn, Visitor
 from jobguard_webui.pages import (
-    acknowledge,
     again,
     audit,
     backfill,
@@ -90,7 +89,6 @@ def build(client: Client | None, token: str | None) -> Flask:
     charts.install(app)
     for part in (
         overview,
-        acknowledge,
         again,
         schedules,
         definitions,

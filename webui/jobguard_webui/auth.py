@@ -27,7 +27,7 @@ from werkzeug.exceptions import Forbidden, TooManyRequests, Unauthorized
 from jobguard import Client
 from jobguard.errors import ConfigurationError, OutcomeUnknown, Unavailable
 from jobguard.inputs.variables import variable
-from jobguard.observe.consistent_reads import read_records
+from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor
 from jobguard.operate.people import digest
 from jobguard.runs.records.operator import Person, Role
@@ -151,9 +151,9 @@ class People:
 
     def _read(self) -> dict[str, Person]:
         try:
-            found = read_records(self.client, "people", Person)
+            found = Reader(self.client).records("people", Person)
         except (Unavailable, OutcomeUnknown):
-            found = read_records(self.client, "people", Person, stale=True)
+            found = Reader(self.client, stale=True).records("people", Person)
         return {each.name: each for each in found}
 
 

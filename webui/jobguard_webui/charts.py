@@ -10,8 +10,8 @@ from datetime import date, datetime, timedelta
 from flask import Flask
 
 from jobguard import observe
-from jobguard.observe.duration_text import duration
 from jobguard.observe.facts.runs import RunAttempt
+from jobguard.observe.wording import duration
 from jobguard.runs.records.run import Outcome
 
 _HOUR = 3600

@@ -26,7 +26,7 @@ from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.rows import Past, Row
 from jobguard.jobs.times import DAY, RUNS_COMPARED, At, Cron, next_look, owed_run, within
-from jobguard.observe.consistent_reads import read, under
+from jobguard.observe.reader import Reader, under
 from jobguard.operate.audited import store_time
 from jobguard.operate.schedules import record_at
 from jobguard.runs import beat_transactions, trimming
@@ -415,7 +415,8 @@ class Definitions:
             return None
         asked = [under(self.store.keys.prefix(part, job.name)) for part in ("open", "done")]
         newest = {"limit": RUNS_COMPARED, "sort_order": "DESCEND", "keys_only": True}
-        found = read(self.store.client, [msgspec.structs.replace(each, **newest) for each in asked]).ranges
+        asked = [msgspec.structs.replace(each, **newest) for each in asked]
+        found = Reader(self.store.client).read(*asked).ranges
         times = (self.store.keys.occurrence(kv.key).nominal for kvs in found for kv in kvs)
         planned = [each for each in times if not each.microsecond]  # the others were started by operators
         return owed_run(before, job.times, planned, since=old.since, cursor=cursor.nominal, now=now)

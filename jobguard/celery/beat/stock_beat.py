@@ -28,9 +28,9 @@ from jobguard.celery.worker.unguarded import BEAT_HEADER
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import read, under
-from jobguard.observe.duration_text import named
 from jobguard.observe.facts.locks import election_leaders
+from jobguard.observe.reader import Reader, under
+from jobguard.observe.wording import named
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, readable
 from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
@@ -193,7 +193,7 @@ def leading_schedule(client: Client) -> LeadingSchedule | None:
         under(keys.prefix("schedules")),
         RangeRequest(key=keys.identity()),
     ]
-    elections, schedules, identity = read(client, asked).ranges
+    elections, schedules, identity = Reader(client).read(*asked).ranges
     leader = next((each for each in election_leaders(keys, elections) if each.election == "beat"), None)
     if leader is None:
         return None

@@ -33,7 +33,7 @@ from jobguard.celery.kept_scheduler.main_thread import MainThread, Snapshot
 from jobguard.celery.worker.unguarded import BEAT_HEADER
 from jobguard.etcd.txn import compare_mod, delete_op, prefix_end, put_op
 from jobguard.etcd.wire import KeyValue, RangeRequest
-from jobguard.observe.consistent_reads import read, read_parts, under
+from jobguard.observe.reader import Reader, under
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import encode, first_readable, readable
 from jobguard.runs.records.header import HEADER
@@ -178,7 +178,7 @@ def _take_over_copies(store: LeaderStore, source: str) -> None:
     notes = client.prefix(keys.prefix("imported", source)).kvs
     if not notes:
         return
-    ranges = read_parts(client, "schedules", "controls").ranges
+    ranges = Reader(client).read_parts("schedules", "controls").ranges
     stored = {kv.key: kv for kvs in ranges for kv in kvs}
     steps = [_take_over(store, source, note, stored) for note in notes]
     for position in range(0, len(steps), TOGETHER):
@@ -263,7 +263,7 @@ def _uncounted(definitions: Definitions, job: Job) -> Iterator[Occurrence]:
         range_end=prefix_end(keys.prefix("done", job.name)),
     )
     asked = [ended, under(keys.prefix("open", job.name)), under(keys.prefix("running", job.name))]
-    dones, opens, claims = read(client, asked).ranges
+    dones, opens, claims = Reader(client).read(*asked).ranges
     claimed = {keys.occurrence(kv.key) for kv in claims}
     sent: list[Open | Done] = [*filter(_was_sent, readable(dones, Done))]
     for each in readable(opens, Open):

@@ -5,9 +5,8 @@ from datetime import datetime
 import msgspec
 
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import read, readable_by_name, under
 from jobguard.observe.facts.locks import contender, holder
-from jobguard.runs.keys import Keys
+from jobguard.observe.reader import Reader, readable_by_name
 from jobguard.runs.records.alarm import NOTIFY, WEBHOOK, Delivery
 
 
@@ -38,11 +37,10 @@ class Alarms(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def alarms(client: Client, *, stale: bool = False) -> Alarms:
-    keys = Keys(client.namespace)
-    asked = [under(keys.prefix(part)) for part in ("delivered", "undelivered")]
-    asked += [under(keys.prefix("elections", name)) for name in ("beat", NOTIFY, WEBHOOK)]
-    found = read(client, asked, stale=stale).ranges
-    delivered, failing = (readable_by_name(keys, kvs, Delivery) for kvs in found[:2])
+    reader = Reader(client, stale)
+    elections = (reader.part("elections", name) for name in ("beat", NOTIFY, WEBHOOK))
+    found = reader.read(reader.part("delivered"), reader.part("undelivered"), *elections).ranges
+    delivered, failing = (readable_by_name(reader.keys, kvs, Delivery) for kvs in found[:2])
     beat, notify, webhook = (min(kvs, key=lambda kv: kv.create_revision, default=None) for kvs in found[2:])
     older_beat = beat is not None and not contender(beat).level
     receivers = [

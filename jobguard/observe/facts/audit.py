@@ -1,6 +1,6 @@
 """Read the audit log: who changed what, by hand or by a deploy, and why."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import datetime
 from typing import TypeVar
 
@@ -8,19 +8,16 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.config import editable_text, operators_value
-from jobguard.etcd.wire import RangeRequest
 from jobguard.inputs.masking import masked
-from jobguard.observe.consistent_reads import Page, cursor_text, last_keys, opaque, read
-from jobguard.observe.problems import Kind
-from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import Acknowledgement
+from jobguard.observe.ids import opaque
+from jobguard.observe.paging import Page, cursor_text
+from jobguard.observe.reader import Reader, last_keys
 from jobguard.runs.records.encoding import decode_if_readable, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Control, StoredSchedule
 
-_TARGET = "schedule"
-_DEFINED = frozenset(("install", "withdraw", "add", "change", "remove"))
-_DONE = frozenset(("roll back", "pause", "resume", "trigger", "run again", "backfill", "forget"))
+_DEFINING = frozenset(("install", "withdraw", "add", "change", "remove"))  # actions that have a schedule
+_OPERATING = frozenset(("roll back", "pause", "resume", "trigger", "run again", "backfill", "forget"))
 _STEP = 200  # entries in one read
 _STEPS_MAX = 10  # reads of the audit log for one page
 
@@ -62,25 +59,23 @@ def audit(
         named = (about or "").casefold() in record.target.casefold()
         return _entry(record, revision) if named and (by or "").casefold() in record.by.casefold() else None
 
-    return latest(client, wanted, limit=limit, cursor=cursor, stale=stale)
+    return latest_entries(Reader(client, stale), wanted, limit, cursor)
 
 
-def latest(
-    client: Client, read_as: Callable[[Audit, int], T | None], *, limit: int, cursor: str | None, stale: bool
+def latest_entries(
+    reader: Reader, read_as: Callable[[Audit, int], T | None], limit: int, cursor: str | None = None
 ) -> Page[T]:
-    """Return a page of the audit log, the latest entries first, each converted by `read_as`.
+    """Return a page of the audit log, the latest entries first.
 
-    `read_as` also gets the revision of the change.
-
-    An entry is left out if `read_as` returns None. One call reads only a part of a long log, so a page with
-    fewer than `limit` items may still have a cursor to look further back.
+    `read_as` converts an entry, given the revision of its change, or returns None to leave it out. One call
+    reads only a part of a long log, so a page with fewer than `limit` items may still have a cursor.
     """
-    keys = Keys(client.namespace)
+    keys = reader.keys
     end = keys.key("audit", cursor_text(cursor)) if cursor else b""
     found: list[T] = []
     revision = 0
     for _ in range(_STEPS_MAX):
-        snapshot = read(client, [last_keys(keys.prefix("audit"), _STEP, end=end)], stale=stale)
+        snapshot = reader.read(last_keys(keys.prefix("audit"), _STEP, end=end))
         revision = revision or snapshot.revision
         for kv in snapshot.ranges[0]:
             record = first_readable([kv], Audit)
@@ -88,14 +83,10 @@ def latest(
                 found.append(made)
             end = kv.key
             if len(found) == limit:
-                return Page(items=found, next_cursor=_cursor(keys, end), revision=revision, stale=stale)
+                return reader.page(found, revision, opaque(keys.parts(end)[1]))
         if len(snapshot.ranges[0]) < _STEP:
-            return Page(items=found, revision=revision, stale=stale)
-    return Page(items=found, next_cursor=_cursor(keys, end), revision=revision, stale=stale)
-
-
-def _cursor(keys: Keys, end: bytes) -> str:
-    return opaque(keys.parts(end)[1])
+            return reader.page(found, revision)
+    return reader.page(found, revision, opaque(keys.parts(end)[1]))
 
 
 def _entry(record: Audit, revision: int) -> Entry:
@@ -118,6 +109,7 @@ def _pause(record: Audit) -> Control | None:
 
 
 def _what(record: Audit) -> str:
+    """Say in a few words what an action has changed."""
     match record.action:
         case "config":
             before, after = (shown_value(record.target, each) for each in (record.before, record.after))
@@ -139,7 +131,7 @@ def _what(record: Audit) -> str:
             return f"the run of {record.after}"
         case "backfill":
             return record.after
-    return _difference(record) if record.action in _DEFINED else ""
+    return _difference(record) if record.action in _DEFINING else ""
 
 
 def _difference(audit: Audit) -> str:
@@ -185,47 +177,20 @@ def schedule_changes(
     cursor: str | None = None,
     stale: bool = False,
 ) -> Page[Change]:
-    def of_job(audit: Audit, revision: int) -> Change | None:
-        change = _change(audit)
-        return change if change and job in (None, change.job) else None
+    """Return a page of the changes of one job's schedule, or of all, the latest first."""
 
-    return latest(client, of_job, limit=limit, cursor=cursor, stale=stale)
+    def of_job(record: Audit, revision: int) -> Change | None:
+        name = record.target.removeprefix("schedule").strip()
+        if record.action not in _DEFINING | _OPERATING or job not in (None, name):
+            return None
+        return Change(
+            at=record.at,
+            job=name,
+            action=record.action,
+            what=_what(record),
+            by=record.by,
+            via=record.via,
+            reason=record.reason,
+        )
 
-
-class BadEnd(msgspec.Struct, frozen=True):
-    """A run with a bad verdict or with failed subtasks. `finished` is when it last went wrong."""
-
-    job: str
-    nominal: datetime
-    finished: datetime
-    why: str
-
-
-def ended_after_removal(client: Client, runs: Sequence[BadEnd], *, stale: bool = False) -> list[BadEnd]:
-    """Of some `runs` of removed or disabled jobs, return those that ended only after that change.
-
-    Runs that an operator has acknowledged are left out.
-    """
-    if not runs:
-        return []
-    key = Keys(client.namespace).acknowledged(Kind.ENDED_WITHOUT_JOB)
-    said = first_readable(read(client, [RangeRequest(key=key)], stale=stale).ranges[0], Acknowledgement)
-    runs = [each for each in runs if not said or said.at < each.finished]
-    changes = schedule_changes(client, limit=_STEP * _STEPS_MAX, stale=stale).items
-    # A beat disables a job by installing it for the last time.
-    at = {each.job: each.at for each in reversed(changes) if each.action in ("withdraw", "remove", "install")}
-    return [each for each in runs if each.job in at and at[each.job] < each.finished]
-
-
-def _change(audit: Audit) -> Change | None:
-    if audit.action not in _DEFINED | _DONE:
-        return None
-    return Change(
-        at=audit.at,
-        job=audit.target.removeprefix(_TARGET).strip(),
-        action=audit.action,
-        what=_what(audit),
-        by=audit.by,
-        via=audit.via,
-        reason=audit.reason,
-    )
+    return latest_entries(Reader(client, stale), of_job, limit, cursor)

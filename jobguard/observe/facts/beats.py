@@ -1,8 +1,4 @@
-"""Read from which scheduler the beats have their jobs, what the leader cannot send, and who else sends.
-
-A beat without jobguard that sends jobs of the active schedule makes them run twice. Workers record its
-messages in the store. It counts as stopped if it sent no message when a job was due again.
-"""
+"""Read where the beats have their jobs from, what the leader cannot send, and which other beats send."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -11,15 +7,16 @@ from datetime import datetime, timedelta
 import msgspec
 
 from jobguard.client import Client
-from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.times import DAY, Every
-from jobguard.observe.consistent_reads import read, read_records, under
-from jobguard.observe.duration_text import named
 from jobguard.observe.facts.locks import contender
-from jobguard.runs.keys import Keys
+from jobguard.observe.reader import Reader
+from jobguard.observe.wording import named
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.schedule import CODE, NoBroker, StoredSchedule, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
+
+_MARGIN = timedelta(minutes=1)
+"""A message may wait that long for a worker, and the worker reports to the store some seconds later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,15 +46,14 @@ class Schedulers:
 
 
 def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
-    keys = Keys(client.namespace)
-    reports = (RangeRequest(key=key) for key in (keys.unsent(), keys.no_broker()))
-    asked = [under(keys.prefix("elections", "beat")), *reports]
-    candidates, unsent, no_broker = read(client, asked, stale=stale).ranges
+    reader = Reader(client, stale)
+    reports = reader.keys.unsent(), reader.keys.no_broker()
+    candidates, unsent, no_broker = reader.read(reader.part("elections", "beat"), *reports).ranges
     queue = sorted(candidates, key=lambda kv: kv.create_revision)
     if not queue:
         return Schedulers()
     leading, *others = (contender(kv).value or CODE for kv in queue)
-    term = queue[0].create_revision
+    term = queue[0].create_revision  # what an earlier leader has reported does not count
     return Schedulers(
         leading,
         tuple(sorted(set(others) - {leading})),
@@ -68,11 +64,13 @@ def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
 
 # --- beats without jobguard -----------------------------------------------------------------------
 
-_MARGIN = timedelta(minutes=1)
-"""A message may wait that long for a worker, and the worker reports to the store some seconds later."""
-
 
 class OtherBeat(msgspec.Struct, frozen=True, kw_only=True):
+    """A beat without jobguard that sends jobs of the active schedule, which then run twice.
+
+    Workers record its messages in the store. It counts as stopped if it sent none when a job was due again.
+    """
+
     host: str
     pid: int
     jobs: list[str]
@@ -92,11 +90,12 @@ def other_beats(
     client: Client, *, stale: bool = False, schedules: Sequence[StoredSchedule] | None = None
 ) -> list[OtherBeat]:
     """Return the beats that send jobs of the active schedule, or of `schedules`."""
-    noted = read_records(client, "other-beats", OtherBeats, stale=stale)
+    reader = Reader(client, stale)
+    noted = reader.records("other-beats", OtherBeats)
     if not noted:
         return []
     if schedules is None:
-        schedules = read_records(client, "schedules", StoredSchedule, stale=stale)
+        schedules = reader.records("schedules", StoredSchedule)
     return still_sending(schedules, [sent for each in noted for sent in each.messages], client.store_time())
 
 

@@ -8,9 +8,12 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.config import operators_value
-from jobguard.etcd.wire import KeyValue, RangeRequest
-from jobguard.observe.consistent_reads import NotFound, Page, cut, read, read_parts, to_json, under
-from jobguard.observe.facts.audit import latest, shown_value
+from jobguard.etcd.wire import KeyValue
+from jobguard.observe.facts.audit import latest_entries, shown_value
+from jobguard.observe.ids import NotFound
+from jobguard.observe.paging import Page, cut
+from jobguard.observe.reader import Reader
+from jobguard.observe.wording import to_json
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit, RefusedConfig
@@ -49,17 +52,29 @@ def config(
     stale: bool = False,
 ) -> Page[ConfigEntry]:
     """Return a page of configuration values, sorted by key. Without a `limit`, it has all."""
-    keys = Keys(client.namespace)
-    snapshot = read_parts(client, "config", "refused-config", stale=stale)
+    reader = Reader(client, stale)
+    snapshot = reader.read_parts("config", "refused-config")
     values, refused = snapshot.ranges
-    entries = sorted((config_entry(keys, kv, refused) for kv in values), key=lambda entry: entry.key)
+    entries = sorted((config_entry(reader.keys, kv, refused) for kv in values), key=lambda entry: entry.key)
     found = [entry for entry in entries if (containing or "").casefold() in entry.key.casefold()]
-    shown, following = cut(found, [entry.key for entry in found], limit or len(found), cursor)
-    return Page(items=shown, next_cursor=following, revision=snapshot.revision, stale=stale)
+    shown, following = cut(found, lambda entry: entry.key, limit or len(found), cursor)
+    return reader.page(shown, snapshot.revision, following)
+
+
+def config_value(client: Client, key: str, *, stale: bool = False) -> ConfigEntry:
+    """Return one value. Raises NotFound, which names the values below `key` if there are any."""
+    reader = Reader(client, stale)
+    keys = reader.keys
+    found, refused = reader.read(config_key(keys, key), reader.part("refused-config")).ranges
+    if not found:
+        below = [_name(keys, kv) for kv in client.prefix(config_key(keys, f"{key}/"), keys_only=True).kvs[:3]]
+        others = f", but {', '.join(below)} {'are' if below[1:] else 'is'}" if below else ""
+        raise NotFound(f"{key} is not set{others}")
+    return config_entry(keys, found[0], refused)
 
 
 def config_entry(keys: Keys, kv: KeyValue, refused: Iterable[KeyValue] = ()) -> ConfigEntry:
-    key = "/".join(keys.parts(kv.key)[1:])
+    key = _name(keys, kv)
     above = key.rpartition("/")[0]
     records = readable(refused, RefusedConfig)
     return ConfigEntry(
@@ -72,25 +87,15 @@ def config_entry(keys: Keys, kv: KeyValue, refused: Iterable[KeyValue] = ()) -> 
     )
 
 
-def config_value(client: Client, key: str, *, stale: bool = False) -> ConfigEntry:
-    keys = Keys(client.namespace)
-    asked = [RangeRequest(key=config_key(keys, key)), under(keys.prefix("refused-config"))]
-    found, refused = read(client, asked, stale=stale).ranges
-    if not found:
-        below = client.prefix(config_key(keys, f"{key}/"), keys_only=True).kvs
-        named = ["/".join(keys.parts(kv.key)[1:]) for kv in below[:3]]
-        raise NotFound(
-            f"{key} is not set"
-            + (f", but {', '.join(named)} {'are' if named[1:] else 'is'}" if named else "")
-        )
-    return config_entry(keys, found[0], refused)
-
-
 def config_key(keys: Keys, key: str) -> bytes:
     return keys.key("config", *key.split("/"))
 
 
-# --- the past -----------------------------------------------------------------------------------
+def _name(keys: Keys, kv: KeyValue) -> str:
+    return "/".join(keys.parts(kv.key)[1:])
+
+
+# --- earlier values -------------------------------------------------------------------------------
 
 
 class ConfigChange(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,7 +120,7 @@ def config_history(
     """
 
     def wanted(record: Audit, revision: int) -> ConfigChange | None:
-        if not is_change_of(key, record):
+        if not _is_change_of(key, record):
             return None
         return ConfigChange(
             key=record.target,
@@ -128,10 +133,10 @@ def config_history(
             after=shown_value(record.target, record.after),
         )
 
-    return latest(client, wanted, limit=limit, cursor=cursor, stale=stale)
+    return latest_entries(Reader(client, stale), wanted, limit, cursor)
 
 
-def is_change_of(key: str, record: Audit) -> bool:
+def _is_change_of(key: str, record: Audit) -> bool:
     return record.action == "config" and f"{record.target}/".startswith(f"{key}/" if key else "")
 
 
@@ -149,20 +154,20 @@ def config_since(client: Client, key: str, revision: int | None) -> list[Differe
 
     Raises NotFound if no change is recorded.
     """
-    keys = Keys(client.namespace)
+    reader = Reader(client)
     if revision is None:
         newest = config_history(client, key, limit=1).items
         if not newest:
             raise NotFound(f"no change of {key} is recorded")
         revision = newest[0].revision - 1
-    changes = under(keys.prefix("audit"), min_mod_revision=revision + 1)
-    changed, values = read(client, [changes, under(keys.prefix("config"))]).ranges
+    changes = reader.part("audit", min_mod_revision=revision + 1)
+    changed, values = reader.read(changes, reader.part("config")).ranges
     then: dict[str, str] = {}
     in_order = sorted(changed, key=lambda kv: kv.mod_revision)
     for record in readable(in_order, Audit):
-        if is_change_of(key, record):
+        if _is_change_of(key, record):
             then.setdefault(record.target, record.before)  # the oldest change says what was there before
-    now = {"/".join(keys.parts(kv.key)[1:]): kv for kv in values}
+    now = {_name(reader.keys, kv): kv for kv in values}
     found = [
         Difference(
             key=name,

@@ -10,25 +10,16 @@ starting.
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
-from types import MappingProxyType
 from typing import Literal, TypeVar
 
 import msgspec
 
 from jobguard.client import Client
-from jobguard.etcd.wire import KeyValue, RangeRequest
+from jobguard.etcd.wire import KeyValue
 from jobguard.locking.lock_queue import Contender
-from jobguard.observe.consistent_reads import (
-    NotFound,
-    Page,
-    cut,
-    opaque,
-    read,
-    read_parts,
-    run_id,
-    transparent,
-    under,
-)
+from jobguard.observe.ids import NotFound, opaque, run_id, transparent
+from jobguard.observe.paging import Page, cut
+from jobguard.observe.reader import Reader, Wanted, readable_by_name, under
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.host_runs import OnceHolder
 from jobguard.runs.keys import Keys, Occurrence
@@ -37,6 +28,9 @@ from jobguard.runs.records.run import Active
 from jobguard.runs.records.schedule import HOSTS
 
 Liveness = Literal["alive", "suspect", "gone", "waiting", "unknown"]
+
+
+H = TypeVar("H", bound="LeaseHolder")
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,10 +100,7 @@ class Leader(LeaseHolder, frozen=True, kw_only=True):
     standing_by: list[Holder] = []
 
 
-H = TypeVar("H", bound=LeaseHolder)
-
-
-# --- asking -------------------------------------------------------------------------------------
+# --- reading --------------------------------------------------------------------------------------
 
 
 def locks(
@@ -122,59 +113,70 @@ def locks(
     stale: bool = False,
 ) -> Page[Lock]:
     """Return a page of the locks and runs that are held now, sorted by name."""
-    keys = Keys(client.namespace)
-    snapshot = read_parts(client, "workers", "locks", "active", "running", "once-hosts", stale=stale)
+    reader = Reader(client, stale)
+    snapshot = reader.read_parts("workers", "locks", "active", "running", "once-hosts")
     workers, *held = snapshot.ranges
     found = [
         lock
-        for lock in held_locks(keys, *held, pools=pools(keys, workers))
+        for lock in held_locks(reader.keys, *held, workers=workers)
         if name in (None, lock.name) and (containing or "").casefold() in lock.name.casefold()
     ]
-    shown, next_cursor = cut(found, [order(lock) for lock in found], limit, cursor)
-    return Page(
-        items=with_leases(client, shown, stale),
-        next_cursor=next_cursor,
-        revision=snapshot.revision,
-        stale=stale,
-    )
+    shown, next_cursor = cut(found, _order, limit, cursor)
+    return reader.page(with_leases(reader, shown), snapshot.revision, next_cursor)
 
 
 def lock(client: Client, id: str, *, stale: bool = False) -> Lock:
-    keys = Keys(client.namespace)
-    line, key = queue_key(keys, id), lock_key(keys, id)
-    asked = [under(keys.prefix("workers")), under(line + b"/")]
+    """Return one lock or run that is held now. Raises NotFound."""
+    reader = Reader(client, stale)
+    keys, key = reader.keys, _lock_key(reader.keys, id)
     match keys.parts(key):
         case ("active", *_):
-            asked += [RangeRequest(key=key), RangeRequest(key=keys.running(keys.occurrence(key)))]
+            wanted: dict[str, Wanted] = {"active": key, "running": keys.running(keys.occurrence(key))}
         case ("once-hosts", *_):
-            asked += [asked[1], asked[1], RangeRequest(key=key)]  # nothing is under this key
-    workers, *held = read(client, asked, stale=stale).ranges
-    found = [lock for lock in held_locks(keys, *held, pools=pools(keys, workers)) if lock.id == id]
-    if not found:
-        raise NotFound("nobody holds this lock now: it was released, or its lease has ended")
-    return with_leases(client, found, stale)[0]
+            wanted = {"hosts": key}
+        case _:
+            wanted = {"contended": under(queue_key(keys, id) + b"/")}
+    workers, *found = reader.read(reader.part("workers"), *wanted.values()).ranges
+    for each in held_locks(keys, **dict(zip(wanted, found, strict=True)), workers=workers):
+        if each.id == id:
+            return with_leases(reader, [each])[0]
+    raise NotFound("nobody holds this lock now: it was released, or its lease has ended")
 
 
 def leaders(client: Client, *, stale: bool = False) -> Page[Leader]:
-    keys = Keys(client.namespace)
-    snapshot = read_parts(client, "elections", stale=stale)
-    found = election_leaders(keys, snapshot.ranges[0])
-    return Page(items=with_leases(client, found, stale), revision=snapshot.revision, stale=stale)
+    reader = Reader(client, stale)
+    snapshot = reader.read_parts("elections")
+    found = election_leaders(reader.keys, snapshot.ranges[0])
+    return reader.page(with_leases(reader, found), snapshot.revision)
 
 
-# --- reading what came back ---------------------------------------------------------------------
+def with_leases(reader: Reader, held: Sequence[H]) -> list[H]:
+    """Add the time that each lease has left, which only the store's leader knows."""
+    if reader.stale:
+        return list(held)
+    leases = {each.lease_id: None for each in held}
+    clocks = {id: reader.client.time_to_live(int(id, 16)) for id in leases if id and int(id, 16)}
+    return [
+        msgspec.structs.replace(each, ttl_seconds=int(clock.grantedTTL), seconds_left=int(clock.TTL))
+        if (clock := clocks.get(each.lease_id))
+        else each
+        for each in held
+    ]
+
+
+# --- the ids of locks -----------------------------------------------------------------------------
 
 
 def lock_id(keys: Keys, key: bytes) -> str:
     return opaque(key.removeprefix(keys.key() + b"/").decode())
 
 
-def lock_key(keys: Keys, id: str) -> bytes:
+def _lock_key(keys: Keys, id: str) -> bytes:
     """Return the key in the store that a lock's id stands for. Raises NotFound if the id is not valid.
 
     The key is active/<job>/<nominal> for a run, once-hosts/<job>/holder for one that a host has started
-    itself, and locks/<name> for a lock. If several processes may hold
-    the lock at once, it is locks/<name>/<lease>/<nonce>, which belongs to one of them.
+    itself, and locks/<name> for a lock. If several processes may hold the lock at once, it is
+    locks/<name>/<lease>/<nonce>, which belongs to one of them.
     """
     try:
         key = keys.key() + b"/" + transparent(id).encode()
@@ -188,53 +190,54 @@ def lock_key(keys: Keys, id: str) -> bytes:
 
 def queue_key(keys: Keys, id: str) -> bytes:
     """Return the key under which a lock's holders and waiters have theirs. A run has only its own key."""
-    key = lock_key(keys, id)
+    key = _lock_key(keys, id)
     return key.rsplit(b"/", 2)[0] if len(keys.parts(key)) == 4 else key
+
+
+# --- locks, from their keys -----------------------------------------------------------------------
+
+
+class _Worker(msgspec.Struct, frozen=True):
+    """The one field of a worker's entry that matters here."""
+
+    pool: str = ""
 
 
 def held_locks(
     keys: Keys,
-    contended: Iterable[KeyValue],
+    contended: Iterable[KeyValue] = (),
     active: Iterable[KeyValue] = (),
     running: Iterable[KeyValue] = (),
     hosts: Iterable[KeyValue] = (),
     *,
-    pools: Mapping[str, str] = MappingProxyType({}),
+    workers: Iterable[KeyValue] = (),
 ) -> list[Lock]:
     """Return the locks and runs that are held, sorted by name.
 
     `contended` has the keys of the locks' holders and waiters. A run has a key in `running` from its first
     start until it ends, and one in `active` while a worker has it. `hosts` has the keys of hosts that have
-    or want a run that they start themselves. `pools` has the pool of each worker.
+    or want a run that they start themselves. The entries in `workers` say which pool each worker has.
     """
-    queues = contenders_by_key(contended).items()
-    named = [lock for key, queue in queues for lock in named_locks(keys, key, queue, pools)]
+    pools = {name: each.pool for name, each in readable_by_name(keys, workers, _Worker).items()}
+    queues = _contenders_by_key(contended).items()
+    named = [lock for key, queue in queues for lock in _named_locks(keys, key, queue, pools)]
     held = {keys.occurrence(kv.key): kv for kv in active}
     begun = {keys.occurrence(kv.key): kv for kv in running}
     runs = [
-        lock_of_run(keys, kv, claim, pools)
+        _lock_of_run(keys, kv, claim, pools)
         for kv in (begun | held).values()
         for claim in readable([kv], Active)
     ]
     holders = (kv for kv in hosts if keys.parts(kv.key)[2] == "holder")
-    own = [lock_of_host(keys, kv, each) for kv in holders for each in readable([kv], OnceHolder)]
-    return sorted((*named, *runs, *own), key=order)
+    own = [_lock_of_host(keys, kv, each) for kv in holders for each in readable([kv], OnceHolder)]
+    return sorted((*named, *runs, *own), key=_order)
 
 
-class _Worker(msgspec.Struct, frozen=True):
-    pool: str = ""
-
-
-def pools(keys: Keys, workers: Iterable[KeyValue]) -> dict[str, str]:
-    """Return the pool of each worker that guards its tasks, by the worker's name."""
-    return {keys.parts(kv.key)[1]: each.pool for kv in workers for each in readable([kv], _Worker)}
-
-
-def order(lock: Lock) -> str:
+def _order(lock: Lock) -> str:
     return f"{lock.name}\0{lock.id}"
 
 
-def named_locks(keys: Keys, key: bytes, queue: Sequence[KeyValue], pools: Mapping[str, str]) -> list[Lock]:
+def _named_locks(keys: Keys, key: bytes, queue: Sequence[KeyValue], pools: Mapping[str, str]) -> list[Lock]:
     """Return one Lock for each process that holds the lock with this `key` now.
 
     `queue` has the keys of the lock's holders and waiters, the oldest first.
@@ -259,7 +262,7 @@ def named_locks(keys: Keys, key: bytes, queue: Sequence[KeyValue], pools: Mappin
     ]
 
 
-def lock_of_run(keys: Keys, kv: KeyValue, record: Active, pools: Mapping[str, str]) -> Lock:
+def _lock_of_run(keys: Keys, kv: KeyValue, record: Active, pools: Mapping[str, str]) -> Lock:
     """Return a run as a lock. `kv` is the key that its last claim wrote under active/ or running/."""
     occurrence = keys.occurrence(kv.key)
     return Lock(
@@ -280,7 +283,7 @@ def lock_of_run(keys: Keys, kv: KeyValue, record: Active, pools: Mapping[str, st
     )
 
 
-def lock_of_host(keys: Keys, kv: KeyValue, record: OnceHolder) -> Lock:
+def _lock_of_host(keys: Keys, kv: KeyValue, record: OnceHolder) -> Lock:
     """Return a run as a lock that a host has started itself."""
     job = keys.parts(kv.key)[1]
     return Lock(
@@ -300,11 +303,18 @@ def lock_of_host(keys: Keys, kv: KeyValue, record: OnceHolder) -> Lock:
     )
 
 
+# --- elections, and the queues that they share with locks -----------------------------------------
+
+
 def election_leaders(keys: Keys, kvs: Iterable[KeyValue]) -> list[Leader]:
-    return [leader(keys.parts(key)[1], queue) for key, queue in sorted(contenders_by_key(kvs).items())]
+    return [_leader(keys.parts(key)[1], queue) for key, queue in sorted(_contenders_by_key(kvs).items())]
 
 
-def leader(election: str, queue: Sequence[KeyValue]) -> Leader:
+def leading_beat(leaders: Iterable[Leader]) -> Leader | None:
+    return next((each for each in leaders if each.election == "beat"), None)
+
+
+def _leader(election: str, queue: Sequence[KeyValue]) -> Leader:
     first, *others = (holder(kv) for kv in queue)
     return Leader(
         **msgspec.structs.asdict(first),
@@ -315,7 +325,7 @@ def leader(election: str, queue: Sequence[KeyValue]) -> Leader:
     )
 
 
-def contenders_by_key(kvs: Iterable[KeyValue]) -> dict[bytes, list[KeyValue]]:
+def _contenders_by_key(kvs: Iterable[KeyValue]) -> dict[bytes, list[KeyValue]]:
     """Group keys of the form <name>/<lease>/<nonce> by name, the oldest first in each group."""
     queues: dict[bytes, list[KeyValue]] = {}
     for kv in sorted(kvs, key=lambda kv: kv.create_revision):
@@ -338,17 +348,3 @@ def holder(kv: KeyValue) -> Holder:
 def contender(kv: KeyValue) -> Contender:
     """Read a place in a queue. An unknown process holds or waits like the others."""
     return first_readable([kv], Contender) or Contender()
-
-
-def with_leases(client: Client, held: Sequence[H], stale: bool) -> list[H]:
-    """Add the time that each lease has left, unless `stale`, because only the store's leader knows it."""
-    if stale:
-        return list(held)
-    leases = {each.lease_id: None for each in held}
-    clocks = {id: client.time_to_live(int(id, 16)) for id in leases if id and int(id, 16)}
-    return [
-        msgspec.structs.replace(each, ttl_seconds=int(clock.grantedTTL), seconds_left=int(clock.TTL))
-        if (clock := clocks.get(each.lease_id))
-        else each
-        for each in held
-    ]

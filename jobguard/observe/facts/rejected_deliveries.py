@@ -11,8 +11,10 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest
-from jobguard.observe.consistent_reads import Page, cut, last_written, read, run_id
 from jobguard.observe.facts.locks import Holder
+from jobguard.observe.ids import run_id
+from jobguard.observe.paging import Page, cut
+from jobguard.observe.reader import Reader, last_written
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.worker import RejectedDelivery
@@ -51,12 +53,12 @@ def refusals(
     stale: bool = False,
 ) -> Page[Refusal]:
     """Return a page of rejected deliveries, the latest first. `run` is the id of a run."""
-    keys = Keys(client.namespace)
-    snapshot = read(client, [latest_refusals(keys)], stale=stale)
+    reader = Reader(client, stale)
+    snapshot = reader.read(latest_refusals(reader.keys))
     rejected = read_refusals(snapshot.ranges[0])
     found = [each for each in rejected if job in (None, each.job) and run in (None, each.run_id)]
-    shown, next_cursor = cut(found, [order(each) for each in found], limit, cursor)
-    return Page(items=shown, next_cursor=next_cursor, revision=snapshot.revision, stale=stale)
+    shown, next_cursor = cut(found, _order, limit, cursor)
+    return reader.page(shown, snapshot.revision, next_cursor)
 
 
 def latest_refusals(keys: Keys, limit: int = LATEST_MAX) -> RangeRequest:
@@ -64,36 +66,39 @@ def latest_refusals(keys: Keys, limit: int = LATEST_MAX) -> RangeRequest:
 
 
 def read_refusals(kvs: Iterable[KeyValue]) -> list[Refusal]:
-    return sorted(map(refusal, readable(kvs, RejectedDelivery)), key=order)
+    return sorted(map(_refusal, readable(kvs, RejectedDelivery)), key=_order)
 
 
-def order(refusal: Refusal) -> str:
+def _order(refusal: Refusal) -> str:
     younger = 10**16 - int(refusal.refused_at.timestamp() * 10**6)  # sorts the latest first
     return f"{younger:016d} {refusal.worker} {refusal.pid} {refusal.task_id}"
 
 
-def refusal(told: RejectedDelivery) -> Refusal:
+def _refusal(record: RejectedDelivery) -> Refusal:
     holder = Holder(
-        host=told.holder_host, pid=told.holder_pid, worker=told.holder_worker, fencing_token=told.token
+        host=record.holder_host,
+        pid=record.holder_pid,
+        worker=record.holder_worker,
+        fencing_token=record.token,
     )
     return Refusal(
-        job=told.job,
-        nominal_time=told.nominal,
-        run_id=run_id(told.occurrence),
-        attempt=told.n,
-        retry=told.r,
-        task_id=told.task_id,
-        reason=told.reason,
-        why=sentence(told),
-        refused_at=told.at,
-        host=told.host,
-        pid=told.pid,
-        worker=told.worker,
-        holder=holder if told.token else None,
+        job=record.job,
+        nominal_time=record.nominal,
+        run_id=run_id(record.occurrence),
+        attempt=record.n,
+        retry=record.r,
+        task_id=record.task_id,
+        reason=record.reason,
+        why=_why(record),
+        refused_at=record.at,
+        host=record.host,
+        pid=record.pid,
+        worker=record.worker,
+        holder=holder if record.token else None,
     )
 
 
-def sentence(told: RejectedDelivery) -> str:
-    attempt = f"attempt {told.n}" + (f", retry {told.r}" if told.r else "")
-    held = f" ({told.holder_worker or told.holder_host}, token {told.token})" if told.token else ""
-    return f"{told.worker or told.host} pid {told.pid} rejected {attempt}: {told.text}{held}."
+def _why(record: RejectedDelivery) -> str:
+    attempt = f"attempt {record.n}" + (f", retry {record.r}" if record.r else "")
+    held = f" ({record.holder_worker or record.holder_host}, token {record.token})" if record.token else ""
+    return f"{record.worker or record.host} pid {record.pid} rejected {attempt}: {record.text}{held}."

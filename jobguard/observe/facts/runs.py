@@ -1,55 +1,43 @@
-"""Show which runs have not ended yet, and how and why the others ended.
+"""Show runs: where the open ones stand, and how and why the others ended.
 
-The runs that have not ended come first, then the ended ones, newest first. These are sorted by the revision
-that wrote their verdict, and by key if several verdicts share it. This order never changes, so no run is left
-out between two pages.
+A `Run` is made from an open run's keys, from the record of a job that hosts start, or from a verdict. Its
+checkpoint and its subtasks have keys of their own, and are added in a second reading.
 """
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import msgspec
+from msgspec.structs import replace
 
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.inputs.harmful_text import TooDeep, read_json
 from jobguard.inputs.masking import masked
-from jobguard.observe.consistent_reads import (
-    BadCursor,
-    NotFound,
-    Page,
-    last_keys,
-    last_written,
-    opaque,
-    read,
-    read_each,
-    run_id,
-    transparent,
-    under,
-)
-from jobguard.observe.facts.due_runs import EARLIEST, DueRuns, in_reach, names_in_history
 from jobguard.observe.facts.locks import lock_id
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.subtasks import RunSubtasks, subtasks_of, with_failed_subtasks
+from jobguard.observe.facts.verdicts import EARLIEST, ByEnd, ByPlannedTime, in_reach, names_in_history
+from jobguard.observe.ids import NotFound, occurrence_of, run_id
+from jobguard.observe.paging import Page
+from jobguard.observe.reader import Found, Reader, Wanted, last_keys, under
+from jobguard.observe.wording import clock, why_ended, why_open
 from jobguard.runs.host_runs import OnceHolder, OnceJob, OnceRun, holder_key
-from jobguard.runs.keys import Keys, Occurrence, moment
+from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import (
     FINE,
     NOT_STARTED,
-    Active,
     Attempt,
     Checkpoint,
     Done,
-    Ground,
     Open,
     Verdict,
     is_about_subtasks,
 )
-from jobguard.runs.recovery import with_send_error
 from jobguard.runs.state import Phase, RunState, states_of
 
 UNENDED = tuple(str(phase) for phase in Phase)
@@ -58,8 +46,7 @@ WENT_WRONG = tuple(str(verdict) for verdict in Verdict if verdict not in FINE)
 SUBTASKS_FAILED = "subtasks failed"
 FILTERS = (*VERDICTS, SUBTASKS_FAILED)  # of lists; the last one finds runs whose verdict is "ran"
 REJECTED = NOT_STARTED - {Verdict.UNCLAIMED}
-DAY = timedelta(days=1)
-SCANNED_MAX = 2000  # verdicts read to fill one filtered page, whose cursor continues from there
+_DAY = timedelta(days=1)
 _NEAR = 10  # verdicts read on each side of a run, to find its neighbours
 
 
@@ -195,7 +182,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
             return occurrence_of(self.blocked_by).nominal
         if self.waits_for:
             return None
-        return self.retry_at if self.verdict == Phase.RETRYING else None if self.ended else self.started_at
+        if self.verdict == Phase.RETRYING:
+            return self.retry_at
+        return None if self.ended else self.started_at
 
     @property
     def shown_as(self) -> str:
@@ -222,6 +211,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def shown_as(verdict: str, subtasks: RunSubtasks | None) -> str:
+    """Return a verdict, or instead of "ran" what keeps the run's subtasks from being a success."""
     if verdict != Verdict.RAN or subtasks is None or subtasks.succeeded == subtasks.sent:
         return verdict
     if subtasks.too_many_failed:
@@ -231,7 +221,7 @@ def shown_as(verdict: str, subtasks: RunSubtasks | None) -> str:
     return "subtasks outstanding" if subtasks.outstanding else "ran with failures"
 
 
-# --- asking -------------------------------------------------------------------------------------
+# --- reading --------------------------------------------------------------------------------------
 
 
 def runs(
@@ -251,38 +241,31 @@ def runs(
     `containing` is a part of the job's name. `verdict` may be several of FILTERS. With `since` or `until`,
     only runs count that were due from `since` on and before `until`.
     """
-    keys = Keys(client.namespace)
+    reader, text = Reader(client, stale), (containing or "").casefold()
     verdicts = frozenset([verdict] if isinstance(verdict, str) else verdict or ())
-    text = (containing or "").casefold()
-    window = in_reach(since or EARLIEST), in_reach(until or datetime.now(UTC) + DAY)
-    going, revision = ([], 0) if cursor else unended(client, keys, job, stale)
-    going = [
+    start, end = in_reach(since or EARLIEST), in_reach(until or datetime.now(UTC) + _DAY)
+    opened, revision = ([], 0) if cursor else unended(reader, job)
+    opened = [
         run
-        for run in going
+        for run in opened
         if (not verdicts or run.verdict in verdicts or (run.is_at_work and Phase.RUNNING in verdicts))
         and text in run.job.casefold()
-        and window[0] <= run.nominal_time < window[1]
+        and start <= run.nominal_time < end
     ]
     if verdicts and verdicts <= {*UNENDED}:
-        return Page(items=with_subtasks(client, going, stale=stale), revision=revision, stale=stale)
-    failed = with_failed_subtasks(client, job, window[0], stale=stale) if SUBTASKS_FAILED in verdicts else ()
+        return reader.page(with_subtasks(reader, opened), revision)
+    failed = with_failed_subtasks(reader, job, start) if SUBTASKS_FAILED in verdicts else ()
 
     def is_wanted(done: Done) -> bool:
         return done.verdict in verdicts or (done.verdict is Verdict.RAN and done.occurrence in failed)
 
-    history: EndedRuns | DueRuns
+    history: ByEnd | ByPlannedTime = ByEnd(reader, job)
     if text or since or until:
-        names = [job] if job else names_in_history(client, stale=stale)
-        history = DueRuns(client, [name for name in names if text in name.casefold()], *window, stale)
-    else:
-        history = EndedRuns(client, keys, job, stale)
+        names = [job] if job else names_in_history(reader)
+        history = ByPlannedTime(reader, [name for name in names if text in name.casefold()], start, end)
     ended, following = history.page(limit, cursor, is_wanted if verdicts else None)
-    return Page(
-        items=with_subtasks(client, [*going, *map(as_run, ended)], stale=stale),
-        next_cursor=following,
-        revision=revision or history.revision,
-        stale=stale,
-    )
+    items = with_subtasks(reader, [*opened, *map(_ended_run, ended)])
+    return reader.page(items, revision or history.revision, following)
 
 
 def run(client: Client, id: str, *, stale: bool = False) -> Run:
@@ -290,126 +273,87 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
 
     Raises NotFound if the run was never planned, or if its history is trimmed.
     """
-    keys = Keys(client.namespace)
-    occurrence = occurrence_of(id)
-    asked = [
-        *(RangeRequest(key=of(occurrence)) for of in (keys.open, keys.running, keys.active)),
-        *open_ranges(keys, occurrence.job)[3:],
-        RangeRequest(key=keys.done(occurrence)),
+    reader, occurrence = Reader(client, stale), occurrence_of(id)
+    keys = reader.keys
+    *opened, done, attempts, refused, checkpoint = reader.read(
+        *(key(occurrence) for key in (keys.open, keys.running, keys.active)),
+        *_ranges_of_hosts(reader, occurrence.job),
+        keys.done(occurrence),
         under(keys.attempts(occurrence)),
         latest_refusals(keys),
-        RangeRequest(key=keys.checkpoint(occurrence)),
-    ]
-    *unended, done, attempts, refused, checkpoint = read(client, asked, stale=stale).ranges
-    known = [each for each in open_runs(client, keys, unended, stale) if each.occurrence == occurrence]
+        keys.checkpoint(occurrence),
+    ).ranges
+    known = [each for each in open_runs(reader, opened) if each.occurrence == occurrence]
     known += ended_runs(done)
     if not known:
         raise NotFound(f"no run of {occurrence.job} is known for {occurrence.stamp}")
-    return msgspec.structs.replace(
-        with_subtasks(client, known, stale=stale)[0],
+    return replace(
+        with_subtasks(reader, known)[0],
         progress=_progress(known[0], checkpoint),
-        history=[read_attempt(kv, each) for kv in attempts for each in readable([kv], Attempt)],
+        history=[_attempt(kv, each) for kv in attempts for each in readable([kv], Attempt)],
         refusals=[each for each in read_refusals(refused) if each.run_id == known[0].id],
     )
 
 
 def runs_beside(client: Client, id: str, *, stale: bool = False) -> tuple[Run | None, Run | None]:
     """Return the ended runs of the same job that were due just before and just after this one."""
-    keys, run = Keys(client.namespace), occurrence_of(id)
+    reader, run = Reader(client, stale), occurrence_of(id)
     # Read several, because keys are not quite in the order of their times: "00Z" follows "00.000001Z".
-    prefix, own = keys.prefix("done", run.job), keys.done(run)
+    prefix, own = reader.keys.prefix("done", run.job), reader.keys.done(run)
     later = RangeRequest(key=own + b"\0", range_end=prefix_end(prefix), limit=int64(_NEAR))
-    asked = [last_keys(prefix, _NEAR, end=own), later]
-    near = [each for kvs in read(client, asked, stale=stale).ranges for each in ended_runs(kvs)]
-    near = with_subtasks(client, near, stale=stale)
+    before, after = reader.read(last_keys(prefix, _NEAR, end=own), later).ranges
+    near = with_subtasks(reader, list(ended_runs((*before, *after))))
     near.sort(key=lambda each: each.nominal_time)
     earlier = next((each for each in reversed(near) if each.nominal_time < run.nominal), None)
     return earlier, next((each for each in near if each.nominal_time > run.nominal), None)
 
 
-def occurrence_of(id: str) -> Occurrence:
-    try:
-        stamp, _, job = transparent(id).partition(" ")
-        return Occurrence(job, moment(stamp))
-    except ValueError:
-        raise NotFound("there is no run with this id") from None
+# --- open runs ------------------------------------------------------------------------------------
 
 
-# --- on their way -------------------------------------------------------------------------------
+def unended(reader: Reader, job: str | None) -> tuple[list[Run], int]:
+    """Return the open runs of one job or of all jobs, and the revision of the reading."""
+    snapshot = reader.read(*open_ranges(reader, job))
+    return open_runs(reader, snapshot.ranges), snapshot.revision
 
 
-def open_ranges(keys: Keys, job: str | None = None) -> list[RangeRequest]:
+def open_ranges(reader: Reader, job: str | None = None) -> list[Wanted]:
     """Return what to read for `open_runs`."""
     names = (job,) if job else ()
-    once = RangeRequest(key=keys.once(job)) if job else under(keys.prefix("once"))
-    kinds = ("open", "running", "active", "once-hosts")
-    return [*(under(keys.prefix(kind, *names)) for kind in kinds), once]
+    of_workers = (reader.part(each, *names) for each in ("open", "running", "active"))
+    return [*of_workers, *_ranges_of_hosts(reader, job)]
 
 
-def unended(client: Client, keys: Keys, job: str | None, stale: bool) -> tuple[list[Run], int]:
-    snapshot = read(client, open_ranges(keys, job), stale=stale)
-    return open_runs(client, keys, snapshot.ranges, stale), snapshot.revision
+def _ranges_of_hosts(reader: Reader, job: str | None) -> list[Wanted]:
+    if job:
+        return [reader.part("once-hosts", job), reader.keys.once(job)]
+    return [reader.part("once-hosts"), reader.part("once")]
 
 
-def open_runs(client: Client, keys: Keys, ranges: Sequence[Iterable[KeyValue]], stale: bool) -> list[Run]:
+def open_runs(reader: Reader, ranges: Sequence[Found]) -> list[Run]:
     """Return the runs that have not ended, latest first. `ranges` is the answer to `open_ranges`."""
-    opened, running, active, hosts, once = ranges
+    keys, (opened, running, active, hosts, once) = reader.keys, ranges
     states = states_of(keys, opened, running, active, unreadable=lambda *_: None)
-    unclear = [(run, key) for run, state in states.items() if (key := state.missing_attempt(keys))]
-    attempts = read_each(client, [RangeRequest(key=key) for _, key in unclear], stale=stale)
-    for (run, _), kvs in zip(unclear, attempts, strict=True):
+    # If a run has no claim now, only its attempt says whether it waits or has lapsed.
+    unclear = {run: key for run, state in states.items() if (key := state.missing_attempt(keys))}
+    for run, attempt in zip(unclear, reader.read_each(unclear.values()), strict=True):
         with suppress(msgspec.DecodeError):
-            states[run] = states[run].with_attempt(next(iter(kvs), None))
+            states[run] = states[run].with_attempt(next(iter(attempt), None))
     found = [
-        *(open_run(keys, state, state.open.record) for state in states.values() if state.open),
+        *(_open_run(keys, state, state.open.record) for state in states.values() if state.open),
         *_runs_of_hosts(keys, hosts, once),
     ]
-    found = with_progress(client, found, stale=stale)
-    return sorted(found, key=lambda run: (run.nominal_time, run.job), reverse=True)
+    return sorted(_with_progress(reader, found), key=lambda run: (run.nominal_time, run.job), reverse=True)
 
 
-def with_progress(client: Client, runs: Sequence[Run], *, stale: bool = False) -> list[Run]:
-    """Return the runs with their last checkpoints. The store is asked only about those that may have one."""
-    keys = Keys(client.namespace)
-    begun = [run for run in runs if run.started_at or run.attempts > 1 or run.trigger == "manual"]
-    asked = [RangeRequest(key=keys.checkpoint(run.occurrence)) for run in begun]
-    answers = zip(begun, read_each(client, asked, stale=stale), strict=True)
-    found = {run.id: _progress(run, kvs) for run, kvs in answers}
-    return [
-        msgspec.structs.replace(run, progress=found[run.id]) if found.get(run.id) else run for run in runs
-    ]
-
-
-def with_subtasks(client: Client, runs: Sequence[Run], *, stale: bool = False) -> list[Run]:
-    """Return the runs with their subtasks, which `why` then mentions."""
-    found = subtasks_of(client, (run.occurrence for run in runs), stale=stale)
-
-    def with_its(run: Run, its: RunSubtasks) -> Run:
-        why = run.why if its.text in run.why else f"{run.why.removesuffix('.')}; {its.text}."
-        if (
-            why != run.why and run.verdict == Verdict.LOST and is_about_subtasks(run.reason)
-        ):  # its counts are old
-            why = f"The run gave up waiting for its subtasks. By now, {its.text}."
-        return msgspec.structs.replace(run, subtasks=its, why=why)
-
-    return [with_its(run, its) if (its := found.get(run.occurrence)) else run for run in runs]
-
-
-def _progress(run: Run, kvs: Iterable[KeyValue]) -> RunProgress | None:
-    last = first_readable(kvs, Checkpoint)
-    if last is None or run.verdict == Verdict.RAN:  # an older worker leaves the checkpoint of a run that ran
-        return None
-    return RunProgress.of(last)
-
-
-def open_run(keys: Keys, state: RunState, record: Open) -> Run:
+def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
     held, claim = state.active, state.active or state.running
     holder = claim.record if claim else None
     if (waiting := record.waiting) and state.phase is Phase.WAITING:
         what = "subtasks" if waiting.subtasks else "workflow"
         how = "replaced itself with a workflow" if waiting.workflow else "returned"
-        return msgspec.structs.replace(
-            as_run(waiting.done),
+        return replace(
+            _ended_run(waiting.done),
             verdict=str(Phase.WAITING),
             ended=False,
             why=f"Its task has {how}, and the run stays open for its {what}.",
@@ -423,7 +367,7 @@ def open_run(keys: Keys, state: RunState, record: Open) -> Run:
         nominal_time=record.nominal,
         verdict=str(state.phase),
         ended=False,
-        why=standing(record, state.phase, holder),
+        why=why_open(record, state.phase, holder),
         task=record.task,
         trigger=record.trigger,
         attempts=record.n,
@@ -442,13 +386,12 @@ def open_run(keys: Keys, state: RunState, record: Open) -> Run:
 
 
 def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValue]) -> Iterator[Run]:
-    there: dict[str, list[KeyValue]] = {}
-    for kv in hosts:
-        there.setdefault(keys.parts(kv.key)[1], []).append(kv)
+    places = {kv.key: kv for kv in hosts}
+    with_hosts = {keys.parts(key)[1] for key in places}
     for job in readable(once, OnceJob):
-        held = next((kv for kv in there.get(job.job, ()) if kv.key == holder_key(keys, job.job)), None)
+        held = places.get(holder_key(keys, job.job))  # only the first of its runs can be held
         for run in job.runs:
-            yield _run_of_host(keys, job, run, held if run is job.runs[0] else None, job.job in there)
+            yield _run_of_host(keys, job, run, held if run is job.runs[0] else None, job.job in with_hosts)
 
 
 def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, has_hosts: bool) -> Run:
@@ -482,98 +425,14 @@ def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, 
     )
 
 
-def standing(record: Open, phase: Phase, holder: Active | None) -> str:
-    """Say in a sentence where an open run stands. `holder` is the process that claimed it last."""
-    attempt = f"attempt {record.n}" + (f", retry {record.r}" if record.r else "")
-    if phase is Phase.RUNNING and holder:
-        return f"{who(holder)} has been running {attempt} since {clock(holder.since)}."
-    if phase is Phase.LAPSED and holder:
-        return f"{who(holder)} lost its claim on {attempt}; the leading beat decides."
-    if phase is Phase.RETRYING and record.retry_at:
-        return f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
-    if record.unguarded:
-        unclaimed = f"No guarded worker has claimed {attempt}; {record.unguarded} may have run it"
-        return f"{with_send_error(unclaimed, record)}."
-    if record.published:
-        return f"Published as {attempt} and not yet started by any worker."
-    again = f" after {record.lost} lost" if record.lost else ""
-    next_step = "the leading beat publishes it, and keeps trying until the run is late"
-    return f"Planned as {attempt}{again}; {with_send_error(next_step, record)}."
-
-
-# --- ended --------------------------------------------------------------------------------------
-
-
-Position = tuple[int, bytes]  # where a page ended: the revision and the key of its last verdict
-
-
-class EndedRuns:
-    """Reads the ended runs of one job or of all jobs in parts, the newest first."""
-
-    def __init__(self, client: Client, keys: Keys, job: str | None, stale: bool) -> None:
-        self.client, self.stale = client, stale
-        self.prefix = keys.prefix("done", *((job,) if job else ()))
-        self.revision = 0
-
-    def page(
-        self, limit: int, cursor: str | None, is_wanted: Callable[[Done], bool] | None
-    ) -> tuple[list[Done], str | None]:
-        """Return up to `limit` runs after `cursor`, and the cursor of the next page."""
-        position = read_cursor(cursor)
-        found: list[Done] = []
-        size = max(limit + 1, SCANNED_MAX // 4) if is_wanted else limit + 1
-        for _ in range(4):
-            piece, last = self.piece(size, position)
-            for kv in piece:
-                position = (int(kv.mod_revision), kv.key)
-                found += filter(is_wanted, readable([kv], Done))
-                if len(found) == limit:
-                    return found, None if last and kv is piece[-1] else write_cursor(position)
-            if last:
-                return found, None
-        return found, position and write_cursor(position)
-
-    def piece(self, size: int, position: Position | None) -> tuple[list[KeyValue], bool]:
-        """Return about `size` verdicts that follow `position`, and whether they are the last."""
-        beside: Sequence[KeyValue] = ()
-        if position:
-            beside = [kv for kv in self.ask(position[0], position[0]) if kv.key > position[1]]
-        older = list(self.ask(0, position[0] - 1 if position else 0, size))
-        last = len(older) < size
-        if not last:
-            # Verdicts of one transaction share a revision, and `size` may have cut some of them off.
-            # So read all verdicts of the oldest revision again.
-            edge = older[-1].mod_revision
-            older = [kv for kv in older if kv.mod_revision != edge] + list(self.ask(edge, edge))
-        return sorted((*beside, *older), key=lambda kv: (-kv.mod_revision, kv.key)), last
-
-    def ask(self, oldest: int, newest: int, limit: int = 0) -> tuple[KeyValue, ...]:
-        """Return the verdicts from revision `oldest` to `newest`, the newest first. 0 sets no limit."""
-        asked = last_written(self.prefix, limit, min_mod_revision=oldest, max_mod_revision=newest)
-        snapshot = read(self.client, [asked], stale=self.stale)
-        self.revision = self.revision or snapshot.revision
-        return snapshot.ranges[0]
-
-
-def read_cursor(cursor: str | None) -> Position | None:
-    if cursor is None:
-        return None
-    try:
-        revision, _, key = transparent(cursor).partition(" ")
-        return int(revision), key.encode()
-    except ValueError:
-        raise BadCursor from None
-
-
-def write_cursor(position: Position) -> str:
-    return opaque(f"{position[0]} {position[1].decode()}")
+# --- ended runs -----------------------------------------------------------------------------------
 
 
 def ended_runs(kvs: Iterable[KeyValue]) -> Iterator[Run]:
-    return map(as_run, readable(kvs, Done))
+    return map(_ended_run, readable(kvs, Done))
 
 
-def as_run(done: Done) -> Run:
+def _ended_run(done: Done) -> Run:
     duration = (done.finished - done.started).total_seconds() if done.started else None
     blocking = done.run_in_the_way
     return Run(
@@ -582,7 +441,7 @@ def as_run(done: Done) -> Run:
         nominal_time=done.nominal,
         verdict=str(done.verdict),
         ended=True,
-        why=ending(done),
+        why=why_ended(done),
         reason=done.reason,
         task=done.task,
         trigger=done.trigger,
@@ -604,63 +463,41 @@ def as_run(done: Done) -> Run:
     )
 
 
-def ending(done: Done) -> str:
-    at = f" on {done.worker or done.host} pid {done.pid}" if done.host else ""
-    because = f": {done.reason}" if done.reason else ""
-    lost = f", after {times(done.lost)} lost" if done.lost else ""
-    ground, detail = done.read_reason()
-    match done.verdict:
-        case Verdict.RAN:
-            killed = (
-                " jobguard had killed an earlier attempt, which may have left a lock behind." * done.killed
-            )
-            return f"Ran{at} as attempt {done.n}{lost}{because}.{killed}"
-        case Verdict.FAILED:
-            return (
-                f"Failed{at} as attempt {done.n}{lost}: {done.error or done.reason or 'no error recorded'}."
-            )
-        case Verdict.SKIPPED if blocking := done.run_in_the_way:
-            how = detail.partition(" ")[2] if ground is Ground.IN_THE_WAY else "in its way"
-            return f"Not started: the run due at {clock(blocking.nominal)} was {how}."
-        case Verdict.SKIPPED:
-            return f"Not started{because or ': another run of the job was running'}."
-        case Verdict.MISSED:
-            many = f" {done.count} runs" if done.count > 1 else ""
-            # A beat cannot lead without the store, and does not record which was down.
-            down = " Either the beats or the store were down." if ground is Ground.NO_BEAT else ""
-            return f"Missed{many}: {detail}.{down}"
-        case Verdict.LATE:
-            return f"Not started{because or ': no worker started it in time'}."
-        case Verdict.EXPIRED:
-            return f"Not started{because or ': its message expired or was revoked'}."
-        case Verdict.LOST:
-            return f"{done.reason[:1].upper()}{done.reason[1:]}." if done.reason else "Lost."
-        case Verdict.RELEASED if not done.host:
-            return f"Ended by an operator while it was waiting{because}."
-        case Verdict.RELEASED:
-            return f"Stopped{at} by an operator{because}."
-        case Verdict.UNCLAIMED if done.is_broadcast:
-            return f"Sent to all workers{because}."
-        case Verdict.UNCLAIMED:
-            return f"Published, and never claimed{because or ': an unguarded worker may have run it'}."
-        case Verdict.UNRECORDED:
-            return f"The body finished{at}, but its claim was gone by then{because}."
+# --- what has keys of its own ---------------------------------------------------------------------
 
 
-def who(holder: Active) -> str:
-    return f"{holder.worker or holder.host} pid {holder.pid}"
+def with_subtasks(reader: Reader, runs: Sequence[Run]) -> list[Run]:
+    """Return the runs with their subtasks, which `why` then mentions."""
+    found = subtasks_of(reader, (run.occurrence for run in runs))
+    return [_mentioning(run, its) if (its := found.get(run.occurrence)) else run for run in runs]
 
 
-def times(count: int) -> str:
-    return "one attempt was" if count == 1 else f"{count} attempts were"
+def _mentioning(run: Run, subtasks: RunSubtasks) -> Run:
+    if subtasks.text in run.why:  # its verdict has the same counts
+        why = run.why
+    elif run.verdict == Verdict.LOST and is_about_subtasks(run.reason):  # its verdict has older ones
+        why = f"The run gave up waiting for its subtasks. By now, {subtasks.text}."
+    else:
+        why = f"{run.why.removesuffix('.')}; {subtasks.text}."
+    return replace(run, subtasks=subtasks, why=why)
 
 
-def clock(moment: datetime) -> str:
-    today = moment.date() == datetime.now(UTC).date()
-    return f"{moment:%H:%M:%S} UTC" if today else f"{moment:%Y-%m-%d %H:%M:%S} UTC"
+def _with_progress(reader: Reader, runs: Sequence[Run]) -> list[Run]:
+    """Return the runs with their last checkpoints. The store is asked only about those that may have one."""
+    begun = [run for run in runs if run.started_at or run.attempts > 1 or run.trigger == "manual"]
+    checkpoints = reader.read_each(reader.keys.checkpoint(run.occurrence) for run in begun)
+    found = {run.id: _progress(run, kvs) for run, kvs in zip(begun, checkpoints, strict=True)}
+    return [replace(run, progress=found[run.id]) if found.get(run.id) else run for run in runs]
 
 
-def read_attempt(kv: KeyValue, record: Attempt) -> RunAttempt:
+def _progress(run: Run, kvs: Iterable[KeyValue]) -> RunProgress | None:
+    last = first_readable(kvs, Checkpoint)
+    if last is None or run.verdict == Verdict.RAN:  # an older worker leaves the checkpoint of a run that ran
+        return None
+    return RunProgress.of(last)
+
+
+def _attempt(kv: KeyValue, record: Attempt) -> RunAttempt:
     return RunAttempt(
         attempt=record.n,
         retry=record.r,

@@ -1,4 +1,4 @@
-"""Show the active schedules, their pauses, and when their jobs are due next."""
+"""Show the active schedules with their pauses and next times, and the deploy that has installed them."""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -12,23 +12,15 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
-from jobguard.etcd.wire import KeyValue, RangeRequest
+from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.masking import masked
 from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import Cron, Every, times_of
 from jobguard.jobs.window import ALWAYS, split_window
-from jobguard.observe.consistent_reads import (
-    NotFound,
-    Page,
-    cut,
-    opaque,
-    read,
-    read_each,
-    read_parts,
-    transparent,
-    under,
-)
-from jobguard.observe.facts.audit import latest
+from jobguard.observe.facts.audit import latest_entries
+from jobguard.observe.ids import NotFound, job_id
+from jobguard.observe.paging import Page, cut
+from jobguard.observe.reader import Reader
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, decode_if_readable, first_readable, readable
 from jobguard.runs.records.operator import Audit
@@ -37,6 +29,7 @@ from jobguard.runs.records.schedule import Deploy as StoredDeploy
 from jobguard.runs.transaction_parts import Seen
 
 _JUST_BEFORE = timedelta(microseconds=1)  # a run that is due at the very end of a pause is planned
+_AUDIT_ENTRIES = 2000  # of the audit log, where each changed job has one
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,56 +89,9 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def schedule(client: Client, job: str, *, stale: bool = False) -> Schedule:
-    return _schedules(client, [_stored(client, job, stale)], stale)[0]
-
-
-def _stored(client: Client, job: str, stale: bool) -> tuple[KeyValue, KeyValue | None]:
-    """Return a job's schedule and its pause, if there is one. Raises NotFound."""
-    keys = Keys(client.namespace)
-    asked = [RangeRequest(key=of(job)) for of in (keys.schedule, keys.once, keys.control)]
-    planned, once, said = read(client, asked, stale=stale).ranges
-    if not planned and not once:
-        raise no_such_job(client, job, stale=stale)
-    _definition(job, (planned or once)[0])
-    return (planned or once)[0], said[0] if said else None
-
-
-def defined(client: Client, job: str, *, stale: bool = False) -> Seen[StoredSchedule]:
-    """Return what the beats know of a job, with its revision. Raises NotFound, also if its hosts start it."""
-    kv = client.get(Keys(client.namespace).schedule(job), serializable=stale)
-    if kv is None:
-        raise no_such_job(client, job, stale=stale)
-    return Seen(_definition(job, kv), kv.mod_revision)
-
-
-def _definition(job: str, kv: KeyValue) -> StoredSchedule:
-    if found := first_readable([kv], StoredSchedule):
-        return found
-    raise NotFound(f"the schedule of {job!r} cannot be read: a newer version wrote it, or it is damaged")
-
-
-def no_such_job(client: Client, job: str, *, stale: bool = False) -> NotFound:
-    keys = Keys(client.namespace)
-    asked = under(keys.prefix("schedules"), keys_only=True)
-    found, once = read(client, [asked, RangeRequest(key=keys.once(job))], stale=stale).ranges
-    if once:
-        there = "so change or start it there, a command with --again"
-        return NotFound(f"no beat plans {job!r}: its hosts start it, {there}")
-    planned = [keys.parts(kv.key)[1] for kv in found]
-    close = get_close_matches(job, planned, n=1)
-    return NotFound(f"no job {job!r} is planned" + (f"; did you mean {close[0]!r}?" if close else ""))
-
-
-def job_id(job: str) -> str:
-    """Return a job's id for URLs, because its name may have any character."""
-    return opaque(job)
-
-
-def job_of(id: str) -> str:
-    try:
-        return transparent(id)
-    except ValueError:
-        raise NotFound("no schedule has this id") from None
+    """Return one job's schedule. Raises NotFound."""
+    reader = Reader(client, stale)
+    return _schedules(reader, [_stored(reader, job)])[0]
 
 
 def schedules(
@@ -159,22 +105,22 @@ def schedules(
     stale: bool = False,
 ) -> Page[Schedule]:
     """Return a page of schedules, sorted by the names of their jobs. With `among`, only of those jobs."""
-    keys = Keys(client.namespace)
-    snapshot = read_parts(client, "once", "schedules", "controls", stale=stale)
-    once, planned, controls = snapshot.ranges
-    said = {keys.parts(kv.key)[1]: kv for kv in controls}
-    named = {keys.parts(kv.key)[1]: kv for kv in (*once, *planned)}
+    reader = Reader(client, stale)
+    snapshot = reader.read_parts("once", "schedules", "controls")
+    of_hosts, planned, controls = snapshot.ranges
+    pauses = {reader.keys.parts(kv.key)[1]: kv for kv in controls}
+    named = {reader.keys.parts(kv.key)[1]: kv for kv in (*of_hosts, *planned)}
     now = datetime.now(UTC)
     wanted = [
         name
         for name in sorted(named)
         if (containing or "").casefold() in name.casefold()
-        and paused in (None, _control(said.get(name)).pauses(now))
+        and paused in (None, _control(pauses.get(name)).pauses(now))
         and (among is None or name in among)
     ]
-    names, following = cut(wanted, wanted, limit, cursor)
-    items = _schedules(client, [(named[name], said.get(name)) for name in names], stale)
-    return Page(items=items, next_cursor=following, revision=snapshot.revision, stale=stale)
+    names, following = cut(wanted, str, limit, cursor)
+    items = _schedules(reader, [(named[name], pauses.get(name)) for name in names])
+    return reader.page(items, snapshot.revision, following)
 
 
 def upcoming_fires(client: Client, job: str, count: int, *, stale: bool = False) -> list[Fire]:
@@ -183,28 +129,64 @@ def upcoming_fires(client: Client, job: str, count: int, *, stale: bool = False)
     Raises ConfigurationError if only the job's own code can compute them, as for Celery's solar schedules.
     """
     try:
-        times = times_of(decode(_stored(client, job, stale)[0].value, StoredSchedule).fingerprint)
+        times = times_of(decode(_stored(Reader(client, stale), job)[0].value, StoredSchedule).fingerprint)
     except ValueError as error:
         raise ConfigurationError(f"{job} cannot be previewed: {error}") from None
     return preview(times, datetime.now(UTC), count)
 
 
-def _schedules(client: Client, stored: list[tuple[KeyValue, KeyValue | None]], stale: bool) -> list[Schedule]:
+def defined(client: Client, job: str) -> Seen[StoredSchedule]:
+    """Return what the beats know of a job, with its revision. Raises NotFound, also if its hosts start it."""
+    kv = client.get(Keys(client.namespace).schedule(job))
+    if kv is None:
+        raise no_such_job(Reader(client), job)
+    return Seen(_definition(job, kv), kv.mod_revision)
+
+
+def no_such_job(reader: Reader, job: str) -> NotFound:
+    """Return the error for a job that no beat plans. It suggests a similar name."""
+    found, of_hosts = reader.read(reader.part("schedules", keys_only=True), reader.keys.once(job)).ranges
+    if of_hosts:
+        there = "so change or start it there, a command with --again"
+        return NotFound(f"no beat plans {job!r}: its hosts start it, {there}")
+    planned = [reader.keys.parts(kv.key)[1] for kv in found]
+    close = get_close_matches(job, planned, n=1)
+    return NotFound(f"no job {job!r} is planned" + (f"; did you mean {close[0]!r}?" if close else ""))
+
+
+def _stored(reader: Reader, job: str) -> tuple[KeyValue, KeyValue | None]:
+    """Return a job's schedule and its pause, if there is one. Raises NotFound."""
+    keys = reader.keys
+    planned, of_hosts, pause = reader.read(keys.schedule(job), keys.once(job), keys.control(job)).ranges
+    if not planned and not of_hosts:
+        raise no_such_job(reader, job)
+    (found,) = planned or of_hosts
+    _definition(job, found)  # raises NotFound if it cannot be read
+    return found, pause[0] if pause else None
+
+
+def _definition(job: str, kv: KeyValue) -> StoredSchedule:
+    if found := first_readable([kv], StoredSchedule):
+        return found
+    raise NotFound(f"the schedule of {job!r} cannot be read: a newer version wrote it, or it is damaged")
+
+
+def _schedules(reader: Reader, stored: list[tuple[KeyValue, KeyValue | None]]) -> list[Schedule]:
     """Return the schedules that can be read, from their records and pauses."""
-    found = [(record, kv, said) for kv, said in stored if (record := first_readable([kv], StoredSchedule))]
+    found = [(its, kv, pause) for kv, pause in stored if (its := first_readable([kv], StoredSchedule))]
     # Only its cursor tells whether a job's last run is still held back, because its delay may have changed.
-    keys, delayed = Keys(client.namespace), [record.job for record, *_ in found if record.spread]
-    cursors = read_each(client, [RangeRequest(key=keys.cursor(job)) for job in delayed], stale=stale)
+    delayed = [its.job for its, *_ in found if its.spread]
+    cursors = reader.read_each(map(reader.keys.cursor, delayed))
     planned = {
         job: at.nominal for job, kvs in zip(delayed, cursors, strict=True) for at in readable(kvs, Cursor)
     }
-    return [_schedule(record, kv, said, planned.get(record.job, record.since)) for record, kv, said in found]
+    return [_schedule(its, kv, pause, planned.get(its.job, its.since)) for its, kv, pause in found]
 
 
 def _schedule(
-    definition: StoredSchedule, kv: KeyValue, said: KeyValue | None, planned_until: datetime
+    definition: StoredSchedule, kv: KeyValue, pause: KeyValue | None, planned_until: datetime
 ) -> Schedule:
-    control = _control(said)
+    control = _control(pause)
     now = datetime.now(UTC)
     paused, words = control.pauses(now), _words(definition)
     until = split_window(definition.fingerprint)[1].until
@@ -239,12 +221,12 @@ def _schedule(
         options=masked(definition.options),
         **msgspec.structs.asdict(definition.about),
         revision=int(kv.mod_revision),
-        pause_revision=int(said.mod_revision) if said else 0,
+        pause_revision=int(pause.mod_revision) if pause else 0,
     )
 
 
-def _control(said: KeyValue | None) -> Control:
-    return first_readable([said], Control) or Control()
+def _control(pause: KeyValue | None) -> Control:
+    return first_readable([pause], Control) or Control()
 
 
 def _words(definition: StoredSchedule) -> str:
@@ -268,10 +250,7 @@ def _due_next(definition: StoredSchedule, planned_until: datetime, since: dateti
     return fires[0].nominal if fires else None
 
 
-# --- Deploys ------------------------------------------------------------------------------------------------
-# Read which version of the code has the active schedule, and whether an operator rolled back to it.
-
-_ENTRIES = 2000  # of the audit log, where each changed job has one
+# --- which version of the code has the active schedule --------------------------------------------
 
 
 class Deploy(msgspec.Struct, frozen=True, kw_only=True):
@@ -297,7 +276,8 @@ def deploy(client: Client, *, stale: bool = False) -> Deploy:
 
 
 def find_deploy(client: Client, *, stale: bool = False) -> Deploy | None:
-    (found,) = read(client, [RangeRequest(key=Keys(client.namespace).deploy())], stale=stale).ranges
+    reader = Reader(client, stale)
+    found = reader.read_one(reader.keys.deploy())
     record = first_readable(found, StoredDeploy)
     if record is None:
         return None
@@ -328,6 +308,6 @@ def installed_versions(client: Client, *, limit: int = 10, stale: bool = False) 
         return Installed(version=schedule.version, at=audit.at, by=audit.by) if schedule else None
 
     found: dict[int, Installed] = {}
-    for each in latest(client, installed, limit=_ENTRIES, cursor=None, stale=stale).items:
+    for each in latest_entries(Reader(client, stale), installed, _AUDIT_ENTRIES).items:
         found.setdefault(each.version, each)
     return list(islice(found.values(), limit))

@@ -1,14 +1,14 @@
-"""Show how the tasks that a run has sent stand."""
+"""Show how many of the tasks that a run has sent have succeeded, have failed, or are outstanding."""
 
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
 import msgspec
+from msgspec.structs import replace
 
-from jobguard.client import Client
 from jobguard.etcd.wire import RangeRequest
-from jobguard.observe.consistent_reads import read, read_each, under
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.observe.reader import Reader, readable_by_name
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.subtasks import FailedDays, SubtaskError, Tally
 
@@ -44,43 +44,34 @@ class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
         return self.failed - sum(each.count for each in self.errors)
 
 
-def subtasks_of(
-    client: Client, runs: Iterable[Occurrence], *, stale: bool = False
-) -> dict[Occurrence, RunSubtasks]:
+def subtasks_of(reader: Reader, runs: Iterable[Occurrence]) -> dict[Occurrence, RunSubtasks]:
     """Return the subtasks of those runs that have any. It reads one range for each job."""
-    keys, by_job = Keys(client.namespace), dict[str, list[bytes]]()
+    by_job: dict[str, list[bytes]] = {}
     for run in runs:
-        by_job.setdefault(run.job, []).append(keys.subtasks(run))
+        by_job.setdefault(run.job, []).append(reader.keys.subtasks(run))
     asked = [RangeRequest(key=min(each), range_end=max(each) + b"\0") for each in by_job.values()]
-    return {run: _shown(tally, client.store_time()) for run, tally in _tallies(client, asked, stale)}
+    return {run: _shown(tally, reader.client.store_time()) for run, tally in _tallies(reader, asked)}
 
 
-def with_failed_subtasks(
-    client: Client, job: str | None, since: datetime, *, stale: bool = False
-) -> set[Occurrence]:
+def with_failed_subtasks(reader: Reader, job: str | None, since: datetime) -> set[Occurrence]:
     """Return the runs from `since` on of which too many subtasks have failed.
 
     It reads only the jobs that `FailedDays` knows, so it may miss runs whose verdict is *failed*.
     """
-    keys = Keys(client.namespace)
-    (records,) = read(client, [under(keys.prefix("subtask-days"))], stale=stale).ranges
-    days = {keys.parts(kv.key)[1]: each.runs for kv in records for each in readable([kv], FailedDays)}
+    days = readable_by_name(reader.keys, reader.read_one(reader.part("subtask-days")), FailedDays)
     day = since.astimezone(UTC).date()
-    jobs = [name for name, runs in days.items() if job in (None, name) and runs and max(runs) >= day]
+    jobs = [name for name, its in days.items() if job in (None, name) and its.runs and max(its.runs) >= day]
     first = since.replace(microsecond=0) - timedelta(seconds=1)  # "00Z" follows "00.000001Z"
     asked = [
-        msgspec.structs.replace(
-            under(keys.prefix("subtasks", name)), key=keys.subtasks(Occurrence(name, first))
-        )
+        replace(reader.part("subtasks", name), key=reader.keys.subtasks(Occurrence(name, first)))
         for name in jobs
     ]
-    return {run for run, tally in _tallies(client, asked, stale) if tally.has_too_many_failed}
+    return {run for run, tally in _tallies(reader, asked) if tally.has_too_many_failed}
 
 
-def _tallies(client: Client, asked: list[RangeRequest], stale: bool) -> Iterator[tuple[Occurrence, Tally]]:
-    keys = Keys(client.namespace)
-    found = (kv for kvs in read_each(client, asked, stale=stale) for kv in kvs)
-    return ((keys.occurrence(kv.key), each) for kv in found for each in readable([kv], Tally))
+def _tallies(reader: Reader, asked: list[RangeRequest]) -> Iterator[tuple[Occurrence, Tally]]:
+    found = (kv for kvs in reader.read_each(asked) for kv in kvs)
+    return ((reader.keys.occurrence(kv.key), each) for kv in found for each in readable([kv], Tally))
 
 
 def _shown(tally: Tally, now: datetime) -> RunSubtasks:

@@ -11,10 +11,10 @@ from typing import Literal
 import msgspec
 
 from jobguard.client import Client
-from jobguard.observe.consistent_reads import Page, read_parts, read_records
-from jobguard.observe.duration_text import named
 from jobguard.observe.facts.locks import Lock, held_locks
-from jobguard.runs.keys import Keys
+from jobguard.observe.paging import Page
+from jobguard.observe.reader import Reader
+from jobguard.observe.wording import named
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.worker import Worker
 from jobguard.system.struct_types import build_decoders
@@ -46,20 +46,20 @@ class WorkerAtWork(msgspec.Struct, frozen=True, kw_only=True):
 
 def workers(client: Client, *, stale: bool = False) -> Page[WorkerAtWork]:
     """Return all workers that guard their tasks, sorted by name. A dead one stays until its lease ends."""
-    keys = Keys(client.namespace)
-    snapshot = read_parts(client, "workers", "locks", "active", stale=stale)
+    reader = Reader(client, stale)
+    snapshot = reader.read_parts("workers", "locks", "active")
     found, contended, active = snapshot.ranges
     held: dict[str, list[Lock]] = {}
-    for lock in held_locks(keys, contended, active):
+    for lock in held_locks(reader.keys, contended, active):
         held.setdefault(lock.worker, []).append(lock)
     listed = (msgspec.convert(each, WorkerAtWork, from_attributes=True) for each in readable(found, Worker))
     items = [msgspec.structs.replace(each, holds=held.get(each.worker, [])) for each in listed]
-    return Page(items=items, revision=snapshot.revision, stale=stale)
+    return reader.page(items, snapshot.revision)
 
 
 # --- which of them can start a run ----------------------------------------------------------------
 
-Problem = Literal["no worker", "no consumer", "unknown task", ""]
+Obstacle = Literal["no worker", "no consumer", "unknown task", ""]
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,7 +75,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     consumers: list[str] = []
     knowing: list[str] = []
     silent: list[str] = []
-    problem: Problem = ""
+    problem: Obstacle = ""
     text: str = ""
 
     @property
@@ -85,6 +85,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
+    """Find out which of the `workers` can start a task whose message went to `queue`."""
     found = Route(
         task=task,
         queue=queue,
@@ -98,10 +99,10 @@ def route(task: str, queue: str, workers: Collection[Worker]) -> Route:
 
 def is_unknown(client: Client, task: str) -> bool:
     """Whether workers are connected, and it is certain that none of them knows the task."""
-    return route(task, "", read_records(client, "workers", Worker)).problem == "unknown task"
+    return route(task, "", Reader(client).records("workers", Worker)).problem == "unknown task"
 
 
-def _explained(found: Route, workers: int) -> tuple[Problem, str]:
+def _explained(found: Route, workers: int) -> tuple[Obstacle, str]:
     queue, task = f"queue {found.queue!r}" if found.queue else "its queue", f"task {found.task!r}"
     if not workers:
         return "no worker", f"No worker with jobguard is connected to consume {queue}."

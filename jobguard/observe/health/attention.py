@@ -1,6 +1,7 @@
 """List what needs an operator's attention now: one concern for each cause, the most urgent first.
 
-A concern disappears as soon as its cause is gone.
+If sixty jobs have failed with the same error, that is one concern. It disappears as soon as its cause is
+gone. This module decides from the facts that it is given, and reads nothing.
 """
 
 import shlex
@@ -11,20 +12,25 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.client import Client
-from jobguard.errors import JobguardError
-from jobguard.observe.duration_text import named
 from jobguard.observe.facts.beats import OtherBeat, Schedulers
-from jobguard.observe.facts.cluster import PATIENCE_S, Cluster, Member, name_or_id, spare_voters
-from jobguard.observe.facts.cluster import cluster as ask_cluster
-from jobguard.observe.facts.locks import Leader
+from jobguard.observe.facts.locks import Leader, leading_beat
 from jobguard.observe.facts.workers import Route
+from jobguard.observe.health.check import LooseEnds
 from jobguard.observe.health.concern import Concern, digest, system_concern
-from jobguard.observe.health.job_health import JobHealth, LooseEnds, need_beat
-from jobguard.observe.problems import BEATS, KINDS, STORE, STORE_FIRST, WORST, Kind
+from jobguard.observe.health.job_health import JobHealth, need_beat
+from jobguard.observe.health.store_health import Cluster, store_concerns
+from jobguard.observe.problems import BEATS, STORE_FIRST, WORST, Kind
+from jobguard.observe.wording import named, sentence
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, NAME_BYTES_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 from jobguard.runs.same_error import essence
+
+_NAME_MAX = 60
+_AGAIN_ON_A_HOST = {
+    "command": "repeat its line on a host, with --again",
+    "function": "call it again on a host, with `again` set (docs/locks.md shows how)",
+    "apscheduler": "start one more run with job.modify(next_run_time=now), or add a one-off job again",
+}
 
 
 def attention(
@@ -42,12 +48,13 @@ def attention(
     `others` has the beats without jobguard.
     """
     sources = schedulers or Schedulers()
-    beat = next((each for each in leaders if each.election == "beat"), None)
+    beat = leading_beat(leaders)
     # If no beat leads, or it cannot reach the broker or its database, all jobs are late for that one reason.
-    cannot_send = sources.unsent.unreadable or sources.broker_error
-    blocked = (
-        (Kind.NOT_PLANNED, Kind.NOT_PUBLISHED) if not beat else (Kind.NOT_PUBLISHED,) if cannot_send else ()
-    )
+    blocked: tuple[Kind, ...] = ()
+    if not beat:
+        blocked = Kind.NOT_PLANNED, Kind.NOT_PUBLISHED
+    elif sources.unsent.unreadable or sources.broker_error:
+        blocked = (Kind.NOT_PUBLISHED,)
     held_up = [each for each in jobs if each.state in blocked]
     found = [
         *(_beats(beat, held_up, store_is_down=cluster.health == "down") if beat or need_beat(jobs) else ()),
@@ -55,10 +62,10 @@ def attention(
         *_loose_ends(loose_ends or LooseEnds()),
         *map(_sent_twice, others),
         *_schedule(sources, jobs, held_up),
-        *job_concerns(each for each in jobs if each.state not in blocked),
+        *_job_concerns(each for each in jobs if each.state not in blocked),
     ]
     found = [*store_concerns(cluster), *sorted(found, key=_order)]
-    return sorted(found, key=lambda each: (*WORST, each.kind).index(each.kind))
+    return sorted(found, key=lambda each: WORST.index(each.kind) if each.kind in WORST else len(WORST))
 
 
 def _order(concern: Concern) -> tuple[bool, bool, bool, bool, float]:
@@ -87,11 +94,14 @@ def headline(concerns: Sequence[Concern], jobs: int) -> str:
     return f"{'Nothing is urgent' if advice else 'All is well'}.{later}"
 
 
+# --- the problems of the beats, the workers and the schedule --------------------------------------
+
+
 def _beats(beat: Leader | None, unplanned: Sequence[JobHealth], *, store_is_down: bool) -> Iterator[Concern]:
     if beat is None:
         due = f" {len(unplanned)} job{'s are' if len(unplanned) > 1 else ' is'} due." if unplanned else ""
         found = system_concern(
-            Kind.NO_LEADER, since=began(unplanned), jobs=[each.job for each in unplanned], due=due
+            Kind.NO_LEADER, since=_began(unplanned), jobs=[each.job for each in unplanned], due=due
         )
         yield replace(found, fix=STORE_FIRST) if store_is_down else found
     elif not beat.standing_by and not store_is_down:  # without the store, a standby cannot stand for election
@@ -110,19 +120,18 @@ def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
     if found.unguarded:
         first = min(found.unguarded, key=lambda each: each.nominal)
         jobs = sorted({each.job for each in found.unguarded})
-        named_runs = _runs(first.job, first.nominal, [each.job for each in found.unguarded])
+        named_runs = _about_runs(first.job, first.nominal, [each.job for each in found.unguarded])
         yield system_concern(Kind.UNGUARDED, jobs=jobs, worker=first.unguarded, **named_runs)
     if found.without_job:
         late = found.without_job[0]
-        named_runs = _runs(late.job, late.nominal_time, [each.job for each in found.without_job])
+        named_runs = _about_runs(late.job, late.nominal_time, [each.job for each in found.without_job])
         yield system_concern(Kind.WITHOUT_JOB, why=late.why, quoted=quote(late.job), **named_runs)
     if found.retired:
         last, kind = max(found.retired, key=lambda each: each.finished), Kind.ENDED_WITHOUT_JOB
         # Each further run makes a new cause, so an acknowledgement covers only the runs before it.
         key = (last.job, stamp(last.nominal))
-        named_runs = _runs(last.job, last.nominal, [each.job for each in found.retired]) | {
-            "since": last.finished
-        }
+        named_runs = _about_runs(last.job, last.nominal, [each.job for each in found.retired])
+        named_runs["since"] = last.finished
         yield system_concern(kind, key, why=last.why, cause=digest(kind.value, key), **named_runs)
     if found.unreadable:
         yield system_concern(Kind.UNREADABLE_RECORDS, names=named(found.unreadable))
@@ -130,20 +139,22 @@ def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
         yield system_concern(Kind.UNKNOWN_TIMES, names=named(found.unknown_times))
     if found.long_names:
         yield system_concern(
-            Kind.LONG_NAMES, names=named(map(shortened, found.long_names)), most=NAME_BYTES_MAX
+            Kind.LONG_NAMES, names=named(map(_shortened, found.long_names)), most=NAME_BYTES_MAX
         )
 
 
-def _runs(job: str, due: datetime, jobs: Sequence[str]) -> dict[str, Any]:
+def _about_runs(job: str, due: datetime, jobs: Sequence[str]) -> dict[str, Any]:
     """Return the facts of a problem of some runs, whose `jobs` are given. One run stands for all."""
-    runs = f"a run of {shortened(job)}" if len(jobs) == 1 else f"{len(jobs)} runs"
+    runs = f"a run of {_shortened(job)}" if len(jobs) == 1 else f"{len(jobs)} runs"
     names = {*jobs}
-    every = f"This concerns {len(names)} jobs: {named(map(shortened, names), 10)}. " if len(names) > 1 else ""
-    return {"runs": runs, "jobs_named": every, "job": shortened(job), "due": stamp(due), "since": due}
+    every = (
+        f"This concerns {len(names)} jobs: {named(map(_shortened, names), 10)}. " if len(names) > 1 else ""
+    )
+    return {"runs": runs, "jobs_named": every, "job": _shortened(job), "due": stamp(due), "since": due}
 
 
 def _sent_twice(beat: OtherBeat) -> Concern:
-    host, text = beat.host or "an unknown host", _sentence(beat.text)
+    host, text = beat.host or "an unknown host", sentence(beat.text)
     return system_concern(Kind.SENT_TWICE, (beat.host, beat.pid), jobs=beat.jobs, host=host, text=text)
 
 
@@ -152,20 +163,20 @@ def _schedule(
 ) -> Iterator[Concern]:
     unsent = found.unsent
     if found.others:
-        yield system_concern(Kind.DIFFERENT_SCHEDULERS, text=_sentence(found.difference))
+        yield system_concern(Kind.DIFFERENT_SCHEDULERS, text=sentence(found.difference))
     if found.broker_error:
         names = [each.job for each in held_up]
-        yield system_concern(Kind.NO_BROKER, since=began(held_up), jobs=names, error=found.broker_error)
+        yield system_concern(Kind.NO_BROKER, since=_began(held_up), jobs=names, error=found.broker_error)
     if unsent.unreadable:
         names, error = [each.job for each in held_up], unsent.unreadable
         yield system_concern(
-            Kind.UNREADABLE, since=began(held_up), jobs=names, scheduler=found.leading, error=error
+            Kind.UNREADABLE, since=_began(held_up), jobs=names, scheduler=found.leading, error=error
         )
     if unsent.count:
         by_reason: dict[str, list[str]] = {}
         for name, why in unsent.reasons.items():
             by_reason.setdefault(why, []).append(name)
-        entries = shortened(min(unsent.reasons)) if unsent.count == 1 else f"{unsent.count} entries"
+        entries = _shortened(min(unsent.reasons)) if unsent.count == 1 else f"{unsent.count} entries"
         text = " ".join(f"{named(names)}: {why}." for why, names in by_reason.items())
         yield system_concern(Kind.NOT_SENT, entries=entries, text=text)
     elif found.leading and not unsent.unreadable and all(each.job == CLEAN_UP for each in jobs):
@@ -174,79 +185,10 @@ def _schedule(
         yield system_concern(Kind.TOO_LARGE, count=len(jobs), text=f"{TOO_MANY_JOBS}.", fix=SPLIT_THE_JOBS)
 
 
-def _sentence(text: str) -> str:
-    return f"{text[0].upper()}{text[1:]}."
+# --- the jobs' own problems, grouped by cause -----------------------------------------------------
 
 
-# --- the store itself -----------------------------------------------------------------------------
-
-
-def why_unreadable(client: Client) -> list[Concern]:
-    """Ask the nodes that still answer why a read has failed. The list is empty if they cannot tell."""
-    try:
-        with client.at(client.urls, timeout=3 * PATIENCE_S) as asking:
-            seen = ask_cluster(asking)
-    except JobguardError:
-        return []
-    return list(store_concerns(seen)) if seen.health == "down" or seen.strays else []
-
-
-def store_concerns(cluster: Cluster) -> Iterator[Concern]:
-    kind, members = _diagnosis(cluster)
-    if kind:
-        names = sorted(map(name_or_id, members))
-        no_spare = kind is Kind.TWO_VOTERS or spare_voters(cluster.members) == 0
-        urgent = no_spare or any(each.clock_error_s for each in cluster.members)
-        fix = "; ".join(cluster.advice)
-        yield system_concern(
-            kind, names, urgent=urgent, nodes=" and ".join(names), text=cluster.summary, fix=fix
-        )
-    for each in cluster.notices:
-        yield Concern(
-            cause=digest(each.check, each.urgent),  # so that it raises a new alarm when it becomes urgent
-            kind=KINDS[each.check],
-            urgent=each.urgent,
-            subject=STORE.value,
-            state=each.check,
-            headline=each.headline,
-            text=each.text,
-            fix=each.fix,
-        )
-
-
-def _diagnosis(cluster: Cluster) -> tuple[Kind | None, list[Member]]:
-    """Return the worst problem of the store, if it has one, and the members that cause it."""
-    members = cluster.members
-    if cluster.health == "down":
-        return Kind.DOWN, []
-    if cluster.strays:
-        return Kind.SPLIT, []
-    if cluster.health == "degraded" and spare_voters(members) < 0:  # too few answer, and yet it serves
-        return Kind.SLOW_STORE, []
-    if gone := [each for each in members if each.state == "unreachable" and each.name]:
-        return Kind.NODE_LOST, gone
-    if full := [each for each in members if each.disk_full]:
-        return Kind.DISK_FULL, full
-    if odd := [each for each in members if each.clock_error_s]:
-        return Kind.WRONG_CLOCK, odd
-    if sum(not each.learner for each in members) == 2:  # one node is a choice, but two are no safer
-        return Kind.TWO_VOTERS, []
-    return None if cluster.health == "well" else Kind.DEGRADED, []
-
-
-# --- Job concerns -------------------------------------------------------------------------------------------
-# Put the jobs whose problem has one cause into one concern, and say how to fix it.
-# If sixty jobs failed with the same error, that is one concern.
-
-_NAME_MAX = 60
-_AGAIN_ON_A_HOST = {
-    "command": "repeat its line on a host, with --again",
-    "function": "call it again on a host, with `again` set (docs/locks.md shows how)",
-    "apscheduler": "start one more run with job.modify(next_run_time=now), or add a one-off job again",
-}
-
-
-def job_concerns(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
+def _job_concerns(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
     causes: dict[str, list[JobHealth]] = {}
     for each in jobs:
         if each.troubled:
@@ -280,6 +222,7 @@ def _in_the_way(route: Route) -> tuple[str, ...]:
 
 
 def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
+    """Return the concern of jobs with one cause. The first of them stands for all."""
     first = min(jobs, key=lambda each: bool(each.kind and each.kind.is_verdict))  # one that waits, if any
     assert first.kind
     alone, paused = len(jobs) == 1, all(each.paused for each in jobs)
@@ -288,7 +231,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     if not alone and (first.kind is Kind.SLOWER or first.subtasks or len(details) > 1):
         text = f"For example {first.job}: {text}"
     facts = {
-        "job": shortened(first.job),
+        "job": _shortened(first.job),
         "jobs": f"{len(jobs)} jobs",
         "in_a_row": f" {first.failed_in_a_row} times in a row" if first.failed_in_a_row > 1 else "",
         "text": text,
@@ -300,7 +243,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
         urgent=first.urgent,
         subject=first.job if alone else facts["jobs"],
         state=first.state,
-        since=began(jobs),
+        since=_began(jobs),
         job=first.job if alone else "",
         jobs=[each.job for each in jobs],
         run_id=first.run_id if alone else "",
@@ -363,9 +306,9 @@ def _fix_route(route: Route, *, of_one_job: bool) -> str:
     return "celery -A proj jobguard doctor asks the workers for their queues and tasks"
 
 
-def shortened(name: str) -> str:
+def _shortened(name: str) -> str:
     return name if len(name) <= _NAME_MAX else f"{name[:_NAME_MAX]}…"
 
 
-def began(jobs: Iterable[JobHealth]) -> datetime | None:
+def _began(jobs: Iterable[JobHealth]) -> datetime | None:
     return min((each.since for each in jobs if each.since), default=None)

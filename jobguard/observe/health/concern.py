@@ -11,13 +11,14 @@ from hashlib import sha256
 import msgspec
 from msgspec.structs import replace
 
-from jobguard.client import Client
-from jobguard.observe.consistent_reads import read, readable_by_name, under
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import JOB, UNDONE, URGENT, Kind
-from jobguard.runs.keys import Keys
+from jobguard.observe.reader import Reader, readable_by_name
 from jobguard.runs.records.alarm import Acknowledgement
+
+LASTS = timedelta(days=1)
+"""For how long a problem of the beats or the store stays acknowledged. It is not known when one began."""
 
 
 class Acknowledged(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,7 +89,7 @@ def system_concern(
     jobs: Sequence[str] = (),
     **facts: object,
 ) -> Concern:
-    """Return a concern that is not a job's own. `key` tells it from others of its kind."""
+    """Return a concern that is not a job's own. `key` sets it apart from others of its kind."""
     return Concern(
         cause=digest(kind.value, key),
         kind=kind,
@@ -107,34 +108,31 @@ def digest(*parts: object) -> str:
 
 # --- acknowledgements -----------------------------------------------------------------------------
 
-LASTS = timedelta(days=1)
-"""For how long a problem of the beats or the store stays acknowledged. It is not known when one began."""
-
 
 def with_acknowledgements(
-    client: Client, concerns: Sequence[Concern], jobs: Sequence[JobHealth], *, stale: bool = False
+    reader: Reader, concerns: Sequence[Concern], jobs: Sequence[JobHealth]
 ) -> list[Concern]:
-    keys = Keys(client.namespace)
-    kvs = read(client, [under(keys.prefix("acknowledged"))], stale=stale).ranges[0] if concerns else ()
-    said = readable_by_name(keys, kvs, Acknowledgement)
-    by_name = {each.job: each for each in jobs} if said else {}
-    now = client.store_time()
+    """Return the concerns, each with its acknowledgement if that still applies."""
+    kvs = reader.read_one(reader.part("acknowledged")) if concerns else ()
+    stored = readable_by_name(reader.keys, kvs, Acknowledgement)
+    by_name = {each.job: each for each in jobs} if stored else {}
+    now = reader.client.store_time()
     return [
         replace(concern, acknowledged=Acknowledged(by=found.by, at=found.at, note=found.note))
-        if (found := said.get(concern.cause)) and applies(found, concern, by_name, now)
+        if (found := stored.get(concern.cause)) and applies(found, concern, by_name, now)
         else concern
         for concern in concerns
-        if not (concern.kind is Kind.ENDED_WITHOUT_JOB and concern.cause in said)  # no run can end it
+        if not (concern.kind is Kind.ENDED_WITHOUT_JOB and concern.cause in stored)  # no run can end it
     ]
 
 
-def applies(said: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHealth], now: datetime) -> bool:
+def applies(record: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHealth], now: datetime) -> bool:
     """Whether the problem that was acknowledged has lasted until now."""
-    if not said.jobs:
-        return now - said.at < LASTS
+    if not record.jobs:
+        return now - record.at < LASTS
     # Other jobs may join the same outage. But if one of them has succeeded meanwhile, this is a new one.
-    is_the_same = not {*said.jobs}.isdisjoint(concern.jobs)
-    return is_the_same and all(_has_lasted(jobs[name], said.at) for name in concern.jobs)
+    is_the_same = not {*record.jobs}.isdisjoint(concern.jobs)
+    return is_the_same and all(_has_lasted(jobs[name], record.at) for name in concern.jobs)
 
 
 def _has_lasted(job: JobHealth, since: datetime) -> bool:

@@ -10,14 +10,16 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
-from jobguard.etcd.wire import RangeRequest
 from jobguard.jobs.preview import Fire
-from jobguard.observe.consistent_reads import Page, last_keys, last_written, read, read_parts, run_id, under
-from jobguard.observe.facts.runs import Run, clock, ended_runs, open_ranges, open_runs, unended, with_subtasks
+from jobguard.observe.facts.runs import Run, ended_runs, open_ranges, open_runs, unended, with_subtasks
 from jobguard.observe.facts.schedules import Schedule, schedule, schedules, upcoming_fires
 from jobguard.observe.health.job_health import is_slower
+from jobguard.observe.ids import run_id
+from jobguard.observe.paging import Page
+from jobguard.observe.reader import Reader, last_keys, last_written
+from jobguard.observe.wording import clock
 from jobguard.runs.job_summary import DAYS, Day, JobDays, JobSummary, Pace, Today, pace
-from jobguard.runs.keys import Keys, task_id
+from jobguard.runs.keys import task_id
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import StoredSchedule
@@ -26,9 +28,11 @@ from jobguard.runs.subtasks import FailedDays
 LAST_RUNS = 30
 NEXT_TIMES = 5
 JOBS_MAX = 50  # each is a range in one transaction, which may have 128 operations
+_ATTEMPTS_SEARCHED = 5000
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
-OVERLAP = {
+_OVERLAP = {
     "skip": "so by the job's policy a new one is skipped",
     "queue-one": "so by the job's policy a new one waits until it has ended",
     "allow": "and by the job's policy a new one runs alongside it",
@@ -50,30 +54,6 @@ class LastDays(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def slower(self) -> bool:
         return self.pace is not None and is_slower(self.pace)
-
-
-def last_days(client: Client, job: str, *, stale: bool = False) -> LastDays:
-    keys = Keys(client.namespace)
-    asked = [RangeRequest(key=key(job)) for key in (keys.days, keys.summary, keys.subtask_days)]
-    ended, summary, failed = read(client, asked, stale=stale).ranges
-    days = (first_readable(ended, JobDays) or JobDays()).days
-    latest = (first_readable(summary, JobSummary) or JobSummary()).today
-    found = compared(days, latest, datetime.now(UTC).date())
-    failed_on = (first_readable(failed, FailedDays) or FailedDays()).runs
-    runs = {day: count for day, count in failed_on.items() if (found.today - day).days < DAYS}
-    # Subtasks may fail on a day on which no run has ended.
-    every = {day: Day(date=day) for day in runs} | {day.date: day for day in found.days}
-    return msgspec.structs.replace(found, days=[every[day] for day in sorted(every)], failed_subtasks=runs)
-
-
-def compared(ended: Sequence[Day], latest: Today | None, today: date) -> LastDays:
-    """Compare the days that have ended before the `latest` one, as the job's summary does."""
-    days = [*ended, *((latest.closed(),) if latest else ())]
-    return LastDays(
-        today=today,
-        days=[day for day in days if today - day.date < timedelta(days=DAYS)],
-        pace=pace(ended, latest.date if latest else today),
-    )
 
 
 class JobOverview(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,18 +89,12 @@ def jobs(
 ) -> Page[JobOverview]:
     """Return a page of jobs with their last runs, sorted by name."""
     page = schedules(
-        client,
-        containing=containing,
-        paused=paused,
-        among=among,
-        limit=JOBS_MAX,
-        cursor=cursor,
-        stale=stale,
+        client, containing=containing, paused=paused, among=among, limit=JOBS_MAX, cursor=cursor, stale=stale
     )
-    names = [each.job for each in page.items]
-    found = zip(page.items, _runs(client, names, stale), strict=True)
+    reader = Reader(client, stale)
+    found = zip(page.items, _runs(reader, [each.job for each in page.items]), strict=True)
     items = [JobOverview(schedule=each, going=going, runs=last) for each, (going, last) in found]
-    return Page(items=items, next_cursor=page.next_cursor, revision=page.revision, stale=stale)
+    return reader.page(items, page.revision, page.next_cursor)
 
 
 def job(client: Client, name: str, *, stale: bool = False) -> JobOverview:
@@ -130,14 +104,9 @@ def job(client: Client, name: str, *, stale: bool = False) -> JobOverview:
         fires = upcoming_fires(client, name, NEXT_TIMES, stale=stale)
     except ConfigurationError:
         fires = []
-    ((going, last),) = _runs(client, [name], stale)
-    return JobOverview(
-        schedule=found,
-        going=going,
-        runs=last,
-        fires=fires,
-        history=last_days(client, name, stale=stale),
-    )
+    reader = Reader(client, stale)
+    ((going, last),) = _runs(reader, [name])
+    return JobOverview(schedule=found, going=going, runs=last, fires=fires, history=_last_days(reader, name))
 
 
 def overlap(client: Client, name: str, *, besides: str = "") -> str:
@@ -145,7 +114,7 @@ def overlap(client: Client, name: str, *, besides: str = "") -> str:
 
     `besides` is the id of that one more run, if it was planned already.
     """
-    going, _ = unended(client, Keys(client.namespace), name, stale=False)
+    going, _ = unended(Reader(client), name)
     return _overlap(_started(run for run in going if run.id != besides), schedule(client, name))
 
 
@@ -153,54 +122,75 @@ def _overlap(going: Sequence[Run], schedule: Schedule) -> str:
     if not going:
         return ""
     policy = schedule.policy.get("overlap", "skip")
-    follows = OVERLAP.get(policy, f"and the job's policy for a new one is {policy}")
+    follows = _OVERLAP.get(policy, f"and the job's policy for a new one is {policy}")
     return f"The run that was due at {clock(going[0].nominal_time)} has not ended, {follows}."
 
 
-def _started(unended: Iterable[Run]) -> list[Run]:
+def _started(opened: Iterable[Run]) -> list[Run]:
     """Return the runs that a worker has started, the first one first. Only these are in the way of others."""
-    return sorted((run for run in unended if run.lock_id or run.is_at_work), key=lambda run: run.nominal_time)
+    return sorted((run for run in opened if run.lock_id or run.is_at_work), key=lambda run: run.nominal_time)
 
 
-def _runs(client: Client, names: list[str], stale: bool) -> list[tuple[list[Run], list[Run]]]:
+def _runs(reader: Reader, names: list[str]) -> list[tuple[list[Run], list[Run]]]:
     """Return for each job the runs in progress, and the last ones."""
-    keys = Keys(client.namespace)
-    latest = [last_keys(keys.prefix("done", name), LAST_RUNS) for name in names]
-    asked = open_ranges(keys)
-    found = read(client, [*asked, *latest], stale=stale).ranges
-    unended, ended = open_runs(client, keys, found[: len(asked)], stale), found[len(asked) :]
+    latest = [last_keys(reader.keys.prefix("done", name), LAST_RUNS) for name in names]
+    asked = open_ranges(reader)
+    found = reader.read(*asked, *latest).ranges
+    opened, ended = open_runs(reader, found[: len(asked)]), found[len(asked) :]
     runs = []
     for name, done in zip(names, ended, strict=True):
-        ours = [run for run in unended if run.job == name]
+        ours = [run for run in opened if run.job == name]
         both = sorted((*ended_runs(done), *ours), key=lambda run: run.nominal_time)
         runs.append((_started(ours), both[-LAST_RUNS:]))
-    full = iter(with_subtasks(client, [run for _, last in runs for run in last], stale=stale))
+    full = iter(with_subtasks(reader, [run for _, last in runs for run in last]))
     return [(going, list(islice(full, len(last)))) for going, last in runs]
 
 
-# --- Search -------------------------------------------------------------------------------------------------
-# Find jobs by the name of their task, and runs by their Celery task id.
+# --- a job's last 90 days -------------------------------------------------------------------------
 
-ATTEMPTS_SEARCHED = 5000
-_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+def _last_days(reader: Reader, job: str) -> LastDays:
+    keys = reader.keys
+    ended, summary, failed = reader.read(keys.days(job), keys.summary(job), keys.subtask_days(job)).ranges
+    days = (first_readable(ended, JobDays) or JobDays()).days
+    latest = (first_readable(summary, JobSummary) or JobSummary()).today
+    found = compared(days, latest, datetime.now(UTC).date())
+    failed_on = (first_readable(failed, FailedDays) or FailedDays()).runs
+    runs = {day: count for day, count in failed_on.items() if (found.today - day).days < DAYS}
+    # Subtasks may fail on a day on which no run has ended.
+    every = {day: Day(date=day) for day in runs} | {day.date: day for day in found.days}
+    return msgspec.structs.replace(found, days=[every[day] for day in sorted(every)], failed_subtasks=runs)
+
+
+def compared(ended: Sequence[Day], latest: Today | None, today: date) -> LastDays:
+    """Compare the days that have ended before the `latest` one, as the job's summary does."""
+    days = [*ended, *((latest.closed(),) if latest else ())]
+    return LastDays(
+        today=today,
+        days=[day for day in days if today - day.date < timedelta(days=DAYS)],
+        pace=pace(ended, latest.date if latest else today),
+    )
+
+
+# --- search for jobs by their task, and for runs by their Celery task id --------------------------
 
 
 def jobs_with_task(client: Client, text: str, *, stale: bool = False) -> dict[str, str]:
     """Return the task or command of each job that has `text` in it, by job."""
-    planned, once = read_parts(client, "schedules", "once", stale=stale).ranges
+    planned, once = Reader(client, stale).read_parts("schedules", "once").ranges
     jobs = readable((*once, *planned), StoredSchedule)
     return {each.job: each.task for each in jobs if text.casefold() in each.task.casefold()}
 
 
 def run_with_task_id(client: Client, text: str, *, stale: bool = False) -> str | None:
     """Return the id of the run with this task id, if it is open or among the latest attempts."""
-    keys, wanted = Keys(client.namespace), text.lower()
+    reader, wanted = Reader(client, stale), text.lower()
     if not _UUID.fullmatch(wanted):
         return None
-    latest = last_written(keys.prefix("attempts"), ATTEMPTS_SEARCHED)
-    opened, attempts = read(client, [under(keys.prefix("open")), latest], stale=stale).ranges
+    latest = last_written(reader.keys.prefix("attempts"), _ATTEMPTS_SEARCHED)
+    opened, attempts = reader.read(reader.part("open"), latest).ranges
     for each in readable(opened, Open):
         if wanted == (each.task_id or task_id(client.namespace, each.occurrence, each.n)):
             return run_id(each.occurrence)
     field = f'"task_id":"{wanted}"'.encode()
-    return next((run_id(keys.occurrence(kv.key)) for kv in attempts if field in kv.value), None)
+    return next((run_id(reader.keys.occurrence(kv.key)) for kv in attempts if field in kv.value), None)

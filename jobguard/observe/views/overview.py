@@ -14,34 +14,37 @@ from msgspec.structs import asdict
 
 from jobguard.client import Client
 from jobguard.errors import Unavailable, WrongCluster
-from jobguard.etcd.wire import KeyValue, RangeRequest
+from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import times_of, upcoming
-from jobguard.observe.consistent_reads import last_keys, read, under
 from jobguard.observe.facts.alarms import Alarms, alarms
-from jobguard.observe.facts.audit import BadEnd, ended_after_removal
 from jobguard.observe.facts.beats import other_beats, schedulers
-from jobguard.observe.facts.cluster import Cluster, cluster, emptied
 from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_locks, with_leases
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.runs import Run, ended_runs, with_subtasks
-from jobguard.observe.health.attention import attention, headline, why_unreadable
+from jobguard.observe.health.attention import attention, headline
+from jobguard.observe.health.check import HealthCheck, HealthReport, ended_after_removal
 from jobguard.observe.health.concern import Concern, with_acknowledgements
-from jobguard.observe.health.job_health import HealthCheck, JobHealth, need_beat
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.observe.health.job_health import BadEnd, JobHealth, need_beat
+from jobguard.observe.health.overdue import PlannedJobs
+from jobguard.observe.health.store_health import Cluster, cluster, emptied, why_unreadable
+from jobguard.observe.reader import Reader, last_keys
+from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
 
 T = TypeVar("T")
 
+REFUSALS_READ = 100
+SHOWN = 6  # runs, locks and rejected deliveries
+NEXT = 8  # jobs that are due next
+_FREQUENT_MAX = 500  # how many frequent jobs are passed over in search of others
+_KEPT_S_MAX = 5.0
 
-# --- Last hours ---------------------------------------------------------------------------------------------
-# Show how the last hours went for the unhealthy jobs, and what people and deploys changed meanwhile.
-
-BEFORE, AFTER = timedelta(hours=12), timedelta(hours=3)
+BEFORE, AFTER = timedelta(hours=12), timedelta(hours=3)  # what the lanes show around now
 _LANES = 6
 _JOBS = 6  # of one lane
 _RUNS = 60  # of one job
-_ENTRIES = 200
+_ENTRIES = 200  # of the audit log
 _CHANGES = 5
 _DAY = timedelta(days=1)
 
@@ -55,6 +58,8 @@ class Lane(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LastHours(msgspec.Struct, frozen=True, kw_only=True):
+    """How the last hours went for the unhealthy jobs, and what people and deploys changed meanwhile."""
+
     start: datetime  # a full hour
     now: datetime
     lanes: list[Lane]
@@ -69,61 +74,6 @@ class LastHours(msgspec.Struct, frozen=True, kw_only=True):
         """Return where a time is between the start and the end, from 0 to 1000."""
         part = (moment - self.start) / (BEFORE + AFTER)
         return round(1000 * min(max(part, 0.0), 1.0), 1)
-
-
-def last_hours(
-    client: Client,
-    concerns: Iterable[Concern],
-    going: Iterable[Run],
-    due_next: dict[str, datetime | None],
-    now: datetime,
-    *,
-    stale: bool = False,
-) -> LastHours:
-    """Read the runs of the jobs that `concerns` name. `going` has the runs that have not ended."""
-    keys, start = Keys(client.namespace), (now - BEFORE).replace(minute=0, second=0, microsecond=0)
-    shown = [each for each in concerns if each.jobs][:_LANES]
-    names = sorted({job for each in shown for job in each.jobs[:_JOBS]})
-    changed = last_keys(keys.prefix("audit"), _ENTRIES, start=keys.key("audit", f"{start:%Y-%m-%dT%H:%M}"))
-    first = [Occurrence(job, start - _DAY) for job in names]
-    asked = [last_keys(keys.prefix("done", run.job), _RUNS, start=keys.done(run)) for run in first]
-    *ended, entries = read(client, [*asked, changed], stale=stale).ranges
-    runs: dict[str, list[Run]] = {job: [] for job in names}
-    for run in (
-        *with_subtasks(client, [run for kvs in ended for run in ended_runs(kvs)], stale=stale),
-        *going,
-    ):
-        if run.job in runs:
-            runs[run.job].append(run)
-    lanes = [
-        Lane(
-            concern=each,
-            runs=[run for job in each.jobs[:_JOBS] for run in runs[job] if (run.finished_at or now) > start],
-            due=[
-                due
-                for job in each.jobs[:_JOBS]
-                if (due := due_next.get(job)) and now < due < start + BEFORE + AFTER
-            ],
-        )
-        for each in shown
-    ]
-    return LastHours(start=start, now=now, lanes=lanes, changes=_changes(entries)[:_CHANGES])
-
-
-def _changes(entries: Sequence[KeyValue]) -> list[list[Audit]]:
-    """Fold what was changed at once, such as the jobs of a deploy. The latest come first."""
-    records = readable(entries, Audit)
-    groups = groupby(records, lambda each: (each.by, each.action, each.reason, each.at.date()))
-    return [list(together) for _, together in groups]
-
-
-# --- Overview -----------------------------------------------------------------------------------------------
-
-REFUSALS_READ = 100
-SHOWN = 6
-_KEPT_S_MAX = 5.0
-NEXT = 8
-_FREQUENT_MAX = 500  # how many frequent jobs are passed over in search of others
 
 
 class Overview(msgspec.Struct, frozen=True, kw_only=True):
@@ -203,41 +153,28 @@ class FirstPage:
         self._ended: Kept[list[BadEnd]] = Kept(at_least=5.0)
 
     def look(self, *, stale: bool = False) -> Overview:
-        client, keys = self._client, Keys(self._client.namespace)
-        page = self._health.look(stale=stale)
-        health, runs, loose = page.items, self._health.runs, self._health.loose_ends
-        store = self._store.get(lambda: cluster(client))
-        kinds = ("elections", "locks", "active", "running", "once-hosts")
-        asked = [under(keys.prefix(each)) for each in kinds]
-        workers = under(keys.prefix("workers"), count_only=True)
-        asked += [RangeRequest(key=keys.emptied()), latest_refusals(keys, REFUSALS_READ), workers]
-        snapshot = read(client, asked, stale=stale)
+        reader = Reader(self._client, stale)
+        keys = reader.keys
+        report = self._health.look(stale=stale)
+        health, runs = report.items, report.runs
+        store = self._store.get(lambda: cluster(self._client))
+        snapshot = reader.read(
+            *map(reader.part, ("elections", "locks", "active", "running", "once-hosts")),
+            keys.emptied(),
+            latest_refusals(keys, REFUSALS_READ),
+            reader.part("workers", count_only=True),
+        )
         elections, *held, loss, refused, _ = snapshot.ranges
-        now = datetime.now(UTC)
-        store = msgspec.structs.replace(
-            store, notices=[*emptied(loss, snapshot.cluster, now), *store.notices]
-        )
-        leaders = election_leaders(keys, elections)
-        locks = held_locks(keys, *held)
-        ended = self._ended.get(
-            lambda: ended_after_removal(client, loose.retired, stale=stale), loose.retired
-        )
-        concerns = attention(
-            store,
-            leaders,
-            health,
-            other_beats(client, stale=stale),
-            schedulers(client, stale=stale),
-            replace(loose, retired=ended),
-            has_workers=snapshot.counts[-1] > 0,
-        )
-        concerns = with_acknowledgements(client, concerns, health, stale=stale)
-        due = {each.job: each.starts_next for each in health if each.troubled}
+        workers, now = snapshot.counts[-1], datetime.now(UTC)
+        notices = [*emptied(loss, snapshot.cluster, now), *store.notices]
+        store = msgspec.structs.replace(store, notices=notices)
+        leaders, locks = election_leaders(keys, elections), held_locks(keys, *held)
+        concerns = self._concerns(reader, store, leaders, report, has_workers=workers > 0)
         past = self._past.get(
-            lambda: last_hours(client, concerns, runs, due, now, stale=stale),
+            lambda: _last_hours(reader, concerns, report, now),
             about=(stale, [each.jobs for each in concerns]),
         )
-        up_next, frequent_left_out = _next(self._health, health, now)
+        up_next, frequent_left_out = _next(self._health.jobs, health, now)
         return Overview(
             headline=headline(concerns, len(health)),
             attention=concerns,
@@ -249,23 +186,52 @@ class FirstPage:
             well=sum(each.state in ("well", "new") for each in health),
             paused=sum(each.paused for each in health),
             running_now=sum(run.is_at_work for run in runs),
-            workers=snapshot.counts[-1],
-            leaders=with_leases(client, leaders, stale),
+            workers=workers,
+            leaders=with_leases(reader, leaders),
             running=_longest(runs),
             next=up_next,
             frequent_left_out=frequent_left_out,
             rejected=read_refusals(refused)[:SHOWN],
-            locks=with_leases(client, [each for each in locks if each.kind == "lock"][:SHOWN], stale),
+            locks=with_leases(reader, [each for each in locks if each.kind == "lock"][:SHOWN]),
             cluster=store,
             past=past,
-            alarms=alarms(client, stale=stale),
+            alarms=alarms(self._client, stale=stale),
             at=now,
-            revision=page.revision,
+            revision=report.revision,
             stale=stale,
         )
 
+    def _concerns(
+        self,
+        reader: Reader,
+        store: Cluster,
+        leaders: list[Leader],
+        report: HealthReport,
+        *,
+        has_workers: bool,
+    ) -> list[Concern]:
+        client, stale, retired = self._client, reader.stale, report.loose_ends.retired
+        ended = self._ended.get(lambda: ended_after_removal(reader, retired), about=retired)
+        found = attention(
+            store,
+            leaders,
+            report.items,
+            other_beats(client, stale=stale),
+            schedulers(client, stale=stale),
+            replace(report.loose_ends, retired=ended),
+            has_workers=has_workers,
+        )
+        return with_acknowledgements(reader, found, report.items)
 
-def _next(check: HealthCheck, jobs: Sequence[JobHealth], now: datetime) -> tuple[list[JobHealth], bool]:
+
+def overview(client: Client, *, stale: bool = False) -> Overview:
+    return FirstPage(client).look(stale=stale)
+
+
+# --- what is due next, and what is running --------------------------------------------------------
+
+
+def _next(planned: PlannedJobs, jobs: Sequence[JobHealth], now: datetime) -> tuple[list[JobHealth], bool]:
     """Return the jobs that are due next, and whether frequent ones were left out to make room for others."""
     due = [(start, each.job, each) for each in jobs if (start := each.starts_next) and start > now]
     heapify(due)
@@ -273,7 +239,7 @@ def _next(check: HealthCheck, jobs: Sequence[JobHealth], now: datetime) -> tuple
     frequent: list[tuple[datetime, str, JobHealth]] = []
     while due and len(rare) < NEXT and len(frequent) < _FREQUENT_MAX:
         first = heappop(due)
-        schedule = check.definition(first[1])
+        schedule = planned.definition(first[1])
         (frequent if schedule and _is_frequent(schedule.fingerprint) else rare).append(first)
     room = NEXT - len(rare)
     return [each for _, _, each in sorted(rare + frequent[:room])], bool(rare and frequent[room:])
@@ -291,8 +257,38 @@ def _longest(runs: Sequence[Run]) -> list[Run]:
     return nsmallest(SHOWN, runs, key=lambda run: (not run.is_at_work, run.started_at or run.nominal_time))
 
 
-def overview(client: Client, *, stale: bool = False) -> Overview:
-    return FirstPage(client).look(stale=stale)
+# --- the last hours of the unhealthy jobs ---------------------------------------------------------
+
+
+def _last_hours(
+    reader: Reader, concerns: Iterable[Concern], report: HealthReport, now: datetime
+) -> LastHours:
+    """Read the recent runs of the jobs that `concerns` name."""
+    keys, start = reader.keys, (now - BEFORE).replace(minute=0, second=0, microsecond=0)
+    shown = [each for each in concerns if each.jobs][:_LANES]
+    names = sorted({job for each in shown for job in each.jobs[:_JOBS]})
+    changed = last_keys(keys.prefix("audit"), _ENTRIES, start=keys.key("audit", f"{start:%Y-%m-%dT%H:%M}"))
+    first = [Occurrence(job, start - _DAY) for job in names]
+    asked = [last_keys(keys.prefix("done", run.job), _RUNS, start=keys.done(run)) for run in first]
+    *ended, entries = reader.read(*asked, changed).ranges
+    ended_lately = with_subtasks(reader, [run for kvs in ended for run in ended_runs(kvs)])
+    opened = [run for run in report.runs if run.job in names]
+    recent = [run for run in (*ended_lately, *opened) if (run.finished_at or now) > start]
+    due = {each.job: each.starts_next for each in report.items if each.troubled}
+    lanes = []
+    for concern in shown:
+        jobs = concern.jobs[:_JOBS]
+        coming = [at for at in map(due.get, jobs) if at and now < at < start + BEFORE + AFTER]
+        runs = [run for job in jobs for run in recent if run.job == job]
+        lanes.append(Lane(concern=concern, runs=runs, due=coming))
+    return LastHours(start=start, now=now, lanes=lanes, changes=_changes(entries)[:_CHANGES])
+
+
+def _changes(entries: Sequence[KeyValue]) -> list[list[Audit]]:
+    """Fold what was changed at once, such as the jobs of a deploy. The latest come first."""
+    records = readable(entries, Audit)
+    groups = groupby(records, lambda each: (each.by, each.action, each.reason, each.at.date()))
+    return [list(together) for _, together in groups]
 
 
 # --- the same verdict for terminals and scripts ---------------------------------------------------

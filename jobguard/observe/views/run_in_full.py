@@ -7,21 +7,24 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 
 from jobguard.client import Client
-from jobguard.etcd.wire import KeyValue, RangeRequest
+from jobguard.etcd.wire import RangeRequest
 from jobguard.inputs.masking import arguments_text
-from jobguard.observe.consistent_reads import Page, last_keys, read, read_each, under
-from jobguard.observe.facts.runs import WENT_WRONG, Run, as_run, occurrence_of, run, unended, with_subtasks
-from jobguard.observe.health.job_health import SHORTEST_HANG, JobHealth, job_health
+from jobguard.observe.facts.runs import WENT_WRONG, Run, ended_runs, run, unended, with_subtasks
+from jobguard.observe.health.check import job_health
+from jobguard.observe.health.job_health import SHORTEST_HANG, JobHealth
+from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
+from jobguard.observe.reader import Found, Reader, last_keys, under
 from jobguard.runs.keys import REPEATS, Keys, Occurrence, moment, stamp
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Attempt, Done, Verdict
+from jobguard.runs.records.run import Attempt, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
 
 _AUDITS_PAGE, _PAGES_MAX = 500, 20  # a program may have changed thousands of schedules at that time
 _CLOCKS_OFF = timedelta(minutes=5)
 _LONGEST_WAIT = timedelta(days=2)  # from an operator's request to the start; a run is late after one day
+_MICROSECOND = timedelta(microseconds=1)
 
 
 def run_in_full(
@@ -32,23 +35,28 @@ def run_in_full(
     health: Callable[..., Page[JobHealth]] = job_health,
     stale: bool = False,
 ) -> Run:
-    """Return one run. `output` says whether the caller may see its result and log lines. Raises NotFound."""
-    found, keys, occurrence = run(client, id, stale=stale), Keys(client.namespace), occurrence_of(id)
-    full = msgspec.structs.replace(found, hanging=_hanging(client, found, health, stale))
+    """Return one run. Raises NotFound.
+
+    `output` says whether the caller may see its result and log lines. A server passes its shared reading of
+    all jobs as `health`.
+    """
+    reader, found = Reader(client, stale), run(client, id, stale=stale)
+    keys, occurrence = reader.keys, found.occurrence
+    full = msgspec.structs.replace(found, hanging=_hanging(reader, found, health))
     if found.trigger == "host":
         return full
-    asked = [
+    claimed, opened, done, schedule = reader.read(
         under(keys.attempts(occurrence)),
-        *(RangeRequest(key=key) for key in (keys.open(occurrence), keys.done(occurrence))),
-        RangeRequest(key=keys.schedule(found.job)),
-    ]
-    claimed, opened, done, schedule = read(client, asked, stale=stale).ranges
+        keys.open(occurrence),
+        keys.done(occurrence),
+        keys.schedule(found.job),
+    ).ranges
     claimed = tuple(sorted(claimed, key=lambda kv: kv.create_revision))
     attempts = list(readable(claimed, Attempt))
     last = attempts[-1] if attempts and output else None
     arguments, note = _arguments(attempts, schedule, (*claimed, *opened, *done))
-    request = _request(client, found, stale) if found.trigger in ("manual", "backfill") else None
-    repeat = latest_repeat(client, occurrence, stale=stale)
+    request = _request(reader, found) if found.trigger in ("manual", "backfill") else None
+    repeat = latest_repeat(reader, occurrence)
     return msgspec.structs.replace(
         full,
         repeated=f"as the run of {stamp(repeat.nominal_time)} ({repeat.shown_as})" if repeat else "",
@@ -61,17 +69,15 @@ def run_in_full(
     )
 
 
-def _hanging(client: Client, found: Run, health: Callable[..., Page[JobHealth]], stale: bool) -> str:
-    now = client.store_time()
+def _hanging(reader: Reader, found: Run, health: Callable[..., Page[JobHealth]]) -> str:
+    now = reader.client.store_time()
     if not found.is_at_work or now - (found.started_at or now) < SHORTEST_HANG:
         return ""
-    jobs = health(client, stale=stale).items
+    jobs = health(reader.client, stale=reader.stale).items
     return next((each.why for each in jobs if each.state == Kind.HANGING and each.run_id == found.id), "")
 
 
-def _arguments(
-    attempts: list[Attempt], schedule: tuple[KeyValue, ...], of_run: tuple[KeyValue, ...]
-) -> tuple[str | None, str]:
+def _arguments(attempts: list[Attempt], schedule: Found, of_run: Found) -> tuple[str | None, str]:
     """Return a run's arguments, and a note if it has not recorded them. `of_run` has all its records."""
     if recorded := [each.arguments for each in attempts if each.arguments is not None]:
         changed = len(set(recorded)) > 1
@@ -86,9 +92,9 @@ def _arguments(
     return arguments, "From the job, because the run has not recorded them." if arguments else ""
 
 
-def _request(client: Client, found: Run, stale: bool) -> Audit | None:
+def _request(reader: Reader, found: Run) -> Audit | None:
     """Return the entry of the audit log by which an operator started this run, if it is still there."""
-    keys, occurrence = Keys(client.namespace), occurrence_of(found.id)
+    keys = reader.keys
     starts = (each.started_at for each in found.history or ())
     latest = min(starts, default=found.finished_at or datetime.now(UTC))
     start = keys.audit(max(latest - _LONGEST_WAIT, found.nominal_time) - _CLOCKS_OFF, "")
@@ -96,9 +102,9 @@ def _request(client: Client, found: Run, stale: bool) -> Audit | None:
         keys.prefix("audit"), _AUDITS_PAGE, start=start, end=keys.audit(latest + _CLOCKS_OFF, "")
     )
     for _ in range(_PAGES_MAX):
-        (page,) = read(client, [asked], stale=stale).ranges
+        page = reader.read_one(asked)
         entries = readable(page, Audit)
-        entry = next((each for each in entries if _has_started(each, occurrence)), None)
+        entry = next((each for each in entries if _has_started(each, found.occurrence)), None)
         if entry or len(page) < _AUDITS_PAGE:
             return entry
         asked = msgspec.structs.replace(asked, range_end=page[-1].key)
@@ -116,37 +122,31 @@ def _has_started(entry: Audit, occurrence: Occurrence) -> bool:
     return entry.action in ("trigger", "run again") and entry.after.partition(",")[0] == occurrence.stamp
 
 
-# --- Repeats ------------------------------------------------------------------------------------------------
-# Find the repeats of a run: the runs that an operator has started for the same planned time.
-# Each repeat is due one microsecond after the one before.
-
-_MICROSECOND = timedelta(microseconds=1)
+# --- its repeats, which an operator has started, each a microsecond after the one before ----------
 
 
-def latest_repeat(client: Client, run: Occurrence, *, stale: bool = False) -> Run | None:
+def latest_repeat(reader: Reader, run: Occurrence) -> Run | None:
     """Return the last repeat of a run, whether it has ended or not. None if the run was not repeated."""
-    keys = Keys(client.namespace)
     # Read the open runs before the verdicts, so that a repeat that ends between the two reads is found.
-    going, _ = unended(client, keys, run.job, stale)
-    (kvs,) = read(client, [_repeats(keys, run)], stale=stale).ranges
-    found = [*map(as_run, readable(kvs, Done)), *going]
+    opened, _ = unended(reader, run.job)
+    found = [*ended_runs(reader.read_one(_repeats(reader.keys, run))), *opened]
     repeats = (each for each in found if run.nominal < each.nominal_time < run.nominal + REPEATS)
     last = max(repeats, key=lambda each: each.nominal_time, default=None)
-    return last and with_subtasks(client, [last], stale=stale)[0]
+    return last and with_subtasks(reader, [last])[0]
 
 
 def successful_repeats(client: Client, runs: Sequence[Run], *, stale: bool = False) -> dict[str, Run]:
     """Return the repeat that succeeded for each run that went wrong and has one, by that run's id."""
-    keys = Keys(client.namespace)
+    reader = Reader(client, stale)
     wrong = [run for run in runs if run.verdict in WENT_WRONG or run.shown_as != run.verdict]
-    repeats = read_each(client, [_repeats(keys, run.occurrence) for run in wrong], stale=stale)
+    repeats = reader.read_each(_repeats(reader.keys, run.occurrence) for run in wrong)
     ran = {
-        run.id: as_run(done)
+        run.id: repeat
         for run, kvs in zip(wrong, repeats, strict=True)
-        for done in readable(kvs, Done)
-        if done.verdict is Verdict.RAN and done.nominal > run.nominal_time
+        for repeat in ended_runs(kvs)
+        if repeat.verdict == Verdict.RAN and repeat.nominal_time > run.nominal_time
     }
-    in_full = zip(ran, with_subtasks(client, list(ran.values()), stale=stale), strict=True)
+    in_full = zip(ran, with_subtasks(reader, list(ran.values())), strict=True)
     return {id: repeat for id, repeat in in_full if repeat.shown_as == Verdict.RAN}
 
 

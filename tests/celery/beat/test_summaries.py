@@ -12,7 +12,7 @@ from jobguard.celery.beat.leader_store import Stale
 from jobguard.errors import ServerError
 from jobguard.etcd.txn import put_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.observe.health.job_health import job_health
+from jobguard.observe.health.check import job_health
 from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import Day, JobDays, JobSummary, Pace, Summarised
 from jobguard.runs.keys import Occurrence

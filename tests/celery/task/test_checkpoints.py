@@ -26,7 +26,7 @@ from jobguard.celery.task.without_store import UnguardedRun
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, OutcomeUnknown, Unavailable
-from jobguard.observe.consistent_reads import run_id
+from jobguard.observe.ids import run_id
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import header

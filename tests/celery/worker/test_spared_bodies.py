@@ -16,8 +16,8 @@ from jobguard import Client, schedules
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.worker import lease_keeper
 from jobguard.observe import NotFound
-from jobguard.observe.consistent_reads import run_id
-from jobguard.observe.health.job_health import health_of
+from jobguard.observe.health.check import health_of
+from jobguard.observe.ids import run_id
 from jobguard.observe.problems import Kind
 from jobguard.operate.audited import Actor
 from jobguard.operate.manual_runs import repeat_of

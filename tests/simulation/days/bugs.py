@@ -125,7 +125,7 @@ _REGRESSIONS = [
             "Workers start from zero, and an alarm comes long before the message expires.",
             "1fe29fa0 Let a run wait for as long as its job allows before an alarm",
             "jobguard.observe.health.job_health",
-            "_is_overdue",
+            "is_overdue",
             r"""
 -    return late.waited_seconds > allowed
 +    return True

@@ -13,9 +13,9 @@ from jobguard.etcd import wire
 from jobguard.etcd.txn import get_prefix_op
 from jobguard.observe import Cluster, run_id
 from jobguard.observe.facts.locks import election_leaders
-from jobguard.observe.facts.runs import occurrence_of
 from jobguard.observe.health.attention import attention
-from jobguard.observe.health.job_health import HealthCheck
+from jobguard.observe.health.check import HealthCheck
+from jobguard.observe.ids import occurrence_of
 from jobguard.runs.keys import REPEATS, Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
@@ -70,15 +70,16 @@ class Observer:
         self._next = world.kernel.now + LOOK_S
         if self._cluster != world.store.cluster_id:  # a restored store has forgotten runs and alarms alike
             self._cluster, self._open, self._raised = world.store.cluster_id, {}, set()
-        jobs = self._health.look().items
+        report = self._health.look()
+        jobs = report.items
         elections = self._reader.txn((), [get_prefix_op(KEYS.prefix("elections"))])
         concerns = attention(_HEALTHY_STORE, election_leaders(KEYS, kvs(elections, 0)), jobs)
         reported = {job for each in concerns if each.urgent for job in each.jobs}
         planned = {each.job: each.state for each in jobs}
         problems = {run.job: (run, what) for run, what in self._problems() if run.job in planned}
         overdue = {each.job for each in jobs if each.behind}
-        allowed = {run.id for run in self._health.runs if run.sent_at and run.job not in overdue}
-        unended = {run.id for run in self._health.runs}
+        allowed = {run.id for run in report.runs if run.sent_at and run.job not in overdue}
+        unended = {run.id for run in report.runs}
         for event in news(jobs, self._open, self._reader.store_time(), unended=unended):
             self._check_event(event, is_planned=event.job in planned)
         for job, (run, what) in problems.items():

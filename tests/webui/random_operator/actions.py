@@ -63,11 +63,11 @@ def run_again_from_a_card_or_a_run(operator: Operator) -> None:
     operator.expect_audit("run again", run.job, saying=run.stamp)
 
 
-@action("acknowledge.take_on", "acknowledge.give_back")
+@action("overview.take_on", "overview.give_back")
 def acknowledge_a_card_and_take_that_back(operator: Operator) -> None:
-    operator.submit(page := some_problem(operator), "acknowledge.take_on")
+    operator.submit(page := some_problem(operator), "overview.take_on")
     operator.expect_audit("acknowledge", "")
-    operator.submit(page, "acknowledge.give_back")
+    operator.submit(page, "overview.give_back")
 
 
 @action("schedules.pause")

@@ -1,13 +1,15 @@
 """The first page, Now: what is wrong and what fixes it, what is running, and what is due next."""
 
-from flask import Blueprint, current_app, g, render_template, request
+from flask import Blueprint, current_app, flash, g, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 from markupsafe import Markup
 
 from jobguard import observe
 from jobguard.observe.problems import Kind
+from jobguard.operate.acknowledge import acknowledge, unacknowledge
+from jobguard_webui.auth import by_form
 from jobguard_webui.formats import viewer_zone
-from jobguard_webui.reading import first_page, read, stale_because
+from jobguard_webui.reading import first_page, read, stale_because, store
 
 bp = Blueprint("overview", __name__)
 
@@ -33,3 +35,39 @@ def _content(view: observe.Overview) -> Markup:
     if about not in rendered:
         rendered[about] = Markup(render_template("overview_content.html", view=view, is_new=_is_new(view)))
     return Markup(rendered[about])
+
+
+# --- acknowledge a card, or take that back --------------------------------------------------------
+
+
+@bp.get("/problems/<cause>")
+def ask(cause: str) -> ResponseReturnValue:
+    found = [each for each in read(observe.overview).attention if each.cause == cause]
+    return render_template("alarms/acknowledge.html", concern=found[0]) if found else _over()
+
+
+@bp.post("/problems/<cause>/acknowledge")
+def take_on(cause: str) -> ResponseReturnValue:
+    try:
+        concern = acknowledge(store().client, cause, actor=by_form())
+    except observe.NotFound:
+        return _over()
+    return _back(f"Acknowledged: {concern.headline}. Its alarm is not repeated.", "good")
+
+
+@bp.post("/problems/<cause>/unacknowledge")
+def give_back(cause: str) -> ResponseReturnValue:
+    try:
+        concern = unacknowledge(store().client, cause, actor=by_form())
+    except observe.NotFound:
+        return _over()
+    return _back(f"Not acknowledged any more: {concern.headline}.", "good")
+
+
+def _over() -> ResponseReturnValue:
+    return _back("That problem is not on this page any more. Nothing was changed.", "warn")
+
+
+def _back(text: str, tone: str) -> ResponseReturnValue:
+    flash(text, tone)
+    return redirect(url_for("overview.show"), code=303)

@@ -11,8 +11,8 @@ from flask.typing import ResponseReturnValue
 
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
-from jobguard.observe.consistent_reads import cursor_text
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.paging import cursor_text
 from jobguard.observe.views.jobs import JOBS_MAX
 from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard_webui.auth import by_form

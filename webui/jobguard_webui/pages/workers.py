@@ -4,6 +4,7 @@ from flask import Blueprint, render_template
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
+from jobguard.observe.facts.locks import leading_beat
 from jobguard_webui.reading import first_page, late_runs, read
 
 bp = Blueprint("workers", __name__, url_prefix="/workers")
@@ -13,7 +14,7 @@ bp = Blueprint("workers", __name__, url_prefix="/workers")
 def index() -> ResponseReturnValue:
     # Other runs wait for their turn, or until the time that their job names.
     waiting = [each for each in read(late_runs).items if each.state == "not started"]
-    beat = next((each for each in read(observe.leaders).items if each.election == "beat"), None)
+    beat = leading_beat(read(observe.leaders).items)
     stuck = [
         each
         for each in read(first_page).attention

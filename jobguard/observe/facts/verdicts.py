@@ -1,7 +1,13 @@
-"""Find the ended runs that were due in a window of time, of any number of jobs, the latest due first.
+"""Page through the verdicts of ended runs, the latest first, and list the jobs that have any.
 
-Verdicts are stored under done/<job>/<due time>. So the runs of a window are one range of keys for each job,
-and the history outside of the window costs nothing.
+Verdicts are stored under done/<job>/<planned time>, and there are two ways to page through them:
+
+- `ByEnd` sorts them by the revision that wrote them, and by key if several share it. This order never
+  changes, so no run is left out between two pages.
+- `ByPlannedTime` reads a window of time, which is one range of keys for each job. So the history outside of
+  the window costs nothing.
+
+A filtered page reads a bounded number of verdicts. If it is not full by then, its cursor resumes there.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -11,64 +17,132 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 
 from jobguard.client import Client
-from jobguard.etcd.wire import RangeRequest, int64
-from jobguard.observe.consistent_reads import BadCursor, ConsistentRead, opaque, read, transparent, under
-from jobguard.runs.keys import Keys, moment, stamp
+from jobguard.etcd.wire import KeyValue, RangeRequest, int64
+from jobguard.observe.ids import opaque, transparent
+from jobguard.observe.paging import BadCursor
+from jobguard.observe.reader import ConsistentRead, Found, Reader, last_written
+from jobguard.runs.keys import moment, stamp
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done
 
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)
-PARTS = 4
-READ_MAX = 5000
-"""How many verdicts a part has. If a page is not full after the last part, its cursor resumes there."""
+_PARTS = 4  # readings for one page
+READ_MAX = 5000  # verdicts in one reading of a window, with a filter
+_SCANNED_MAX = 500  # the same without a window
 _TOGETHER = 100  # ranges in one transaction; etcd allows 128
 _SECOND = timedelta(seconds=1)
 _INSTANT = timedelta(microseconds=1)
 _ALL, _COUNT = RangeRequest(), RangeRequest(count_only=True)
 _LAST = RangeRequest(sort_order="DESCEND", limit=int64(1))
 
+IsWanted = Callable[[Done], bool]
+Position = tuple[int, bytes]  # where a page by end has ended: the revision and the key of its last verdict
+
 
 def job_names(client: Client, *, limit: int = 0, stale: bool = False) -> list[str]:
     """Return the names of all planned jobs, and of removed ones that have a summary, sorted."""
-    schedules, summaries = _names_under(client, ("schedules", "summaries"), limit, stale)
+    schedules, summaries = _names_under(Reader(client, stale), "schedules", "summaries", limit=limit)
     return sorted(schedules | summaries)[: limit or None]
 
 
-def names_in_history(client: Client, *, stale: bool = False) -> list[str]:
+def names_in_history(reader: Reader) -> list[str]:
     """Return the names of all jobs that may have ended runs."""
     # Where no beat runs, hosts write summaries only now and then, so a new job of theirs may have none.
-    schedules, by_hosts, summaries = _names_under(client, ("schedules", "once", "summaries"), 0, stale)
+    schedules, by_hosts, summaries = _names_under(reader, "schedules", "once", "summaries")
     if not summaries:  # no beat that keeps them has led yet, so look at each verdict
-        (summaries,) = _names_under(client, ("done",), 0, stale)
+        (summaries,) = _names_under(reader, "done")
     return sorted(schedules | by_hosts | summaries)
 
 
-def _names_under(client: Client, kinds: Sequence[str], limit: int, stale: bool) -> list[set[str]]:
-    keys = Keys(client.namespace)
-    asked = [under(keys.prefix(kind), keys_only=True, limit=limit) for kind in kinds]
-    return [{keys.parts(kv.key)[1] for kv in kvs} for kvs in read(client, asked, stale=stale).ranges]
+def _names_under(reader: Reader, *parts: str, limit: int = 0) -> list[set[str]]:
+    found = reader.read(*(reader.part(each, keys_only=True, limit=limit) for each in parts))
+    return [{reader.keys.parts(kv.key)[1] for kv in kvs} for kvs in found.ranges]
+
+
+# --- in the order in which the runs have ended ----------------------------------------------------
+
+
+class ByEnd:
+    """Reads the verdicts of one job, or of all jobs."""
+
+    def __init__(self, reader: Reader, job: str | None) -> None:
+        self._reader = reader
+        self._prefix = reader.keys.prefix("done", *((job,) if job else ()))
+        self.revision = 0
+
+    def page(
+        self, limit: int, cursor: str | None, is_wanted: IsWanted | None
+    ) -> tuple[list[Done], str | None]:
+        """Return up to `limit` runs after `cursor`, and the cursor of the next page."""
+        position = None if cursor is None else _position(cursor)
+        found: list[Done] = []
+        size = max(limit + 1, _SCANNED_MAX) if is_wanted else limit + 1
+        for _ in range(_PARTS):
+            part, is_last = self._part(size, position)
+            for kv in part:
+                position = (int(kv.mod_revision), kv.key)
+                found += filter(is_wanted, readable([kv], Done))
+                if len(found) == limit:
+                    return found, None if is_last and kv is part[-1] else _cursor_at(position)
+            if is_last:
+                return found, None
+        return found, position and _cursor_at(position)
+
+    def _part(self, size: int, position: Position | None) -> tuple[list[KeyValue], bool]:
+        """Return about `size` verdicts that follow `position`, and whether they are the last."""
+        revision, key = position or (0, b"")
+        rest = [kv for kv in self._written(revision, revision) if kv.key > key] if position else []
+        older = list(self._written(0, revision - 1 if position else 0, size))
+        is_last = len(older) < size
+        if not is_last:
+            # Verdicts of one transaction share a revision, and `size` may have cut some of them off.
+            # So read all verdicts of the oldest revision again.
+            edge = older[-1].mod_revision
+            older = [kv for kv in older if kv.mod_revision != edge] + list(self._written(edge, edge))
+        return sorted((*rest, *older), key=lambda kv: (-kv.mod_revision, kv.key)), is_last
+
+    def _written(self, oldest: int, newest: int, limit: int = 0) -> Found:
+        """Return the verdicts from revision `oldest` to `newest`, the newest first. 0 sets no limit."""
+        asked = last_written(self._prefix, limit, min_mod_revision=oldest, max_mod_revision=newest)
+        snapshot = self._reader.read(asked)
+        self.revision = self.revision or snapshot.revision
+        return snapshot.ranges[0]
+
+
+def _position(cursor: str) -> Position:
+    try:
+        revision, _, key = transparent(cursor).partition(" ")
+        return int(revision), key.encode()
+    except ValueError:
+        raise BadCursor from None
+
+
+def _cursor_at(position: Position) -> str:
+    return opaque(f"{position[0]} {position[1].decode()}")
+
+
+# --- in the order of their planned times ----------------------------------------------------------
 
 
 @dataclass
-class DueRuns:
+class ByPlannedTime:
     """Reads the verdicts of some jobs whose runs were due from `since` on and before `until`."""
 
-    client: Client
+    reader: Reader
     jobs: Sequence[str]
     since: datetime
     until: datetime
-    stale: bool
     revision: int = 0
 
     def page(
-        self, limit: int, cursor: str | None, is_wanted: Callable[[Done], bool] | None
+        self, limit: int, cursor: str | None, is_wanted: IsWanted | None
     ) -> tuple[list[Done], str | None]:
         """Return up to `limit` runs after `cursor`, and the cursor of the next page."""
         position = _read_cursor(cursor)
         found: list[Done] = []
         end = min(self.until, position[0] + _INSTANT) if position else self.until
-        for _ in range(PARTS):
+        for _ in range(_PARTS):
             start = self._start_of_part(end, READ_MAX if is_wanted else 4 * limit)
             last = start <= self.since
             part = [*self._due(start, end), *(self._missed_across() if last else ())]
@@ -115,7 +189,7 @@ class DueRuns:
         """Send `request` for each job, with the keys from the second of `start` to the one before `end`."""
         if end <= start:
             return
-        keys = Keys(self.client.namespace)
+        keys = self.reader.keys
         # Without the Z, a time comes before all others of its second.
         first, last = (stamp(_second(each)).removesuffix("Z") for each in (start, end - _INSTANT + _SECOND))
         for position in range(0, len(self.jobs), _TOGETHER):
@@ -125,7 +199,7 @@ class DueRuns:
                 )
                 for job in self.jobs[position : position + _TOGETHER]
             ]
-            answer = read(self.client, asked, stale=self.stale)
+            answer = self.reader.read(*asked)
             self.revision = self.revision or answer.revision
             yield answer
 
@@ -143,10 +217,8 @@ def _decoded(answer: ConsistentRead) -> Iterator[Done]:
     return (done for kvs in answer.ranges for done in readable(kvs, Done))
 
 
-# --- cursors: the due time and the job of the last run on a page. Runs of one time are sorted by job. ------
-
-
 def _read_cursor(cursor: str | None) -> tuple[datetime, str] | None:
+    """Return the planned time and the job of the last run on a page. Runs of one time are sorted by job."""
     if cursor is None:
         return None
     try:

@@ -1,0 +1,218 @@
+"""Read the facts about all jobs at one revision, and let `job_health` judge each job.
+
+Pages and alarms do this every few seconds, with up to 100,000 jobs. So a reading asks only for the records
+that have changed, and a job at rest is judged again only if its facts have changed.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cache
+from operator import is_
+from typing import Any, TypeVar
+
+from jobguard.client import Client
+from jobguard.jobs.policy import NOTHING
+from jobguard.observe.facts.audit import schedule_changes
+from jobguard.observe.facts.runs import Run, open_ranges, open_runs
+from jobguard.observe.facts.schedules import no_such_job
+from jobguard.observe.facts.workers import route
+from jobguard.observe.health.job_health import (
+    BadEnd,
+    FindRoute,
+    JobFacts,
+    JobHealth,
+    bad_end,
+    is_overdue,
+    judge,
+)
+from jobguard.observe.health.overdue import Late, PlannedJobs, overdue_runs
+from jobguard.observe.paging import Page
+from jobguard.observe.problems import Kind
+from jobguard.observe.reader import ConsistentRead, Found, Reader
+from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, read_again
+from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import Acknowledgement
+from jobguard.runs.records.encoding import first_readable
+from jobguard.runs.records.run import Open
+from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control
+from jobguard.runs.records.worker import Worker
+from jobguard.runs.subtasks import RETIRED_FOR, Failing, Outstanding
+
+_CHANGES_READ = 2000  # of the audit log
+_NO_SUMMARY = JobSummary()
+_NO_CONTROL = Control()
+_OfJob = TypeVar("_OfJob", Run, Late)
+
+
+@dataclass(frozen=True, slots=True)
+class LooseEnds:
+    """What a check has found that is no planned job's own problem."""
+
+    unguarded: Sequence[Open] = ()  # overdue runs that a worker without jobguard may have taken
+    without_job: Sequence[Late] = ()  # overdue runs whose job is gone
+    retired: Sequence[BadEnd] = ()  # the recent bad runs of jobs that are gone or disabled
+    unreadable: Sequence[str] = ()  # the jobs whose schedule, pause or open run cannot be read
+    unknown_times: Sequence[str] = ()  # the jobs of hosts whose times cannot be read here
+    long_names: Sequence[str] = ()
+
+
+class HealthReport(Page[JobHealth], frozen=True, kw_only=True):
+    """All planned jobs: the urgent ones first, then other unhealthy ones, each by name."""
+
+    runs: list[Run]  # that have not ended
+    loose_ends: LooseEnds
+
+
+class HealthCheck:
+    """Decides how all jobs stand. It is cheap to repeat, because it keeps what has not changed."""
+
+    def __init__(self, client: Client) -> None:
+        self._client, keys = client, Keys(client.namespace)
+        self.jobs = PlannedJobs(keys)
+        self._summaries = JobSummaries(keys)
+        self._failing = RecordsByJob(keys, "failed-subtasks", Failing)
+        self._outstanding = RecordsByJob(keys, "outstanding-subtasks", Outstanding)
+        self._workers = RecordsByJob(keys, "workers", Worker)
+        self._at_rest: dict[str, tuple[tuple[object, ...], JobHealth]] = {}
+
+    def look(self, *, stale: bool = False) -> HealthReport:
+        reader = Reader(self._client, stale)
+        snapshot = self._read(reader)
+        *unended, elections, mark, ended = snapshot.ranges
+        opened, running, *_ = unended
+        now = self._client.store_time()
+        runs = open_runs(reader, unended)
+        overdue = overdue_runs(reader.keys, self.jobs, opened, running, elections, now=now)
+        late, summaries = _by_job(overdue.late), self._summaries.found(mark, ended)
+        find = self._route_finder(reader)
+        items = list(self._judge_all(summaries, _by_job(runs), late, find, now))
+        items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
+        gone = (late.keys() | summaries.keys() | self._failing.records.keys()) - {each.job for each in items}
+        retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
+        waiting = (each for job in sorted(gone) for each in late.get(job, ()))
+        loose_ends = LooseEnds(
+            unguarded=overdue.unguarded,
+            without_job=[each for each in waiting if is_overdue(each, NOTHING, find)],
+            retired=list(self._bad_ends(retired, summaries, now)),
+            unreadable=self._unreadable(reader.keys, opened, runs),
+            unknown_times=[job for job, record in self.jobs.of_hosts.records.items() if record.times is None],
+            long_names=self._long_names(),
+        )
+        return HealthReport(
+            items=items, revision=snapshot.revision, stale=stale, runs=runs, loose_ends=loose_ends
+        )
+
+    def _read(self, reader: Reader) -> ConsistentRead:
+        """Bring all records up to date, and read the open runs, the elections and the latest verdicts."""
+        others: list[RecordsByJob[Any]] = [self._summaries.written, self._failing, self._outstanding]
+        while True:
+            wanted = [*open_ranges(reader), reader.part("elections"), *self._summaries.asked(reader)]
+            snapshot = read_again(reader, [*self.jobs.records, *others], *wanted)
+            if self._summaries.continues(snapshot.cluster, snapshot.revision):
+                self.jobs.update_times()
+                return snapshot
+
+    def _route_finder(self, reader: Reader) -> FindRoute:
+        """Return a function that finds routes. It reads the workers only if a run needs one."""
+
+        @cache
+        def workers() -> list[Worker]:
+            read_again(reader, [self._workers])
+            since = datetime.max.replace(tzinfo=UTC)
+            unknown = [Worker(worker=name, host="", pid=0, since=since) for name in self._workers.unreadable]
+            return [*self._workers.records.values(), *unknown]
+
+        return cache(lambda task, queue: route(task, queue, workers()))
+
+    def _judge_all(
+        self,
+        summaries: Mapping[str, JobSummary],
+        runs: Mapping[str, list[Run]],
+        late: Mapping[str, list[Late]],
+        find: FindRoute,
+        now: datetime,
+    ) -> Iterator[JobHealth]:
+        """Yield the health of each job.
+
+        A job is at rest if it has no open or late run, no pause and no subtasks to report. Then its health
+        follows from its summary, its next time and its definition, and is kept until one of them is replaced.
+        """
+        jobs, failing, outstanding = self.jobs, self._failing.records, self._outstanding.records
+        busy = {*runs, *late, *jobs.controls.revisions, *failing, *outstanding}
+        before, self._at_rest = self._at_rest, {}
+        for job in (*jobs.schedules.revisions, *jobs.of_hosts.revisions):
+            basis = summaries.get(job, _NO_SUMMARY), jobs.due_next(job), jobs.definition(job)
+            known, health = before.get(job, ((), None))
+            if job in busy or health is None or not all(map(is_, known, basis)):
+                at_hosts = jobs.of_hosts.records.get(job)
+                facts = JobFacts(
+                    job,
+                    *basis,
+                    by_hosts=job not in jobs.schedules.revisions,
+                    started_by=at_hosts.started_by if at_hosts else "",
+                    control=jobs.controls.records.get(job, _NO_CONTROL),
+                    runs=runs.get(job, []),
+                    late=late.get(job, []),
+                    failing=failing.get(job),
+                    outstanding=outstanding.get(job),
+                )
+                health = judge(facts, find, now)
+            if job not in busy and not health.route:  # a route changes with the workers
+                self._at_rest[job] = basis, health
+            yield health
+
+    def _bad_ends(
+        self, jobs: set[str], summaries: Mapping[str, JobSummary], now: datetime
+    ) -> Iterator[BadEnd]:
+        for job in sorted(jobs):
+            found = bad_end(job, summaries.get(job, _NO_SUMMARY).last, self._failing.records.get(job))
+            if found and now - found.finished < RETIRED_FOR:
+                yield found
+
+    def _unreadable(self, keys: Keys, opened: Found, runs: Sequence[Run]) -> list[str]:
+        jobs = {job for each in self.jobs.records for job in each.unreadable}
+        if len(opened) > sum(run.trigger != "host" for run in runs):
+            shown = {keys.open(run.occurrence) for run in runs}
+            jobs |= {keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
+        return sorted(jobs)
+
+    def _long_names(self) -> list[str]:
+        planned, by_hosts = self.jobs.schedules.records, self.jobs.of_hosts.records
+        jobs = {job for job in (*planned, *by_hosts) if len(job.encode()) > NAME_BYTES_MAX}
+        return sorted(jobs.union(job for job in planned if len(planned[job].task.encode()) > NAME_BYTES_MAX))
+
+
+def job_health(client: Client, *, stale: bool = False) -> HealthReport:
+    return HealthCheck(client).look(stale=stale)
+
+
+def health_of(client: Client, job: str, *, stale: bool = False) -> JobHealth:
+    """Return the health of one job. Raises NotFound if it is not planned."""
+    found = next((each for each in job_health(client, stale=stale).items if each.job == job), None)
+    if found is None:
+        raise no_such_job(Reader(client, stale), job)
+    return found
+
+
+def ended_after_removal(reader: Reader, runs: Sequence[BadEnd]) -> list[BadEnd]:
+    """Of some `runs` of removed or disabled jobs, return those that ended only after that change.
+
+    Runs that an operator has acknowledged are left out.
+    """
+    if not runs:
+        return []
+    seen = first_readable(reader.read_one(reader.keys.acknowledged(Kind.ENDED_WITHOUT_JOB)), Acknowledgement)
+    runs = [each for each in runs if not seen or seen.at < each.finished]
+    changes = schedule_changes(reader.client, limit=_CHANGES_READ, stale=reader.stale).items
+    # A beat disables a job by installing it for the last time.
+    at = {each.job: each.at for each in reversed(changes) if each.action in ("withdraw", "remove", "install")}
+    return [each for each in runs if each.job in at and at[each.job] < each.finished]
+
+
+def _by_job(runs: Iterable[_OfJob]) -> dict[str, list[_OfJob]]:
+    found: dict[str, list[_OfJob]] = {}
+    for each in runs:
+        found.setdefault(each.job, []).append(each)
+    return found

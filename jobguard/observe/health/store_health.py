@@ -1,0 +1,326 @@
+"""Decide whether the store is healthy, how many of its members may still fail, and what to do if it is not.
+
+The store counts as down only if it serves no writes. Members that are slow or cut off from this host make it
+degraded. Notices warn of what does not stop it yet: certificates that expire, stopped backups, and lost data.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Literal, cast
+
+import msgspec
+
+from jobguard.client import Client
+from jobguard.errors import JobguardError
+from jobguard.etcd.clocks import offset_text
+from jobguard.etcd.wire import BackupStatus, KeyValue
+from jobguard.observe.facts.cluster import ANSWER_S, EMPTY, Member, Survey, survey
+from jobguard.observe.health.concern import Concern, digest, system_concern
+from jobguard.observe.problems import KINDS, STORE, URGENT, Kind
+from jobguard.observe.wording import duration
+from jobguard.runs.keys import cluster_name
+from jobguard.runs.records.alarm import Emptied
+from jobguard.runs.records.encoding import readable
+
+WARN_BEFORE = timedelta(days=30)
+URGENT_BEFORE = timedelta(days=7)
+EMPTIED_FOR = timedelta(days=1)
+_MAKE_ROOM = (
+    "make room, because nothing is written until then: jobguard cluster make-room deletes old "
+    "history. Or free the disk, or raise --quota-backend-bytes; the alarm clears by itself"
+)
+
+Health = Literal["well", "degraded", "down"]
+
+
+class Notice(msgspec.Struct, frozen=True, kw_only=True):
+    """A problem that does not stop the store now. `headline` says it in a few words, and `fix` what to do."""
+
+    check: Literal["certificates", "backups", "emptied"]
+    urgent: bool = False
+    headline: str
+    text: str
+    fix: str
+
+    @classmethod
+    def of(cls, kind: Kind, *, urgent: bool = False, **facts: object) -> "Notice":
+        urgent |= kind.row.level is URGENT
+        return cls(check=cast(Any, kind.value), urgent=urgent, **kind.row.sentences(facts))
+
+
+class Cluster(msgspec.Struct, frozen=True, kw_only=True):
+    """All members of the store, and its overall health. `summary` says that in a sentence.
+
+    If `health` is `degraded`, the store still serves reads and writes. If it is `down`, it serves no writes.
+    `advice` says what to do, the most urgent first. `strays` names the nodes that answer for another cluster.
+    """
+
+    health: Health
+    summary: str
+    leader: str | None
+    term: int
+    members: list[Member]
+    revision: int
+    advice: list[str] = []
+    etcd: str = ""  # its release, if the store is a real etcd
+    strays: list[str] = []
+    notices: list[Notice] = []
+
+
+def cluster(client: Client) -> Cluster:
+    """Ask all members of the store, and judge their answers. Raises Unavailable if none answers."""
+    found = survey(client)
+    members, strays = found.members, found.strays
+    health, summary = assess(members, serves=found.serves)
+    steps = _etcd_advice(found) if found.etcd else advice(members, strays, serves=found.serves)
+    return Cluster(
+        health="degraded" if strays and health == "well" else health,
+        summary=" ".join((summary, *_causes(members, strays))),
+        leader=next((each.called for each in members if each.state == "leader"), None),
+        term=max((each.term or 0 for each in members), default=0),
+        members=members,
+        revision=found.revision,
+        advice=list(steps),
+        etcd=found.etcd,
+        strays=strays,
+        notices=[*_expiring(found.certificates, datetime.now(UTC)), *_stopped_backups(members)],
+    )
+
+
+def why_unreadable(client: Client) -> list[Concern]:
+    """Ask the nodes that still answer why a read has failed. The list is empty if they cannot tell."""
+    try:
+        with client.at(client.urls, timeout=3 * ANSWER_S) as asking:
+            seen = cluster(asking)
+    except JobguardError:
+        return []
+    return list(store_concerns(seen)) if seen.health == "down" or seen.strays else []
+
+
+# --- how many members may fail --------------------------------------------------------------------
+
+
+def assess(members: Sequence[Member], *, serves: bool = False) -> tuple[Health, str]:
+    """Return the health of the store, and a sentence that says how many of its members may fail.
+
+    `serves` says that a quorum has answered a read, whatever the members report.
+    """
+    voters = [each for each in members if not each.learner]
+    alive = sum(each.state != "unreachable" for each in voters)
+    following = sum(each.state in ("leader", "follower", "unknown") for each in voters)
+    size, needed = len(voters), len(voters) // 2 + 1
+    counted = f"{alive} of {size} node{'s' * (size != 1)} answer{'s' * (alive == 1)}"
+    if not serves and not any(each.state == "leader" for each in members):
+        return "down", f"No leader: {counted}, {needed} must agree."
+    if _has_alarm(members, "CORRUPT"):
+        return "down", f"{counted}, but the data of one differs: every write is refused."
+    if _has_alarm(members, "NOSPACE"):
+        return "down", f"{counted}, but the store is full: reads work, writes are refused."
+    full = sum(each.disk_full and each.state in ("leader", "follower") for each in voters)
+    if full and following - full < needed:
+        return "down", f"{counted}, but too few have disk space: writes are refused."
+    if serves and following < needed:
+        return "degraded", f"{counted} from here: reads and writes work."
+    if following < alive:
+        counted += f", {following} of them follow{'s' * (following == 1)} the leader"
+    left = spare_voters(members)
+    spare = f"{left} more may fail" if left > 0 else "no other may fail"
+    has_problem = any(each.trouble or each.state == "no leader" for each in voters)
+    awaits_third = size == 2 and not all(each.name for each in members)
+    if alive < size or has_problem or awaits_third:
+        return "degraded", f"{counted}: reads and writes work, {spare}."
+    if size == 1:
+        return "well", "The store's only node is up. If it fails, no job can start."
+    return "well", f"{counted}, {left or 'no node'} may fail."
+
+
+def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
+    """Yield a sentence for each problem that counting the nodes does not explain."""
+    for name in strays:
+        yield f"The data of {name} belongs to another cluster, so clients that reach both are refused."
+    for each in members:
+        if each.disk_full:
+            yield f"The disk of {each.called} is full."
+        if each.clock_error_s:
+            yield f"The clock of {each.called} is {offset_text(each.clock_error_s)} the majority's."
+        if each.empty:
+            yield f"{each.name} {EMPTY}."
+        if not each.name:
+            yield f"The new member at {', '.join(each.peer_urls)} has not started yet."
+
+
+def spare_voters(members: Sequence[Member]) -> int:
+    """Return how many more voters may fail. It is negative if too few are known to work."""
+    voters = [each for each in members if not each.learner]
+    working = sum(each.state in ("leader", "follower", "unknown") and not each.disk_full for each in voters)
+    return working - (len(voters) // 2 + 1)
+
+
+def _has_alarm(members: Sequence[Member], kind: Literal["CORRUPT", "NOSPACE"]) -> bool:
+    return any(kind in each.alarms for each in members)
+
+
+# --- what to do -----------------------------------------------------------------------------------
+
+
+def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: bool = False) -> Iterator[str]:
+    """Yield the steps that make our own store healthy again, the most urgent first."""
+    voters = [each for each in members if not each.learner]
+    if strays:
+        yield (
+            f"stop {', '.join(strays)} and delete nothing: that may be the only copy of the earlier data. "
+            'Then choose which data to keep, as in "The store is suddenly empty" in docs/operations.md'
+        )
+        return
+    if serves and spare_voters(members) < 0:
+        yield "check the CPU and the disks of the nodes, and the network from this host"
+        return
+    is_full, has_leader = _has_alarm(members, "NOSPACE"), any(each.state == "leader" for each in members)
+    if is_full and has_leader:  # then only this stops the jobs
+        yield _MAKE_ROOM
+    if silent := [each.name for each in members if each.state == "unreachable" and each.name]:
+        yield f"start {', '.join(silent)} again, or fix the network"
+    with_data = [each for each in voters if each.state != "unreachable" and not each.empty]
+    if 2 * len(with_data) <= len(voters):
+        yield (
+            "if most of them are permanently lost, or have lost their data, keep the data of the others, and "
+            "stop one of these and run on its host: jobguard store recover --force-new-cluster --data-dir DIR"
+        )
+    elif silent:
+        yield f"if its data is lost, first run: jobguard cluster member replace {silent[0]}"
+    yield from _advice_on_hosts(members)
+    if is_full and not has_leader:
+        yield _MAKE_ROOM
+    if _has_alarm(members, "CORRUPT"):
+        yield "the data of one member differs: jobguard cluster member replace, for the one in the alarm"
+    for name in [each.called for each in members if each.state == "learner" and each.lag == 0]:
+        yield f"{name} has caught up and may vote: jobguard cluster member promote {name}"
+    if len(voters) < 3 and all(each.name for each in members):
+        yield "three nodes survive the loss of one: jobguard cluster member add"
+
+
+def _advice_on_hosts(members: Sequence[Member]) -> Iterator[str]:
+    for each in members:
+        if each.disk_full:
+            yield f"free some space on the disk of {each.called}; the node catches up by itself"
+        if each.clock_error_s:
+            yield f"correct the clock of {each.called} (NTP); until then jobs follow the other nodes"
+        if not each.name:
+            yield f"start the node at {', '.join(each.peer_urls)}"
+
+
+def _etcd_advice(found: Survey) -> Iterator[str]:
+    """Yield the steps for a real etcd, which has other commands."""
+    members = found.members
+    silent = [each.called for each in members if each.state == "unreachable" and each.name]
+    if silent:
+        yield (
+            f"start {', '.join(silent)} again, or fix the network; where it runs, add its HTTP address "
+            "(--listen-client-http-urls, if it has such a flag) to jobguard_endpoints"
+        )
+    if not found.serves and not any(each.state == "leader" for each in members):
+        yield "if most of them are permanently lost, restore etcd from a snapshot: etcdutl snapshot restore"
+    yield from _advice_on_hosts(members)
+    if _has_alarm(members, "NOSPACE"):
+        yield (
+            "make room, because nothing is written until then: jobguard cluster make-room. If jobguard's "
+            f"history is not the cause: {etcd_room_commands(found.revision)}"
+        )
+    if _has_alarm(members, "CORRUPT"):
+        yield "the data of one member differs: remove the member that the alarm names, and add it again empty"
+    if len([each for each in members if not each.learner]) < 3:
+        yield "three nodes survive the loss of one: etcdctl member add"
+
+
+def etcd_room_commands(revision: int) -> str:
+    """Return the commands that free space in a real etcd by deleting its history before `revision`.
+
+    The last command disarms the alarm NOSPACE. Until then, etcd accepts no new values.
+    """
+    return (
+        f"etcdctl compact {revision or 'REVISION'}, etcdctl defrag --cluster, etcdctl alarm disarm. Then "
+        "start it with --auto-compaction-retention=1h, or a larger --quota-backend-bytes"
+    )
+
+
+# --- notices --------------------------------------------------------------------------------------
+
+
+def emptied(kvs: Iterable[KeyValue], cluster_id: int, now: datetime) -> Iterator[Notice]:
+    """Warn that the store has come back empty, for a day or until an operator acknowledges it."""
+    for each in readable(kvs, Emptied):
+        if each.cluster == cluster_name(cluster_id) and now - each.at < EMPTIED_FOR:
+            yield Notice.of(Kind.EMPTIED, at=each.at, cluster=each.cluster, former=each.former)
+
+
+def _stopped_backups(members: Sequence[Member]) -> Iterator[Notice]:
+    backups = {each.called: each.backups for each in sorted(members, key=lambda m: m.called) if each.backups}
+    stopped = {name: each for name, each in backups.items() if each.stopped}
+    if stopped:
+        text = " ".join(_last_backup(name, each) for name, each in stopped.items())
+        yield Notice.of(Kind.BACKUPS, urgent=stopped == backups, nodes=" and ".join(stopped), text=text)
+
+
+def _last_backup(name: str, backups: BackupStatus) -> str:
+    last = "it has none" if backups.age_s is None else f"the last one is {duration(backups.age_s)} old"
+    why = f" ({backups.error.rstrip('.')})" if backups.error else ""
+    return f"The backups of {name} have stopped, and {last}{why}."
+
+
+def _expiring(certificates: Mapping[str, datetime], now: datetime) -> Iterator[Notice]:
+    soon = sorted((at, where) for where, at in certificates.items() if at - now <= WARN_BEFORE)
+    if not soon:
+        return
+    left = soon[0][0] - now
+    when = {0: "expires within a day", 1: "expires in a day"}.get(left.days, f"expires in {left.days} days")
+    files = "; ".join(
+        f"{where} {'expires' if at > now else 'expired'} on {at:%Y-%m-%d %H:%M} UTC" for at, where in soon
+    )
+    expires = when if left > timedelta() else "has expired"
+    yield Notice.of(Kind.CERTIFICATES, urgent=left <= URGENT_BEFORE, expires=expires, files=files)
+
+
+# --- the same as concerns, for the first page and the alarms --------------------------------------
+
+
+def store_concerns(store: Cluster) -> Iterator[Concern]:
+    kind, members = _diagnosis(store)
+    if kind:
+        names = sorted(each.called for each in members)
+        no_spare = kind is Kind.TWO_VOTERS or spare_voters(store.members) == 0
+        urgent = no_spare or any(each.clock_error_s for each in store.members)
+        fix = "; ".join(store.advice)
+        yield system_concern(
+            kind, names, urgent=urgent, nodes=" and ".join(names), text=store.summary, fix=fix
+        )
+    for each in store.notices:
+        yield Concern(
+            cause=digest(each.check, each.urgent),  # so that it raises a new alarm when it becomes urgent
+            kind=KINDS[each.check],
+            urgent=each.urgent,
+            subject=STORE.value,
+            state=each.check,
+            headline=each.headline,
+            text=each.text,
+            fix=each.fix,
+        )
+
+
+def _diagnosis(store: Cluster) -> tuple[Kind | None, list[Member]]:
+    """Return the worst problem of the store, if it has one, and the members that cause it."""
+    members = store.members
+    if store.health == "down":
+        return Kind.DOWN, []
+    if store.strays:
+        return Kind.SPLIT, []
+    if store.health == "degraded" and spare_voters(members) < 0:  # too few answer, and yet it serves
+        return Kind.SLOW_STORE, []
+    if gone := [each for each in members if each.state == "unreachable" and each.name]:
+        return Kind.NODE_LOST, gone
+    if full := [each for each in members if each.disk_full]:
+        return Kind.DISK_FULL, full
+    if odd := [each for each in members if each.clock_error_s]:
+        return Kind.WRONG_CLOCK, odd
+    if sum(not each.learner for each in members) == 2:  # one node is a choice, but two are no safer
+        return Kind.TWO_VOTERS, []
+    return None if store.health == "well" else Kind.DEGRADED, []

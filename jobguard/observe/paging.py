@@ -1,0 +1,48 @@
+"""Divide lists into pages. A cursor names the last item of a page, so the next page skips none."""
+
+from collections.abc import Callable, Iterable
+from typing import Generic, TypeVar
+
+import msgspec
+
+from jobguard.errors import JobguardError
+from jobguard.observe.ids import opaque, transparent
+
+T = TypeVar("T")
+
+
+class BadCursor(JobguardError):
+    def __init__(self) -> None:
+        super().__init__("this cursor was not issued by this server")
+
+
+class Page(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
+    """One page of a list.
+
+    `next_cursor` asks for the next page, and is null on the last one. `stale` says that no leader has
+    confirmed the answer.
+    """
+
+    items: list[T]
+    next_cursor: str | None = None
+    revision: int
+    stale: bool = False
+
+
+def cursor_text(cursor: str) -> str:
+    try:
+        return transparent(cursor)
+    except ValueError:
+        raise BadCursor from None
+
+
+def cut(
+    items: Iterable[T], position: Callable[[T], str], limit: int, cursor: str | None
+) -> tuple[list[T], str | None]:
+    """Return the page of at most `limit` items that follows `cursor`, and the cursor of the next page.
+
+    The items must be sorted by `position`.
+    """
+    after = cursor_text(cursor or "")
+    rest = [each for each in items if position(each) > after]
+    return rest[:limit], opaque(position(rest[limit - 1])) if len(rest) > limit else None

@@ -1,0 +1,110 @@
+"""Read the store: several ranges of keys at one revision, and records by their type.
+
+Invariant: a record that cannot be read is left out, so it hides no other.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec.structs import replace
+
+from jobguard.client import Client
+from jobguard.etcd.txn import prefix_end
+from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, int64
+from jobguard.observe.paging import Page, T
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import R, readable
+from jobguard.runs.transaction_parts import TOGETHER
+
+Wanted = bytes | RangeRequest
+"""One key, or a range of keys."""
+
+Found = tuple[KeyValue, ...]
+"""The keys that the store has of what was wanted, with their values."""
+
+
+@dataclass(frozen=True, slots=True)
+class ConsistentRead:
+    """The keys that several ranges had at one revision, in the order of the request.
+
+    `counts` says how many keys each range has, also those that the request has filtered out.
+    """
+
+    ranges: tuple[Found, ...]
+    revision: int
+    counts: tuple[int, ...] = ()
+    cluster: int = 0
+
+
+class Reader:
+    """Reads the namespace of a client. With `stale`, a single node answers, which needs no leader."""
+
+    def __init__(self, client: Client, stale: bool = False) -> None:
+        self.client, self.stale = client, stale
+        self.keys = Keys(client.namespace)
+
+    def part(self, *names: str, **options: Any) -> RangeRequest:
+        """Ask for all keys of a part of the namespace, such as "workers"."""
+        return under(self.keys.prefix(*names), **options)
+
+    def read(self, *wanted: Wanted) -> ConsistentRead:
+        """Read keys and ranges in one transaction."""
+        asked = (RangeRequest(key=each) if isinstance(each, bytes) else each for each in wanted)
+        ops = tuple(RequestOp(request_range=replace(each, serializable=self.stale)) for each in asked)
+        answer = self.client.txn((), ops)
+        found = [op.response_range for op in answer.responses]
+        return ConsistentRead(
+            ranges=tuple(each.kvs if each else () for each in found),
+            revision=int(answer.revision),
+            counts=tuple(int(each.count) if each else 0 for each in found),
+            cluster=int(answer.cluster_id),
+        )
+
+    def read_parts(self, *parts: str) -> ConsistentRead:
+        return self.read(*map(self.part, parts))
+
+    def read_one(self, wanted: Wanted) -> Found:
+        return self.read(wanted).ranges[0]
+
+    def read_each(self, wanted: Iterable[Wanted]) -> Iterator[Found]:
+        """Read any number of keys and ranges. The answers may come from several revisions."""
+        every = list(wanted)
+        for position in range(0, len(every), TOGETHER):
+            yield from self.read(*every[position : position + TOGETHER]).ranges
+
+    def records(self, part: str, kind: type[R]) -> list[R]:
+        """Read the records of a part of the namespace."""
+        return list(readable(self.read_one(self.part(part)), kind))
+
+    def page(self, items: list[T], revision: int, next_cursor: str | None = None) -> Page[T]:
+        return Page(items=items, next_cursor=next_cursor, revision=revision, stale=self.stale)
+
+
+def confirm(client: Client) -> None:
+    """Read something, which raises Unavailable if the store has no leader."""
+    client.get(client.key("nothing"))
+
+
+def readable_by_name(keys: Keys, kvs: Iterable[KeyValue], kind: type[R]) -> dict[str, R]:
+    """Return the readable records of keys such as schedules/<name>."""
+    return {keys.parts(kv.key)[1]: each for kv in kvs for each in readable([kv], kind)}
+
+
+# --- ranges to ask for ----------------------------------------------------------------------------
+
+
+def under(prefix: bytes, **options: Any) -> RangeRequest:
+    return RangeRequest(key=prefix, range_end=prefix_end(prefix), **options)
+
+
+def last_written(prefix: bytes, limit: int, **options: Any) -> RangeRequest:
+    """Ask for the keys under a prefix that were written last, the newest first."""
+    return under(prefix, limit=int64(limit), sort_target="MOD", sort_order="DESCEND", **options)
+
+
+def last_keys(prefix: bytes, limit: int, *, start: bytes = b"", end: bytes = b"") -> RangeRequest:
+    """Ask for the highest keys under a prefix, the highest first. `start` and `end` narrow the range."""
+    return RangeRequest(
+        key=start or prefix, range_end=end or prefix_end(prefix), limit=int64(limit), sort_order="DESCEND"
+    )

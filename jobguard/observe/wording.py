@@ -1,0 +1,118 @@
+"""Put values into text: durations, times, lists of names, and the sentence that explains a run."""
+
+from collections.abc import Iterable
+from datetime import UTC, datetime
+
+import msgspec
+
+from jobguard.runs.records.run import (
+    Active,
+    Done,
+    Ground,
+    Open,
+    Verdict,
+)
+from jobguard.runs.recovery import with_send_error
+from jobguard.runs.state import Phase
+
+
+def to_json(value: object) -> bytes:
+    return msgspec.json.encode(value)
+
+
+def named(names: Iterable[str], most: int = 5) -> str:
+    """Join the first few names in their alphabetical order, and say how many more there are."""
+    every = sorted(names)
+    return ", ".join(every[:most]) + (f" and {len(every) - most} more" if len(every) > most else "")
+
+
+def duration(seconds: float | None) -> str:
+    """Format a duration with at most two units: 0.4 s, 12 s, 3 min 4 s, 2 h 5 min, 3 d 4 h."""
+    if seconds is None:
+        return ""
+    if seconds < 10:
+        return f"{max(seconds, 0):.1f} s"
+    whole = int(seconds)
+    for unit, name, smaller, smaller_name in (
+        (86400, "d", 3600, "h"),
+        (3600, "h", 60, "min"),
+        (60, "min", 1, "s"),
+    ):
+        if whole >= unit:
+            rest = whole % unit // smaller
+            return f"{whole // unit} {name}" + (f" {rest} {smaller_name}" if rest else "")
+    return f"{whole} s"
+
+
+def clock(moment: datetime) -> str:
+    today = moment.date() == datetime.now(UTC).date()
+    return f"{moment:%H:%M:%S} UTC" if today else f"{moment:%Y-%m-%d %H:%M:%S} UTC"
+
+
+def sentence(text: str) -> str:
+    return f"{text[0].upper()}{text[1:]}."
+
+
+# --- why a run is in its state --------------------------------------------------------------------
+
+
+def why_open(record: Open, phase: Phase, holder: Active | None) -> str:
+    """Say in a sentence where an open run stands. `holder` is the process that claimed it last."""
+    attempt = f"attempt {record.n}" + (f", retry {record.r}" if record.r else "")
+    who = f"{holder.worker or holder.host} pid {holder.pid}" if holder else ""
+    if phase is Phase.RUNNING and holder:
+        return f"{who} has been running {attempt} since {clock(holder.since)}."
+    if phase is Phase.LAPSED and holder:
+        return f"{who} lost its claim on {attempt}; the leading beat decides."
+    if phase is Phase.RETRYING and record.retry_at:
+        return f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
+    if record.unguarded:
+        unclaimed = f"No guarded worker has claimed {attempt}; {record.unguarded} may have run it"
+        return f"{with_send_error(unclaimed, record)}."
+    if record.published:
+        return f"Published as {attempt} and not yet started by any worker."
+    again = f" after {record.lost} lost" if record.lost else ""
+    next_step = "the leading beat publishes it, and keeps trying until the run is late"
+    return f"Planned as {attempt}{again}; {with_send_error(next_step, record)}."
+
+
+def why_ended(done: Done) -> str:
+    """Say in a sentence how a run has ended, and why."""
+    at = f" on {done.worker or done.host} pid {done.pid}" if done.host else ""
+    because = f": {done.reason}" if done.reason else ""
+    attempts = "one attempt was" if done.lost == 1 else f"{done.lost} attempts were"
+    lost = f", after {attempts} lost" if done.lost else ""
+    ground, detail = done.read_reason()
+    match done.verdict:
+        case Verdict.RAN:
+            killed = " jobguard had killed an earlier attempt, which may have left a lock behind."
+            return f"Ran{at} as attempt {done.n}{lost}{because}.{killed if done.killed else ''}"
+        case Verdict.FAILED:
+            error = done.error or done.reason or "no error recorded"
+            return f"Failed{at} as attempt {done.n}{lost}: {error}."
+        case Verdict.SKIPPED if blocking := done.run_in_the_way:
+            how = detail.partition(" ")[2] if ground is Ground.IN_THE_WAY else "in its way"
+            return f"Not started: the run due at {clock(blocking.nominal)} was {how}."
+        case Verdict.SKIPPED:
+            return f"Not started{because or ': another run of the job was running'}."
+        case Verdict.MISSED:
+            many = f" {done.count} runs" if done.count > 1 else ""
+            # A beat cannot lead without the store, and does not record which was down.
+            down = " Either the beats or the store were down." if ground is Ground.NO_BEAT else ""
+            return f"Missed{many}: {detail}.{down}"
+        case Verdict.LATE:
+            return f"Not started{because or ': no worker started it in time'}."
+        case Verdict.EXPIRED:
+            return f"Not started{because or ': its message expired or was revoked'}."
+        case Verdict.LOST:
+            return sentence(done.reason) if done.reason else "Lost."
+        case Verdict.RELEASED if not done.host:
+            return f"Ended by an operator while it was waiting{because}."
+        case Verdict.RELEASED:
+            return f"Stopped{at} by an operator{because}."
+        case Verdict.UNCLAIMED if done.is_broadcast:
+            return f"Sent to all workers{because}."
+        case Verdict.UNCLAIMED:
+            return f"Published, and never claimed{because or ': an unguarded worker may have run it'}."
+        case Verdict.UNRECORDED:
+            return f"The body finished{at}, but its claim was gone by then{because}."
