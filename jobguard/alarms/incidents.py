@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.overdue import LATE
+from jobguard.observe.health.lateness import LATE
 from jobguard.observe.ids import occurrence_of
 from jobguard.observe.problems import KINDS, STORE, UNDONE, Kind
 from jobguard.runs.keys import REPEATS

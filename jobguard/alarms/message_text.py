@@ -112,9 +112,9 @@ class Writer:
         message = self._message(concern.cause, "failure", title, self._problem(report, jobs), now)
         return replace(message, link=link(self.ui_url, concern.job, concern.run_id))
 
-    def acknowledged(self, alarm: Alarm, said: Acknowledged, now: datetime) -> Message:
-        lines = [f"Acknowledged by {plain(said.by, 100)}. This alarm is not repeated."]
-        lines += [f"Note: {plain(said.note)}"] if said.note else []
+    def acknowledged(self, alarm: Alarm, seen: Acknowledged, now: datetime) -> Message:
+        lines = [f"Acknowledged by {plain(seen.by, 100)}. This alarm is not repeated."]
+        lines += [f"Note: {plain(seen.note)}"] if seen.note else []
         message = self._message(alarm.cause, "info", f"Acknowledged: {alarm.headline}", lines, now)
         return replace(message, acknowledges=True)
 

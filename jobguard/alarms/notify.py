@@ -113,10 +113,10 @@ class Notify:
             yield self._keep(replace(alarm, receivers=sorted([*alarm.receivers, *new])))
 
     def _announce_acknowledgement(self, concern: Concern, now: datetime) -> Iterator[RequestOp]:
-        alarm, said = self._open[concern.cause], concern.acknowledged
-        if said and said.at != alarm.acknowledged_at:
-            yield from self._put(self._writer.acknowledged(alarm, said, now), alarm, self._notified(alarm))
-            yield self._keep(replace(alarm, acknowledged_at=said.at))
+        alarm, seen = self._open[concern.cause], concern.acknowledged
+        if seen and seen.at != alarm.acknowledged_at:
+            yield from self._put(self._writer.acknowledged(alarm, seen, now), alarm, self._notified(alarm))
+            yield self._keep(replace(alarm, acknowledged_at=seen.at))
 
     def _chosen_by(self, names: Sequence[str], jobs: Jobs) -> list[str]:
         return receivers_of({jobs[name].about.owner for name in names}, self._tags)

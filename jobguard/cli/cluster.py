@@ -9,13 +9,7 @@ import click
 
 from jobguard import observe
 from jobguard.cli import provision
-from jobguard.cli.command import (
-    YES,
-    Invocation,
-    command,
-    confirm,
-    print_table,
-)
+from jobguard.cli.command import YES, Invocation, command, confirm, print_table
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.etcd import wire
 from jobguard.operate import members, users
@@ -337,8 +331,8 @@ def enable(call: Invocation) -> None:
 def disable(call: Invocation) -> None:
     """Let every client do everything. A node with a config folder undoes this when it next starts."""
     users.set_authentication(call.client, on=False)
-    said = "Authentication is off: anyone who reaches the store can run any task on your workers."
-    call.answer({"enabled": False}, said)
+    text = "Authentication is off: anyone who reaches the store can run any task on your workers."
+    call.answer({"enabled": False}, text)
 
 
 def _password_in(file: Path) -> str:

@@ -97,7 +97,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
             click.echo(f"  {name + ':':15}{one_line(value)}")
     click.echo()
     last = job.runs[-_LAST_RUNS:]
-    latest = [*(run for run in job.going if run.id not in {each.id for each in last}), *last]
+    latest = [*(run for run in job.in_progress if run.id not in {each.id for each in last}), *last]
     rows = [
         (stamp(run.nominal_time), run.shown_as, duration(run.duration_seconds), run.why) for run in latest
     ]

@@ -117,5 +117,5 @@ def acknowledge(call: Invocation, problem: str, undo: bool, reason: str) -> None
     """
     change = operations.unacknowledge if undo else operations.acknowledge
     concern = change(call.client, problem, actor=by_cli(reason))
-    said = "Not acknowledged any more" if undo else "Acknowledged"
-    call.answer(concern, f"{said}: {one_line(concern.headline)}.")
+    text = "Not acknowledged any more" if undo else "Acknowledged"
+    call.answer(concern, f"{text}: {one_line(concern.headline)}.")

@@ -234,12 +234,12 @@ def again(
         arguments = arguments_text(now.args, now.kwargs)
         uses = f" It uses the job's current arguments: {arguments}" if arguments else ""
         uses = uses if now.portable else " It uses the job's current arguments."
-        said = f"{job} runs again, as the run of {started.stamp}.{resumes}{uses}"
-        call.answer(_as_json(started), said)
+        text = f"{job} runs again, as the run of {started.stamp}.{resumes}{uses}"
+        call.answer(_as_json(started), text)
     elif confirm:
         runs = run_all_again(call.client, wanted, count=confirm, actor=by_cli(reason), start_over=start_over)
-        said = f"{len(runs)} runs start again now, with their jobs' current arguments."
-        call.answer({"started": list(map(_as_json, runs))}, said)
+        text = f"{len(runs)} runs start again now, with their jobs' current arguments."
+        call.answer({"started": list(map(_as_json, runs))}, text)
         if left := confirm - len(runs):
             raise click.ClickException(
                 f"{left} did not start, because their jobs were removed, or have other arguments than their "

@@ -31,9 +31,9 @@ def _print_status(found: observe.Status) -> None:
         click.echo(f"\n{one_line(each.subject)}: {each.state}{since}\n  {one_line(each.text)}")
         if len(each.jobs) > 1:
             click.echo(f"  jobs: {one_line(named(each.jobs, 10))}")
-        if said := each.acknowledged:
-            note = f": {said.note}" if said.note else ""
-            click.echo(one_line(f"  acknowledged by {said.by} at {utc(said.at)}{note}"))
+        if seen := each.acknowledged:
+            note = f": {seen.note}" if seen.note else ""
+            click.echo(one_line(f"  acknowledged by {seen.by} at {utc(seen.at)}{note}"))
         if each.fix:
             click.echo(f"  fix: {one_line(each.fix)}")
 

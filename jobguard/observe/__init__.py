@@ -28,7 +28,6 @@ from jobguard.observe.facts.rejected_deliveries import Refusal, refusals
 from jobguard.observe.facts.runs import (
     FILTERS,
     SUBTASKS_FAILED,
-    VERDICTS,
     WENT_WRONG,
     Run,
     RunAttempt,
@@ -52,7 +51,7 @@ from jobguard.observe.facts.workers import WorkerAtWork, workers
 from jobguard.observe.health.check import health_of
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.overdue import Late, late
+from jobguard.observe.health.lateness import Late, late
 from jobguard.observe.health.store_health import Cluster, cluster
 from jobguard.observe.ids import NotFound, job_id, job_of, run_id
 from jobguard.observe.paging import BadCursor, Page
@@ -65,7 +64,6 @@ from jobguard.observe.wording import to_json
 __all__ = [
     "FILTERS",
     "SUBTASKS_FAILED",
-    "VERDICTS",
     "WENT_WRONG",
     "BadCursor",
     "Change",

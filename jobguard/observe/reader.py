@@ -17,11 +17,8 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import R, readable
 from jobguard.runs.transaction_parts import TOGETHER
 
-Wanted = bytes | RangeRequest
-"""One key, or a range of keys."""
-
-Found = tuple[KeyValue, ...]
-"""The keys that the store has of what was wanted, with their values."""
+KeyOrRange = bytes | RangeRequest
+KeyValues = tuple[KeyValue, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +28,7 @@ class ConsistentRead:
     `counts` says how many keys each range has, also those that the request has filtered out.
     """
 
-    ranges: tuple[Found, ...]
+    ranges: tuple[KeyValues, ...]
     revision: int
     counts: tuple[int, ...] = ()
     cluster: int = 0
@@ -48,7 +45,7 @@ class Reader:
         """Ask for all keys of a part of the namespace, such as "workers"."""
         return under(self.keys.prefix(*names), **options)
 
-    def read(self, *wanted: Wanted) -> ConsistentRead:
+    def read(self, *wanted: KeyOrRange) -> ConsistentRead:
         """Read keys and ranges in one transaction."""
         asked = (RangeRequest(key=each) if isinstance(each, bytes) else each for each in wanted)
         ops = tuple(RequestOp(request_range=replace(each, serializable=self.stale)) for each in asked)
@@ -64,10 +61,10 @@ class Reader:
     def read_parts(self, *parts: str) -> ConsistentRead:
         return self.read(*map(self.part, parts))
 
-    def read_one(self, wanted: Wanted) -> Found:
+    def read_one(self, wanted: KeyOrRange) -> KeyValues:
         return self.read(wanted).ranges[0]
 
-    def read_each(self, wanted: Iterable[Wanted]) -> Iterator[Found]:
+    def read_each(self, wanted: Iterable[KeyOrRange]) -> Iterator[KeyValues]:
         """Read any number of keys and ranges. The answers may come from several revisions."""
         every = list(wanted)
         for position in range(0, len(every), TOGETHER):

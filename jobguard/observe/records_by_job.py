@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
-from jobguard.observe.reader import ConsistentRead, Found, Reader, Wanted, readable_by_name, under
+from jobguard.observe.reader import ConsistentRead, KeyOrRange, KeyValues, Reader, readable_by_name, under
 from jobguard.runs.job_summary import JobSummary, Summarised, add, ended_after
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record, first_readable, readable
@@ -105,7 +105,7 @@ def _spanning(keys: Sequence[bytes], *, count_only: bool = False, keys_only: boo
     return RangeRequest(key=keys[0], range_end=keys[-1] + b"\0", count_only=count_only, keys_only=keys_only)
 
 
-def read_again(reader: Reader, known: Sequence[RecordsByJob[Any]], *wanted: Wanted) -> ConsistentRead:
+def read_again(reader: Reader, known: Sequence[RecordsByJob[Any]], *wanted: KeyOrRange) -> ConsistentRead:
     """Bring `known` up to date, and read what is `wanted` at the same revision."""
     while True:
         found = reader.read(*(each.asked() for each in known), *wanted)
@@ -129,7 +129,7 @@ class JobSummaries:
         self._later: dict[bytes, KeyValue] = {}  # verdicts that the written summaries do not count yet
         self._known: tuple[int, int] | None = None  # the cluster, and the revision of the last reading
 
-    def asked(self, reader: Reader) -> list[Wanted]:
+    def asked(self, reader: Reader) -> list[KeyOrRange]:
         """Return what to read in one transaction with `written`, for `found`."""
         mark = self._keys.summarised()
         if self._known is None:
@@ -143,7 +143,7 @@ class JobSummaries:
         self._known = (cluster, revision) if follows else None
         return follows
 
-    def found(self, mark: Found, ended: Iterable[KeyValue]) -> dict[str, JobSummary]:
+    def found(self, mark: KeyValues, ended: Iterable[KeyValue]) -> dict[str, JobSummary]:
         """Return each job's summary, with the verdicts that the written one does not count yet."""
         counted = _revision(mark)
         self._later.update((kv.key, kv) for kv in ended)
@@ -156,6 +156,6 @@ class JobSummaries:
         return found
 
 
-def _revision(mark: Found) -> int:
+def _revision(mark: KeyValues) -> int:
     found = first_readable(mark, Summarised)
     return found.revision if found else 0

@@ -5,13 +5,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from jobguard.runs.records.run import (
-    Active,
-    Done,
-    Ground,
-    Open,
-    Verdict,
-)
+from jobguard.runs.records.run import Active, Done, Ground, Open, Verdict
 from jobguard.runs.recovery import with_send_error
 from jobguard.runs.state import Phase
 

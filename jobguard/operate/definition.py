@@ -65,8 +65,8 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
             raise ConfigurationError("offset_seconds applies only to every_seconds")
         try:
             if self.cron:
-                said = {"dst": self.dst} if self.dst else {}
-                return cron(self.cron, self.zone, chosen(said, Policy(), "a schedule").dst)
+                dst = {"dst": self.dst} if self.dst else {}
+                return cron(self.cron, self.zone, chosen(dst, Policy(), "a schedule").dst)
             if self.every_seconds is not None:
                 return Every(
                     _period("every_seconds", self.every_seconds),
@@ -97,7 +97,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
                 f"{MASK} stands for a secret, but none is stored there: write the value out"
             )
         times, policy = self.times(), chosen(self.policy, Policy(), "policy")
-        said = {"dst": self.dst} if self.dst and isinstance(times, Cron) else {}
+        dst = {"dst": self.dst} if self.dst and isinstance(times, Cron) else {}
         record = StoredSchedule(
             job=job,
             task=self.task,
@@ -105,7 +105,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
             fingerprint=times.fingerprint,
             zone=zone_name(times.zone) if isinstance(times, Cron) else "UTC",
             since=since,
-            policy=policy.stored(policy.on_lost or 0) | said,
+            policy=policy.stored(policy.on_lost or 0) | dst,
             fail_chosen=policy.on_lost == 0,
             spread=policy.spread,
             source=RUN_TIME,

@@ -25,7 +25,7 @@ from jobguard.errors import Unavailable
 from jobguard.history.one_offs import forget_ended_jobs
 from jobguard.observe.facts import schedules as stored
 from jobguard.observe.facts.runs import runs
-from jobguard.observe.health import overdue
+from jobguard.observe.health import lateness
 from jobguard.observe.views.overview import status
 from jobguard.operate.stacks import stack
 from jobguard.runs.keys import Keys
@@ -159,9 +159,9 @@ def test_the_pages_show_the_job_and_notice_when_it_is_late(
         assert "cron[month=&#39;1&#39;] UTC" in browser.get(page, follow_redirects=True).text
     assert "report" in browser.get("/runs", follow_redirects=True).text
     monkeypatch.setattr(client, "store_time", lambda: next_year + 3500 * SECOND)
-    assert not overdue.late(client).items
+    assert not lateness.late(client).items
     monkeypatch.setattr(client, "store_time", lambda: next_year + 4000 * SECOND)
-    assert [each.job for each in overdue.late(client).items] == ["report"]
+    assert [each.job for each in lateness.late(client).items] == ["report"]
 
 
 @pytest.mark.parametrize("times", [YEARLY, {"trigger": "interval", "weeks": 520}], ids=str)

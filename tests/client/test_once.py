@@ -17,7 +17,7 @@ from jobguard.jobs.times import cron
 from jobguard.observe.facts.locks import locks
 from jobguard.observe.facts.runs import run, runs
 from jobguard.observe.facts.schedules import schedules, upcoming_fires
-from jobguard.observe.health import overdue
+from jobguard.observe.health import lateness
 from jobguard.observe.health.check import job_health
 from jobguard.observe.views.overview import overview
 from jobguard.once import Ended, Turn
@@ -430,5 +430,5 @@ def test_a_period_that_cron_fields_cannot_express_is_shown_and_can_be_late(clien
     key = Keys(client.namespace).once("poll")
     record = decode(client.get(key).value, OnceJob)
     client.put(key, encode(msgspec.structs.replace(record, latest=record.latest - timedelta(minutes=90))))
-    (missing,) = overdue.late(client).items
+    (missing,) = lateness.late(client).items
     assert missing.nominal_time == turn.planned - timedelta(minutes=45)

@@ -5,7 +5,7 @@ from threading import Event
 
 import pytest
 
-from jobguard.observe.views.overview import Kept
+from jobguard.observe.views.overview import CachedReading
 from jobguard_webui.reading import SharedReading
 from tests.harness.stores import eventually
 
@@ -60,7 +60,7 @@ def test_what_took_long_is_not_asked_again_at_once(monkeypatch: pytest.MonkeyPat
         clock[0] += 0.1
         return clock[0]
 
-    kept = Kept[float](at_least=0.0)
+    kept = CachedReading[float](at_least=0.0)
     first = kept.get(ask)
     clock[0] += 0.9
     assert kept.get(ask) == first

@@ -10,7 +10,7 @@ from jobguard.inputs.masking import MASK, masked
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.observe import ConfigEntry, Run, Schedule, job_id, to_json
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.overdue import LATE
+from jobguard.observe.health.lateness import LATE
 from jobguard.observe.wording import clock as utc_clock
 from jobguard.observe.wording import duration
 from jobguard_webui.hidden_fields import form_key

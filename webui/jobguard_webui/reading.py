@@ -20,7 +20,7 @@ from jobguard import Client, observe
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
 from jobguard.observe.health.check import HealthCheck
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.health.overdue import Late, Lateness
+from jobguard.observe.health.lateness import Late, Lateness
 from jobguard.operate.audited import changes_made
 
 T = TypeVar("T")

@@ -27,7 +27,7 @@ from jobguard.celery.scheduler_tables import RedbeatKeys, enabled_django_rows, h
 from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.observe.facts.beats import other_beats
-from jobguard.observe.health.overdue import Late, Lateness
+from jobguard.observe.health.lateness import Late, Lateness
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Delivery
 from jobguard.runs.records.encoding import encode

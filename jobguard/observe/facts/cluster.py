@@ -1,4 +1,4 @@
-"""Ask the members of the store how they are, and which of them leads. This works without a leader, too.
+"""Ask the members of the store for their status, and find out who leads. This needs no leader.
 
 A member that does not answer within ANSWER_S counts as unreachable.
 """

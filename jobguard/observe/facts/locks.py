@@ -19,7 +19,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.locking.lock_queue import Contender
 from jobguard.observe.ids import NotFound, opaque, run_id, transparent
 from jobguard.observe.paging import Page, cut
-from jobguard.observe.reader import Reader, Wanted, readable_by_name, under
+from jobguard.observe.reader import KeyOrRange, Reader, readable_by_name, under
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.host_runs import OnceHolder
 from jobguard.runs.keys import Keys, Occurrence
@@ -131,7 +131,7 @@ def lock(client: Client, id: str, *, stale: bool = False) -> Lock:
     keys, key = reader.keys, _lock_key(reader.keys, id)
     match keys.parts(key):
         case ("active", *_):
-            wanted: dict[str, Wanted] = {"active": key, "running": keys.running(keys.occurrence(key))}
+            wanted: dict[str, KeyOrRange] = {"active": key, "running": keys.running(keys.occurrence(key))}
         case ("once-hosts", *_):
             wanted = {"hosts": key}
         case _:

@@ -23,7 +23,7 @@ from jobguard.observe.facts.subtasks import RunSubtasks, subtasks_of, with_faile
 from jobguard.observe.facts.verdicts import EARLIEST, ByEnd, ByPlannedTime, in_reach, names_in_history
 from jobguard.observe.ids import NotFound, occurrence_of, run_id
 from jobguard.observe.paging import Page
-from jobguard.observe.reader import Found, Reader, Wanted, last_keys, under
+from jobguard.observe.reader import KeyOrRange, KeyValues, Reader, last_keys, under
 from jobguard.observe.wording import clock, why_ended, why_open
 from jobguard.runs.host_runs import OnceHolder, OnceJob, OnceRun, holder_key
 from jobguard.runs.keys import Keys, Occurrence
@@ -317,20 +317,20 @@ def unended(reader: Reader, job: str | None) -> tuple[list[Run], int]:
     return open_runs(reader, snapshot.ranges), snapshot.revision
 
 
-def open_ranges(reader: Reader, job: str | None = None) -> list[Wanted]:
+def open_ranges(reader: Reader, job: str | None = None) -> list[KeyOrRange]:
     """Return what to read for `open_runs`."""
     names = (job,) if job else ()
     of_workers = (reader.part(each, *names) for each in ("open", "running", "active"))
     return [*of_workers, *_ranges_of_hosts(reader, job)]
 
 
-def _ranges_of_hosts(reader: Reader, job: str | None) -> list[Wanted]:
+def _ranges_of_hosts(reader: Reader, job: str | None) -> list[KeyOrRange]:
     if job:
         return [reader.part("once-hosts", job), reader.keys.once(job)]
     return [reader.part("once-hosts"), reader.part("once")]
 
 
-def open_runs(reader: Reader, ranges: Sequence[Found]) -> list[Run]:
+def open_runs(reader: Reader, ranges: Sequence[KeyValues]) -> list[Run]:
     """Return the runs that have not ended, latest first. `ranges` is the answer to `open_ranges`."""
     keys, (opened, running, active, hosts, once) = reader.keys, ranges
     states = states_of(keys, opened, running, active, unreadable=lambda *_: None)

@@ -20,7 +20,7 @@ from jobguard.client import Client
 from jobguard.etcd.wire import KeyValue, RangeRequest, int64
 from jobguard.observe.ids import opaque, transparent
 from jobguard.observe.paging import BadCursor
-from jobguard.observe.reader import ConsistentRead, Found, Reader, last_written
+from jobguard.observe.reader import ConsistentRead, KeyValues, Reader, last_written
 from jobguard.runs.keys import moment, stamp
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done
@@ -102,7 +102,7 @@ class ByEnd:
             older = [kv for kv in older if kv.mod_revision != edge] + list(self._written(edge, edge))
         return sorted((*rest, *older), key=lambda kv: (-kv.mod_revision, kv.key)), is_last
 
-    def _written(self, oldest: int, newest: int, limit: int = 0) -> Found:
+    def _written(self, oldest: int, newest: int, limit: int = 0) -> KeyValues:
         """Return the verdicts from revision `oldest` to `newest`, the newest first. 0 sets no limit."""
         asked = last_written(self._prefix, limit, min_mod_revision=oldest, max_mod_revision=newest)
         snapshot = self._reader.read(asked)

@@ -26,10 +26,10 @@ from jobguard.observe.health.job_health import (
     is_overdue,
     judge,
 )
-from jobguard.observe.health.overdue import Late, PlannedJobs, overdue_runs
+from jobguard.observe.health.lateness import Late, PlannedJobs, late_runs
 from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
-from jobguard.observe.reader import ConsistentRead, Found, Reader
+from jobguard.observe.reader import ConsistentRead, KeyValues, Reader
 from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, read_again
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import Keys
@@ -84,8 +84,8 @@ class HealthCheck:
         opened, running, *_ = unended
         now = self._client.store_time()
         runs = open_runs(reader, unended)
-        overdue = overdue_runs(reader.keys, self.jobs, opened, running, elections, now=now)
-        late, summaries = _by_job(overdue.late), self._summaries.found(mark, ended)
+        behind = late_runs(reader.keys, self.jobs, opened, running, elections, now=now)
+        late, summaries = _by_job(behind.late), self._summaries.found(mark, ended)
         find = self._route_finder(reader)
         items = list(self._judge_all(summaries, _by_job(runs), late, find, now))
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
@@ -93,7 +93,7 @@ class HealthCheck:
         retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
         waiting = (each for job in sorted(gone) for each in late.get(job, ()))
         loose_ends = LooseEnds(
-            unguarded=overdue.unguarded,
+            unguarded=behind.unguarded,
             without_job=[each for each in waiting if is_overdue(each, NOTHING, find)],
             retired=list(self._bad_ends(retired, summaries, now)),
             unreadable=self._unreadable(reader.keys, opened, runs),
@@ -171,7 +171,7 @@ class HealthCheck:
             if found and now - found.finished < RETIRED_FOR:
                 yield found
 
-    def _unreadable(self, keys: Keys, opened: Found, runs: Sequence[Run]) -> list[str]:
+    def _unreadable(self, keys: Keys, opened: KeyValues, runs: Sequence[Run]) -> list[str]:
         jobs = {job for each in self.jobs.records for job in each.unreadable}
         if len(opened) > sum(run.trigger != "host" for run in runs):
             shown = {keys.open(run.occurrence) for run in runs}

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from jobguard.jobs.policy import NOTHING, About
 from jobguard.observe.facts.runs import Run
 from jobguard.observe.facts.workers import Route
-from jobguard.observe.health.overdue import Late
+from jobguard.observe.health.lateness import Late
 from jobguard.observe.ids import run_id
 from jobguard.observe.problems import KINDS, URGENT, Kind
 from jobguard.observe.wording import clock, duration, sentence, why_ended
@@ -27,11 +27,10 @@ from jobguard.runs.subtasks import Failing, Outstanding, of_subtasks
 
 KNOWN_MIN = 3
 """From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""
-FAR_LONGER = 3
-SHORTEST_HANG = timedelta(minutes=1)
-FAR_SLOWER = 2
-SLOWER_BY_S = 10.0
-"""The durations of jobs that take only seconds vary by a factor, and so few seconds matter to nobody."""
+FAR_LONGER, SHORTEST_HANG = 3, timedelta(minutes=1)
+"""A run hangs after so many times the longest of those durations, but not sooner than this."""
+FAR_SLOWER, SLOWER_BY_S = 2, 10.0
+"""A job is slower by this factor and these seconds. Short jobs vary by a factor, which does not matter."""
 CRASHES = 3
 """A run with so many lost attempts is reported, even if each of them makes progress."""
 SKIPS, SKIPS_FOR = 3, timedelta(minutes=1)
@@ -136,19 +135,22 @@ class JobFacts:
     started_by: str
     control: Control
     runs: Sequence[Run]  # that have not ended
-    late: Sequence[Late]  # the longest overdue first
+    late: Sequence[Late]  # those that are furthest behind first
     failing: Failing | None
     outstanding: Outstanding | None
 
 
 def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
+    """Return how a job stands, with the first of its problems. `find` says who can start a run."""
     about = facts.definition.about if facts.definition else NOTHING
     overdue = [each for each in facts.late if is_overdue(each, about, find)]
     job = _without_problem(facts, about, overdue, now)
     found = _problem_of_open_runs(job, facts, overdue, find, now)
     if not job.disabled:  # otherwise no run will come that could end the problem
         found = found or _problem_of_ended_runs(job, facts, find) or _lesser_problem(job, facts, find, now)
-    return _idle_clean_up(found) if found and job.job == CLEAN_UP else found or job
+    if found is None:
+        return job
+    return _idle_clean_up(found) if job.job == CLEAN_UP else found
 
 
 def need_beat(jobs: Sequence[JobHealth]) -> bool:
@@ -382,7 +384,10 @@ def is_slower(pace: Pace) -> bool:
 
 
 def _idle_clean_up(job: JobHealth) -> JobHealth:
-    """Celery adds this job by itself, and often to a queue that no worker reads. Few backends need it."""
+    """Make advice of a clean-up job that no worker starts.
+
+    Celery adds this job by itself, and often to a queue that no worker reads. Few backends need it.
+    """
     if job.kind not in (Kind.WAITING, Kind.NOT_STARTED, Kind.LATE, Kind.EXPIRED):
         return job
     idle = job.having(Kind.CLEAN_UP_IDLE, job.why, behind=0, late_seconds=0, route=None, error="", detail="")

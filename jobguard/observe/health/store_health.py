@@ -88,7 +88,7 @@ def cluster(client: Client) -> Cluster:
 
 
 def why_unreadable(client: Client) -> list[Concern]:
-    """Ask the nodes that still answer why a read has failed. The list is empty if they cannot tell."""
+    """Ask the nodes that still answer why a read has failed. The list is empty if they do not know."""
     try:
         with client.at(client.urls, timeout=3 * ANSWER_S) as asking:
             seen = cluster(asking)
@@ -123,7 +123,7 @@ def assess(members: Sequence[Member], *, serves: bool = False) -> tuple[Health, 
         return "degraded", f"{counted} from here: reads and writes work."
     if following < alive:
         counted += f", {following} of them follow{'s' * (following == 1)} the leader"
-    left = spare_voters(members)
+    left = _spare_voters(members)
     spare = f"{left} more may fail" if left > 0 else "no other may fail"
     has_problem = any(each.trouble or each.state == "no leader" for each in voters)
     awaits_third = size == 2 and not all(each.name for each in members)
@@ -149,7 +149,7 @@ def _causes(members: Sequence[Member], strays: Sequence[str]) -> Iterator[str]:
             yield f"The new member at {', '.join(each.peer_urls)} has not started yet."
 
 
-def spare_voters(members: Sequence[Member]) -> int:
+def _spare_voters(members: Sequence[Member]) -> int:
     """Return how many more voters may fail. It is negative if too few are known to work."""
     voters = [each for each in members if not each.learner]
     working = sum(each.state in ("leader", "follower", "unknown") and not each.disk_full for each in voters)
@@ -172,7 +172,7 @@ def advice(members: Sequence[Member], strays: Sequence[str] = (), *, serves: boo
             'Then choose which data to keep, as in "The store is suddenly empty" in docs/operations.md'
         )
         return
-    if serves and spare_voters(members) < 0:
+    if serves and _spare_voters(members) < 0:
         yield "check the CPU and the disks of the nodes, and the network from this host"
         return
     is_full, has_leader = _has_alarm(members, "NOSPACE"), any(each.state == "leader" for each in members)
@@ -287,7 +287,7 @@ def store_concerns(store: Cluster) -> Iterator[Concern]:
     kind, members = _diagnosis(store)
     if kind:
         names = sorted(each.called for each in members)
-        no_spare = kind is Kind.TWO_VOTERS or spare_voters(store.members) == 0
+        no_spare = kind is Kind.TWO_VOTERS or _spare_voters(store.members) == 0
         urgent = no_spare or any(each.clock_error_s for each in store.members)
         fix = "; ".join(store.advice)
         yield system_concern(
@@ -313,7 +313,7 @@ def _diagnosis(store: Cluster) -> tuple[Kind | None, list[Member]]:
         return Kind.DOWN, []
     if store.strays:
         return Kind.SPLIT, []
-    if store.health == "degraded" and spare_voters(members) < 0:  # too few answer, and yet it serves
+    if store.health == "degraded" and _spare_voters(members) < 0:  # too few answer, and yet it serves
         return Kind.SLOW_STORE, []
     if gone := [each for each in members if each.state == "unreachable" and each.name]:
         return Kind.NODE_LOST, gone

@@ -58,7 +58,7 @@ class LastDays(msgspec.Struct, frozen=True, kw_only=True):
 
 class JobOverview(msgspec.Struct, frozen=True, kw_only=True):
     schedule: Schedule
-    going: list[Run]  # those that have started and not ended, the first one first
+    in_progress: list[Run]  # those that have started and not ended, the first one first
     runs: list[Run]  # the last ones, in the order in which they were due
     fires: list[Fire] = []
     history: LastDays | None = None
@@ -75,7 +75,7 @@ class JobOverview(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def overlap(self) -> str:
         """What one more run would meet now. It is empty if no run is in progress."""
-        return _overlap(self.going, self.schedule)
+        return _overlap(self.in_progress, self.schedule)
 
 
 def jobs(
@@ -93,7 +93,9 @@ def jobs(
     )
     reader = Reader(client, stale)
     found = zip(page.items, _runs(reader, [each.job for each in page.items]), strict=True)
-    items = [JobOverview(schedule=each, going=going, runs=last) for each, (going, last) in found]
+    items = [
+        JobOverview(schedule=each, in_progress=in_progress, runs=last) for each, (in_progress, last) in found
+    ]
     return reader.page(items, page.revision, page.next_cursor)
 
 
@@ -105,8 +107,10 @@ def job(client: Client, name: str, *, stale: bool = False) -> JobOverview:
     except ConfigurationError:
         fires = []
     reader = Reader(client, stale)
-    ((going, last),) = _runs(reader, [name])
-    return JobOverview(schedule=found, going=going, runs=last, fires=fires, history=_last_days(reader, name))
+    ((in_progress, last),) = _runs(reader, [name])
+    return JobOverview(
+        schedule=found, in_progress=in_progress, runs=last, fires=fires, history=_last_days(reader, name)
+    )
 
 
 def overlap(client: Client, name: str, *, besides: str = "") -> str:
@@ -114,16 +118,16 @@ def overlap(client: Client, name: str, *, besides: str = "") -> str:
 
     `besides` is the id of that one more run, if it was planned already.
     """
-    going, _ = unended(Reader(client), name)
-    return _overlap(_started(run for run in going if run.id != besides), schedule(client, name))
+    in_progress, _ = unended(Reader(client), name)
+    return _overlap(_started(run for run in in_progress if run.id != besides), schedule(client, name))
 
 
-def _overlap(going: Sequence[Run], schedule: Schedule) -> str:
-    if not going:
+def _overlap(in_progress: Sequence[Run], schedule: Schedule) -> str:
+    if not in_progress:
         return ""
     policy = schedule.policy.get("overlap", "skip")
     follows = _OVERLAP.get(policy, f"and the job's policy for a new one is {policy}")
-    return f"The run that was due at {clock(going[0].nominal_time)} has not ended, {follows}."
+    return f"The run that was due at {clock(in_progress[0].nominal_time)} has not ended, {follows}."
 
 
 def _started(opened: Iterable[Run]) -> list[Run]:
@@ -143,7 +147,7 @@ def _runs(reader: Reader, names: list[str]) -> list[tuple[list[Run], list[Run]]]
         both = sorted((*ended_runs(done), *ours), key=lambda run: run.nominal_time)
         runs.append((_started(ours), both[-LAST_RUNS:]))
     full = iter(with_subtasks(reader, [run for _, last in runs for run in last]))
-    return [(going, list(islice(full, len(last)))) for going, last in runs]
+    return [(in_progress, list(islice(full, len(last)))) for in_progress, last in runs]
 
 
 # --- a job's last 90 days -------------------------------------------------------------------------

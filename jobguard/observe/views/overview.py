@@ -25,7 +25,7 @@ from jobguard.observe.health.attention import attention, headline
 from jobguard.observe.health.check import HealthCheck, HealthReport, ended_after_removal
 from jobguard.observe.health.concern import Concern, with_acknowledgements
 from jobguard.observe.health.job_health import BadEnd, JobHealth, need_beat
-from jobguard.observe.health.overdue import PlannedJobs
+from jobguard.observe.health.lateness import PlannedJobs
 from jobguard.observe.health.store_health import Cluster, cluster, emptied, why_unreadable
 from jobguard.observe.reader import Reader, last_keys
 from jobguard.runs.keys import Occurrence
@@ -83,7 +83,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     attention: list[Concern]
     troubled: dict[str, JobHealth]  # the jobs that the concerns name
     health: list[JobHealth]  # all jobs
-    going: list[Run]  # all runs that have not ended
+    open_runs: list[Run]  # all runs that have not ended
     held: list[Lock]  # all locks, without their leases; a run has one, too
     jobs: int
     well: int
@@ -113,13 +113,13 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def unended(self) -> set[str]:
-        return {run.id for run in self.going}
+        return {run.id for run in self.open_runs}
 
     def jobs_of(self, concern: Concern) -> list[JobHealth]:
         return [self.troubled[job] for job in concern.jobs if job in self.troubled]
 
 
-class Kept(Generic[T]):
+class CachedReading(Generic[T]):
     """The result of a slow reading, which is used again for ten times as long as it took, or `at_least`.
 
     A member of the store that is cut off makes each question to the cluster last a second.
@@ -148,9 +148,9 @@ class FirstPage:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._health = HealthCheck(client)
-        self._store: Kept[Cluster] = Kept(at_least=0.0)
-        self._past: Kept[LastHours] = Kept(at_least=5.0)
-        self._ended: Kept[list[BadEnd]] = Kept(at_least=5.0)
+        self._store: CachedReading[Cluster] = CachedReading(at_least=0.0)
+        self._past: CachedReading[LastHours] = CachedReading(at_least=5.0)
+        self._ended: CachedReading[list[BadEnd]] = CachedReading(at_least=5.0)
 
     def look(self, *, stale: bool = False) -> Overview:
         reader = Reader(self._client, stale)
@@ -180,7 +180,7 @@ class FirstPage:
             attention=concerns,
             troubled={each.job: each for each in health if each.troubled},
             health=health,
-            going=runs,
+            open_runs=runs,
             held=locks,
             jobs=len(health),
             well=sum(each.state in ("well", "new") for each in health),

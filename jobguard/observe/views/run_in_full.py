@@ -14,7 +14,7 @@ from jobguard.observe.health.check import job_health
 from jobguard.observe.health.job_health import SHORTEST_HANG, JobHealth
 from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
-from jobguard.observe.reader import Found, Reader, last_keys, under
+from jobguard.observe.reader import KeyValues, Reader, last_keys, under
 from jobguard.runs.keys import REPEATS, Keys, Occurrence, moment, stamp
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
@@ -77,7 +77,7 @@ def _hanging(reader: Reader, found: Run, health: Callable[..., Page[JobHealth]])
     return next((each.why for each in jobs if each.state == Kind.HANGING and each.run_id == found.id), "")
 
 
-def _arguments(attempts: list[Attempt], schedule: Found, of_run: Found) -> tuple[str | None, str]:
+def _arguments(attempts: list[Attempt], schedule: KeyValues, of_run: KeyValues) -> tuple[str | None, str]:
     """Return a run's arguments, and a note if it has not recorded them. `of_run` has all its records."""
     if recorded := [each.arguments for each in attempts if each.arguments is not None]:
         changed = len(set(recorded)) > 1

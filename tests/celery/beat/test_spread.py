@@ -14,7 +14,7 @@ from jobguard.celery.beat.without_store import OfflineSender
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import policy_of
 from jobguard.jobs.times import At, delay_of, within
-from jobguard.observe.health.overdue import Lateness
+from jobguard.observe.health.lateness import Lateness
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.schedule import Control, Cursor, Identity, StoredSchedule
 from tests.celery.stage import START, Stage, job, operators

@@ -478,7 +478,7 @@ _BUGS = [
         "is_punctual_after_a_resend",
         "No worker starts a run. Each time its message is sent again, the job is healthy for half a minute.",
         "",
-        "jobguard.observe.health.overdue",
+        "jobguard.observe.health.lateness",
         "_could_start",
         r"""
 -    return first_sent if waited and first_sent else record.nominal

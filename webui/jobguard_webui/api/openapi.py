@@ -222,13 +222,13 @@ def _parameters(rule: Rule, method: str, op: Operation) -> Iterator[dict[str, An
             "description": f"The revision of the {mark.noun} that you saw.",
         }
         if mark.or_new:
-            said = f"Instead of If-Match, if there is no {mark.noun} yet."
-            yield {"name": "If-None-Match", "in": "header", "schema": _STAR, "description": said}
+            text = f"Instead of If-Match, if there is no {mark.noun} yet."
+            yield {"name": "If-None-Match", "in": "header", "schema": _STAR, "description": text}
     if op.key_parameter:
         yield _parameter(KEY_HEADER, "header", op.types[op.key_parameter], required=False)
     if _conditional(method, op):
-        said = "The ETag of the last answer. If nothing has changed, you get 304."
-        yield {"name": "If-None-Match", "in": "header", "schema": {"type": "string"}, "description": said}
+        text = "The ETag of the last answer. If nothing has changed, you get 304."
+        yield {"name": "If-None-Match", "in": "header", "schema": {"type": "string"}, "description": text}
 
 
 def _parameter(name: str, where: str, kind: Any, *, required: bool) -> dict[str, Any]:

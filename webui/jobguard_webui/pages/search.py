@@ -26,7 +26,7 @@ def show() -> ResponseReturnValue:
         return redirect(url_for("runs.show", id=run_id))
     view, tasks = read(first_page), read(jobs_with_task, text)
     jobs = _matches(text, view.health, lambda job: (job.job, job.error, tasks.get(job.job, "")))
-    runs = _matches(text, view.going, lambda run: (run.job, run.worker, run.host))
+    runs = _matches(text, view.open_runs, lambda run: (run.job, run.worker, run.host))
     locks = _matches(
         text,
         (each for each in view.held if each.kind == "lock"),

@@ -17,7 +17,7 @@ from jobguard.jobs.times import next_look
 from jobguard.observe.facts.locks import election_leaders, leading_beat
 from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
-from jobguard.observe.reader import Found, Reader
+from jobguard.observe.reader import KeyValues, Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys, Occurrence
@@ -142,7 +142,7 @@ class Lateness:
         reader = Reader(self._client, stale)
         snapshot = read_again(reader, self._jobs.records, *map(reader.part, ("open", "running", "elections")))
         self._jobs.update_times()
-        found = overdue_runs(reader.keys, self._jobs, *snapshot.ranges, now=self._client.store_time())
+        found = late_runs(reader.keys, self._jobs, *snapshot.ranges, now=self._client.store_time())
         self.leader = found.leader
         return reader.page(found.late, snapshot.revision)
 
@@ -155,16 +155,22 @@ def late(client: Client, *, stale: bool = False) -> Page[Late]:
 
 
 @dataclass(frozen=True, slots=True)
-class Overdue:
-    late: list[Late]  # the longest overdue first
+class LateRuns:
+    late: list[Late]  # those that are furthest behind first
     unguarded: list[Open]  # not late only because a worker without jobguard may have run them
     leader: str  # where the leading beat is; empty if none leads
 
 
-def overdue_runs(
-    keys: Keys, jobs: PlannedJobs, opened: Found, running: Found, elections: Found, *, now: datetime
-) -> Overdue:
-    """Decide which runs are overdue, given the keys of the open runs and of the elections."""
+def late_runs(
+    keys: Keys,
+    jobs: PlannedJobs,
+    opened: KeyValues,
+    running: KeyValues,
+    elections: KeyValues,
+    *,
+    now: datetime,
+) -> LateRuns:
+    """Decide which runs are late, given the keys of the open runs and of the elections."""
     beat = leading_beat(election_leaders(keys, elections))
     leader = beat.where if beat else ""
     found, unguarded = list(jobs.unplanned(leader, now)), []
@@ -182,7 +188,7 @@ def overdue_runs(
             found.append(replace(late, waited_seconds=waited.total_seconds(), allowed_seconds=allowed_s))
         elif record.job in jobs.schedules.revisions:
             unguarded.append(record)
-    return Overdue(sorted(found, key=lambda each: (-each.seconds, each.job)), unguarded, leader)
+    return LateRuns(sorted(found, key=lambda each: (-each.seconds, each.job)), unguarded, leader)
 
 
 def _ready_to_start(
