@@ -327,6 +327,7 @@ def test_silent_subtasks_are_no_problem_once_they_report_or_a_later_run_has_none
 
 
 def test_the_silence_of_a_frequent_jobs_subtasks_outlasts_each_run(scene: Scene) -> None:
+    scene.patch.setattr(scene.client, "store_time", lambda: NOW)  # which may be minutes ago by now
     for seconds_ago in (5000, 3000, 1000):
         fan_out(scene, seconds_ago, good=0, silent=5)
     assert standing(scene) == ("trouble", ["subtasks not reported"])

@@ -139,7 +139,9 @@ def _members(client: Client) -> Sequence[WireMember]:
         return client.members(linearizable=False)
     except WrongCluster:  # that is for this module to explain
         deadline = time.monotonic() + ANSWER_S
-        answer = client.endpoints.ask(MEMBERS, b"{}", repeatable=True, deadline=deadline, node_timeout=ANSWER_S)
+        answer = client.endpoints.ask(
+            MEMBERS, b"{}", repeatable=True, deadline=deadline, node_timeout=ANSWER_S
+        )
         return decode(answer.body, MemberListResponse).members
 
 
