@@ -77,7 +77,7 @@ def _health_of_local_beats(client: Client) -> Health:
 
 def _beat_health(beat: beat_pulse.Beat, store_error: str) -> BeatHealth:
     age = max(boottime() - beat.at, 0.0)
-    state: BeatState = "stands back" if beat.stands_back else "no broker" if beat.no_broker else beat.role
+    state: BeatState = "stands back" if beat.refuses_to_lead else "no broker" if beat.no_broker else beat.role
     if store_error:
         state = "no quorum"
     if age > beat_pulse.STALLED_S:

@@ -40,7 +40,8 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True):
     role: Role
     at: float
     trouble: str = ""
-    stands_back: bool = False  # the namespace is another project's, or another store's
+    # The namespace is another project's, or another store's. Released builds know the field by this name.
+    refuses_to_lead: bool = msgspec.field(default=False, name="stands_back")
     no_broker: str = ""  # why it cannot reach the broker
 
 
@@ -53,11 +54,11 @@ class Pulse:
         self._record: MappedRecord | None = None
         self._failed = False
 
-    def tick(self, role: Role, trouble: str, *, stands_back: bool = False, no_broker: str = "") -> None:
+    def tick(self, role: Role, trouble: str, *, refuses_to_lead: bool = False, no_broker: str = "") -> None:
         """Record that the beat's loop has run once more.
 
-        `trouble` says why the beat cannot work now, or is empty. `stands_back` is True if the beat does not
-        lead because its namespace belongs to another project or store.
+        `trouble` says why the beat cannot work now, or is empty. It `refuses_to_lead` if its namespace
+        belongs to another project or store.
         """
         # Not in the constructor, because Celery also makes schedulers that only print a banner.
         if self._record is None and not self._failed:
@@ -73,7 +74,7 @@ class Pulse:
             role=role,
             at=boottime(),
             trouble=trouble[:_TEXT_MAX],
-            stands_back=stands_back,
+            refuses_to_lead=refuses_to_lead,
             no_broker=no_broker[:_TEXT_MAX],
         )
         self._record.pack(msgspec.json.encode(beat))

@@ -34,6 +34,7 @@ from jobguard_store.storage.meta import Life
 from jobguard_store.storage.snapshot import Unfit, stage
 from jobguard_store.storage.tables import metadata
 from tests.fuzz.garbage import damaged, fuzzed
+from tests.machine.digest import digest_of
 from tests.storage.member import TERM, Member, sql
 
 REVISIONS = range(12, 33)
@@ -113,7 +114,7 @@ def is_refused_or_the_same(path: Path, sound: "Found", *, past: bool, changes: b
     except StartupError as refusal:
         is_one_sentence(str(refusal), path)
         return
-    assert found.loaded.machine.fingerprint() == sound.loaded.machine.fingerprint()
+    assert digest_of(found.loaded.machine) == digest_of(sound.loaded.machine)
     for name in ("identity", "hard_state", "base", "entries", "applied_index", "configuration", "lives"):
         assert getattr(found.loaded, name) == getattr(sound.loaded, name), name
     assert found.past == sound.past or not past
@@ -170,7 +171,7 @@ def sent(folder: Path, written: Path) -> "Sent":
     cut.close()
     content = member.database.leaving_path.read_bytes()
     member.database.close()
-    return Sent(content, name, member.machine.fingerprint())
+    return Sent(content, name, digest_of(member.machine))
 
 
 class Sent:
@@ -182,7 +183,7 @@ class Sent:
             staged = stage(path, self.name)
         except (Unfit, DiskFull):
             return
-        assert staged.machine.fingerprint() == self.fingerprint
+        assert digest_of(staged.machine) == self.fingerprint
 
 
 @given(data=st.data())

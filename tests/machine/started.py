@@ -6,6 +6,7 @@ from jobguard_store.errors import StoreError
 from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import ANONYMOUS, Caller, Command, Put, Range
 from jobguard_store.machine.results import RangeResult, Record
+from tests.machine.digest import digest_of
 
 TERM = 5
 
@@ -30,10 +31,10 @@ class Started:
 
     def refusal(self, command: Command, caller: Caller = ANONYMOUS) -> type[StoreError]:
         """Apply a command that must be refused and change nothing. Return the refusal's type."""
-        before = self.machine.fingerprint()
+        before = digest_of(self.machine)
         applied = self.apply(command, caller=caller)
         assert isinstance(applied.result, StoreError), applied.result
-        assert self.machine.fingerprint() == before
+        assert digest_of(self.machine) == before
         assert (applied.events, applied.rows.leases, applied.rows.compact_revision) == ((), (), None)
         assert applied.rows.auth is None
         return type(applied.result)

@@ -8,6 +8,7 @@ from jobguard_store.machine.apply import Machine
 from jobguard_store.machine.commands import Command, Origin, Put, Range, Txn, decode, encode
 from jobguard_store.machine.txn import writes
 from tests.machine.commands import TERM, commands, histories, ranges, txns
+from tests.machine.digest import digest_of
 from tests.machine.model import Model, plain
 
 
@@ -50,7 +51,7 @@ def test_a_read_gives_the_same_answer_with_and_without_the_log(
     machine = Machine()
     for command in history:
         machine.apply(command, TERM)
-    state = machine.fingerprint()
+    state = digest_of(machine)
     if not machine.compact_revision <= ask.revision <= machine.revision:
         ask = Range(ask.key, ask.range_end)
     assert plain(machine.range(ask)) == plain(machine.apply(ask, TERM).result)
@@ -58,7 +59,7 @@ def test_a_read_gives_the_same_answer_with_and_without_the_log(
         logged = machine.apply(txn, TERM).result
         if not isinstance(logged, Exception):
             assert plain(machine.read_txn(txn)) == plain(logged)
-    assert machine.fingerprint() == state
+    assert digest_of(machine) == state
 
 
 @settings(max_examples=50, deadline=None)
@@ -69,7 +70,7 @@ def test_two_nodes_end_in_the_same_state(history: list[Command]) -> None:
     for command in history:
         one.apply(command, TERM)
         other.apply(decode(encode(Origin(1, 1, 1), command))[1], TERM)
-    assert one.fingerprint() == other.fingerprint()
+    assert digest_of(one) == digest_of(other)
 
 
 @settings(max_examples=300, deadline=None)

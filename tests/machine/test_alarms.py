@@ -18,6 +18,7 @@ from jobguard_store.machine.commands import (
     Txn,
 )
 from jobguard_store.machine.results import Alarm, AlarmResult
+from tests.machine.digest import digest_of
 from tests.machine.started import TERM, Started
 
 pytestmark = pytest.mark.covers("E17")
@@ -79,12 +80,12 @@ def test_an_alarm_raised_by_hand_is_only_lowered_by_hand(store: Started) -> None
 
 
 def test_alarms_take_no_revision_and_are_part_of_the_state(store: Started) -> None:
-    before = store.machine.fingerprint()
+    before = digest_of(store.machine)
     assert store.do(RaiseAlarm(*NOSPACE)) == AlarmResult(NOSPACE)
     assert store.machine.revision == 1
-    assert store.machine.fingerprint() != before
+    assert digest_of(store.machine) != before
     store.do(RaiseAlarm(2, AlarmKind.NOSPACE))
     store.do(LowerAlarm(*NOSPACE))
     assert store.refusal(Put(b"k")) is NoSpace
     store.do(LowerAlarm(2, AlarmKind.NOSPACE))
-    assert store.machine.fingerprint() == before
+    assert digest_of(store.machine) == before

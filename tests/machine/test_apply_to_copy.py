@@ -24,6 +24,7 @@ from jobguard_store.machine.commands import (
 from jobguard_store.machine.keyspace import Keyspace
 from jobguard_store.machine.results import Record
 from tests.machine.commands import TERM, histories
+from tests.machine.digest import digest_of
 from tests.machine.model import plain
 
 pytestmark = pytest.mark.covers("E11")
@@ -43,13 +44,13 @@ def short_chunks() -> Iterator[None]:
 def test_a_command_has_the_same_effect_on_a_copy(history: list[Command]) -> None:
     machine, beside = Machine(), Machine()
     for command in history:
-        before = beside.fingerprint()
+        before = digest_of(beside)
         after, applied = beside.apply_to_copy(command, TERM)
-        assert beside.fingerprint() == before
+        assert digest_of(beside) == before
         expected = machine.apply(command, TERM)
         assert (applied.rows, plain(applied.result)) == (expected.rows, plain(expected.result))
         beside.replace_with(after)
-        assert beside.fingerprint() == machine.fingerprint()
+        assert digest_of(beside) == digest_of(machine)
         for lease in machine.leases.ids():
             assert beside.leases.keys(lease) == sorted(machine.leases.attached(lease))
 

@@ -52,6 +52,7 @@ from jobguard_store.machine.commands import (
     Txn,
 )
 from jobguard_store.machine.results import Authenticated
+from tests.machine.digest import digest_of
 from tests.machine.started import TERM, Started
 
 pytestmark = pytest.mark.covers("E23")
@@ -170,11 +171,11 @@ def test_a_state_with_users_needs_the_level_of_their_commands(store: Started) ->
 
 
 def test_users_are_part_of_the_state(store: Started) -> None:
-    before = store.machine.fingerprint()
+    before = digest_of(store.machine)
     for command in (AddUser("u", b"h"), AddRole("r"), GrantRole("u", "r"), GrantPermission("r", R, b"k")):
         store.do(command)
-        assert store.machine.fingerprint() != before
-        before = store.machine.fingerprint()
+        assert digest_of(store.machine) != before
+        before = digest_of(store.machine)
 
 
 # --- what is permitted ------------------------------------------------------------------------------

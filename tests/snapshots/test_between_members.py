@@ -29,6 +29,7 @@ from jobguard_store.snapshots import from_peers, to_peers
 from jobguard_store.storage.database import Database
 from jobguard_store.storage.open_sqlite import newest_generation
 from tests.harness.members import PATIENT, Members, eventually, get, heartbeats, members, put, soon
+from tests.machine.digest import digest_of
 
 pytestmark = pytest.mark.covers("R13")
 
@@ -75,7 +76,7 @@ async def agree(three: Members) -> None:
     await eventually(lambda: len({node.status().applied_index for node in three.running}) == 1, "agreement")
     hashes = [await soon(node.hash_kv(0)) for node in three.running]
     assert len(set(hashes)) == 1, hashes
-    assert len({node._replica.state.machine.fingerprint() for node in three.running}) == 1
+    assert len({digest_of(node._replica.state.machine) for node in three.running}) == 1
 
 
 async def test_the_old_state_is_freed_on_a_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,6 +24,7 @@ from jobguard_store.machine.commands import (
 from jobguard_store.raft.messages import Entry, EntryKind, HardState
 from jobguard_store.storage.database import Database, Identity, InitialMember
 from jobguard_store.storage.write_batch import Batch
+from tests.machine.digest import digest_of
 from tests.storage.member import TERM, Member, sql
 from tests.storage.test_snapshots import transfer
 
@@ -53,13 +54,13 @@ def populate(member: Member) -> bytes:
     member.do(*USERS[6:])
     assert member.machine.auth.enabled
     member.flush()
-    return member.machine.fingerprint()
+    return digest_of(member.machine)
 
 
 def test_a_restart_loads_users_and_roles(member: Member) -> None:
     written = populate(member)
     member.restart()
-    assert member.machine.fingerprint() == written
+    assert digest_of(member.machine) == written
     assert member.machine.auth.users.keys() == {"root", "ünïcode"}
     assert member.machine.auth.user("ünïcode").roles == ("worker",)
 
@@ -77,9 +78,9 @@ def test_changes_that_wait_together_are_written_as_one(member: Member) -> None:
     later.append([Entry(number, TERM, EntryKind.NOOP, b"") for number in range(1, len(USERS) + 1)])
     member.batch = later
     member.flush()
-    written = member.machine.fingerprint()
+    written = digest_of(member.machine)
     member.restart()
-    assert member.machine.fingerprint() == written
+    assert digest_of(member.machine) == written
 
 
 def _merged(one: Batch, other: Batch) -> Batch:
@@ -95,10 +96,10 @@ def test_a_snapshot_includes_users_and_roles(member: Member, tmp_path: Path) -> 
         other.do(AddUser("mine", b"h"))
         other.flush()
         staged = transfer(member, other)
-        assert staged.machine.fingerprint() == written
+        assert digest_of(staged.machine) == written
         other.database.adopt(staged, HardState(9, 2))
         other.restart()
-        assert other.machine.fingerprint() == written
+        assert digest_of(other.machine) == written
     finally:
         other.database.close()
 

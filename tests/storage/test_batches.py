@@ -14,6 +14,7 @@ from jobguard_store.storage.database import Database, Identity, InitialMember
 from jobguard_store.storage.file_errors import DiskFull, Locked
 from jobguard_store.storage.tables import driver
 from jobguard_store.storage.write_batch import Batch
+from tests.machine.digest import digest_of
 from tests.storage.member import Member, normal
 
 
@@ -169,7 +170,7 @@ def test_a_batch_that_fails_half_way_leaves_nothing(
     monkeypatch.setattr(index_by_key, "ROUND_WEIGHT", 0)
     member.do(GrantLease(1, 60), Put(b"k", b"before"))
     member.flush()
-    before = member.machine.fingerprint()
+    before = digest_of(member.machine)
     member.do(Put(b"k", b"after"), GrantLease(2, 60))
     how = "UPDATE" if table == "meta" else "INSERT"
     member.writer_sql(
@@ -179,7 +180,7 @@ def test_a_batch_that_fails_half_way_leaves_nothing(
         member.flush()
     batch = member.batch
     member.restart()
-    assert member.machine.fingerprint() == before
+    assert digest_of(member.machine) == before
     assert [entry.index for entry in member.loaded.entries] == [1, 2]
     member.database.write(batch)
     member.restart()
@@ -223,9 +224,9 @@ def test_a_full_disk_keeps_the_batch_for_another_try(member: Member) -> None:
         member.flush()
     member.writer_sql("PRAGMA max_page_count = 100000")
     member.flush()
-    fingerprint = member.machine.fingerprint()
+    fingerprint = digest_of(member.machine)
     member.restart()
-    assert member.machine.fingerprint() == fingerprint
+    assert digest_of(member.machine) == fingerprint
 
 
 @pytest.mark.covers("R2")

@@ -23,6 +23,7 @@ from jobguard_store.storage import open_sqlite
 from jobguard_store.storage.database import Database, Identity, Loaded
 from jobguard_store.storage.file_errors import DiskFull, explained
 from jobguard_store.storage.write_batch import Batch
+from tests.machine.digest import digest_of
 from tests.storage.member import Member, sql
 
 
@@ -158,7 +159,7 @@ def test_a_flipped_bit_is_noticed_or_changes_nothing(written: Path) -> None:
             found = start(written)
         except StartupError:
             continue
-        assert found.machine.fingerprint() == sound.machine.fingerprint()
+        assert digest_of(found.machine) == digest_of(sound.machine)
         for name in ("identity", "hard_state", "entries", "applied_index"):
             assert getattr(found, name) == getattr(sound, name)
 

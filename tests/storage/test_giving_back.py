@@ -16,6 +16,7 @@ from jobguard_store.machine.commands import (
     Range,
 )
 from jobguard_store.machine.results import HistoricRange
+from tests.machine.digest import digest_of
 from tests.storage.member import Member
 
 GIVE_BACK = """
@@ -74,7 +75,7 @@ def test_a_crash_at_any_step_of_giving_space_back_loses_nothing(member: Member, 
     compacted = member.machine.revision - 4
     member.do(Compact(compacted), RaiseAlarm(7, AlarmKind.NOSPACE))
     member.flush()
-    state, hashed = member.machine.fingerprint(), hashes(member, compacted)
+    state, hashed = digest_of(member.machine), hashes(member, compacted)
     last, folder = member.index, member.path.parent
     member.database.close()
     crashed = tmp_path / "crashed"
@@ -85,7 +86,7 @@ def test_a_crash_at_any_step_of_giving_space_back_loses_nothing(member: Member, 
     assert len(copies) > 50
     for copy in copies:
         found = Member(copy / "node.sqlite")
-        assert (found.machine.fingerprint(), found.index) == (state, last)
+        assert (digest_of(found.machine), found.index) == (state, last)
         assert hashes(found, compacted) == hashed
         found.sweep()
         assert hashes(found, compacted) == hashed

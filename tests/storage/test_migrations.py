@@ -24,6 +24,7 @@ from jobguard_store.storage.database import Database, Identity
 from jobguard_store.storage.meta import Life
 from jobguard_store.storage.snapshot import stage
 from jobguard_store.storage.tables import metadata
+from tests.machine.digest import digest_of
 from tests.storage.member import TERM, Member, sql
 
 CREATES_A_TABLE_AND = '''
@@ -102,7 +103,7 @@ def test_a_process_killed_in_the_middle_of_a_migration_leaves_the_file_as_it_was
 ) -> None:
     member.put("k")
     member.flush()
-    before = member.machine.fingerprint()
+    before = digest_of(member.machine)
     member.database.close()
 
     package = later_build(tmp_path, and_then="os.kill(os.getpid(), signal.SIGKILL)")
@@ -112,7 +113,7 @@ def test_a_process_killed_in_the_middle_of_a_migration_leaves_the_file_as_it_was
     assert sql(member.path, "SELECT name FROM sqlite_master WHERE name = 'later'") == []
 
     member.restart()  # this build goes on as if nothing had been tried
-    assert member.machine.fingerprint() == before
+    assert digest_of(member.machine) == before
 
 
 def test_the_next_start_of_the_later_build_migrates(
@@ -120,14 +121,14 @@ def test_the_next_start_of_the_later_build_migrates(
 ) -> None:
     member.put("k")
     member.flush()
-    before = member.machine.fingerprint()
+    before = digest_of(member.machine)
     monkeypatch.setattr(open_sqlite, "files", lambda _package: later_build(tmp_path, and_then="1 / 0"))
     with pytest.raises(ZeroDivisionError):
         member.restart()
     monkeypatch.setattr(open_sqlite, "files", lambda _package: later_build(tmp_path, and_then="pass"))
     member.database.close()
     member.restart()
-    assert member.machine.fingerprint() == before
+    assert digest_of(member.machine) == before
     assert member.database._writer.exec_driver_sql("SELECT count(*) FROM later").scalar() == 0
 
 
@@ -177,9 +178,9 @@ def first_build(member: Member) -> Path:
 def test_a_file_of_the_first_build_is_migrated_and_gets_a_disk_number(
     first_build: Path, member: Member
 ) -> None:
-    before = member.machine.fingerprint()
+    before = digest_of(member.machine)
     member.restart()
-    assert member.machine.fingerprint() == before
+    assert digest_of(member.machine) == before
     disk = member.loaded.disk
     assert disk
     assert set(sql(first_build, "SELECT key, mod_revision FROM versions")) == {
@@ -251,7 +252,7 @@ def whole(member: Member) -> tuple[object, ...]:
     member.index_all()
     revisions = range(member.machine.compact_revision, member.machine.revision + 1)
     return (
-        member.machine.fingerprint(),
+        digest_of(member.machine),
         {record.key: record.value for record in member.machine.keys},
         [member.database.hash_kv(revision) for revision in revisions],
         member.database.changes(b"\0", b"\0", revisions[0], revisions[-1]),
@@ -287,7 +288,7 @@ def test_a_file_of_0005_keeps_its_content_even_if_its_first_migration_is_cut_off
         pass
     assert member.database.sizes().total < size
     member.restart()
-    assert member.machine.fingerprint() == before[0]
+    assert digest_of(member.machine) == before[0]
 
 
 def test_a_backup_of_0005_can_be_restored(member: Member, tmp_path: Path) -> None:
@@ -299,7 +300,7 @@ def test_a_backup_of_0005_can_be_restored(member: Member, tmp_path: Path) -> Non
     cut.close()
     as_of_0005(backup)
     staged = stage(backup, name)
-    assert staged.machine.fingerprint() == member.machine.fingerprint()
+    assert digest_of(staged.machine) == digest_of(member.machine)
     assert list(staged.machine.keys) == list(member.machine.keys)
 
 

@@ -11,6 +11,7 @@ from jobguard_store.storage import machine_state
 from jobguard_store.storage.meta import Life
 from jobguard_store.storage.write_batch import Batch
 from tests.machine.commands import histories
+from tests.machine.digest import digest_of
 from tests.storage.member import Member, member_on_a_new_file
 
 pytestmark = pytest.mark.covers("E2")
@@ -28,7 +29,7 @@ def test_a_restart_loads_the_state_that_was_in_memory(history: list[Command], da
         member.flush()
         before = member.machine
         member.restart()
-        assert member.machine.fingerprint() == before.fingerprint()
+        assert digest_of(member.machine) == digest_of(before)
         assert list(member.machine.keys) == list(before.keys)
         for lease in before.leases.ids():
             assert member.machine.leases.keys(lease) == before.leases.keys(lease)
@@ -44,18 +45,18 @@ def test_what_was_not_written_is_replayed_from_the_log(member: Member) -> None:
     member.batch.append(entries)
     member.batch.applied_index = member.batch.revision = None
     member.flush()
-    after = member.machine.fingerprint()
+    after = digest_of(member.machine)
     member.restart()
     assert (member.loaded.applied_index, len(member.loaded.entries), member.machine.revision) == (0, 2, 1)
     member.do(Put(b"a", b"value of a"), Put(b"b", b"value of b"))
-    assert member.machine.fingerprint() == after
+    assert digest_of(member.machine) == after
 
 
 def test_a_command_whose_rows_were_cut_off_is_applied_again(member: Member) -> None:
     """The rows of a large command are written in parts, and only the last part says that it is applied."""
     member.put("a", "b", "c")
     member.flush()
-    before = member.machine.fingerprint()
+    before = digest_of(member.machine)
 
     def delete_but(parts: list[slice]) -> None:
         member.do(DeleteRange(b"a", b"d"))
@@ -67,13 +68,13 @@ def test_a_command_whose_rows_were_cut_off_is_applied_again(member: Member) -> N
 
     delete_but([slice(1), slice(1, 2)])
     member.restart()
-    assert member.machine.fingerprint() == before
+    assert digest_of(member.machine) == before
     member.batch = Batch()
     delete_but([slice(2)])
     member.flush()
-    after = member.machine.fingerprint()
+    after = digest_of(member.machine)
     member.restart()
-    assert member.machine.fingerprint() == after
+    assert digest_of(member.machine) == after
     changes = member.database.changes(b"a", b"d", 5, 5)
     assert [event.record.key for event in changes.events] == [b"a", b"b", b"c"]
 

@@ -36,6 +36,7 @@ from jobguard_store.storage.snapshot import Cut, Staged, Unfit, stage
 from jobguard_store.storage.tables import driver
 from jobguard_store.storage.write_batch import Batch
 from tests.machine.commands import histories
+from tests.machine.digest import digest_of
 from tests.storage.member import TERM, Member, member_on_a_new_file, sql
 
 FOUNDERS = Configuration.of((1, 2, 3))
@@ -78,10 +79,10 @@ def test_a_snapshot_made_between_the_parts_of_a_command_has_none_of_them(
 ) -> None:
     member.put("a", "b")
     member.flush()
-    before = member.machine.fingerprint()
+    before = digest_of(member.machine)
     member.do(DeleteRange(b"a", b"c"))
     member.database.write(Batch(entries=member.batch.entries, events=member.batch.events[:1]))
-    assert transfer(member, other).machine.fingerprint() == before
+    assert digest_of(transfer(member, other).machine) == before
 
 
 def test_a_snapshot_includes_the_alarms(member: Member, other: Member) -> None:
@@ -91,7 +92,7 @@ def test_a_snapshot_includes_the_alarms(member: Member, other: Member) -> None:
     assert staged.machine.alarms == member.machine.alarms
     other.database.adopt(staged, HardState(9, 2))
     other.restart()
-    assert other.machine.fingerprint() == member.machine.fingerprint()
+    assert digest_of(other.machine) == digest_of(member.machine)
 
 
 def test_the_receiver_gets_the_state_and_keeps_its_identity(member: Member, other: Member) -> None:
@@ -101,14 +102,14 @@ def test_the_receiver_gets_the_state_and_keeps_its_identity(member: Member, othe
     member.flush()
     disk, boot = other.loaded.disk, other.loaded.boot
     staged = transfer(member, other)
-    assert staged.machine.fingerprint() == member.machine.fingerprint()
+    assert digest_of(staged.machine) == digest_of(member.machine)
     other.database.adopt(staged, HardState(9, 2))
     member.index_all()
     assert other.database.hash_kv(5) == member.database.hash_kv(5)
 
     other.restart()
     loaded = other.loaded
-    assert other.machine.fingerprint() == member.machine.fingerprint()
+    assert digest_of(other.machine) == digest_of(member.machine)
     assert (loaded.identity, loaded.disk, loaded.boot) == (Identity(7, 2, "m2", ()), disk, boot + 1)
     assert (loaded.hard_state, loaded.lives) == (HardState(9, 2), {1: Life(5, 1, 8)})
     assert (loaded.base, loaded.configuration) == (staged.name.last, FOUNDERS)
@@ -156,7 +157,7 @@ def test_every_state_can_be_sent(history: list[Command], data: st.DataObject) ->
         member.flush()
         other.database.adopt(transfer(member, other), HardState(TERM))
         other.restart()
-        assert other.machine.fingerprint() == member.machine.fingerprint()
+        assert digest_of(other.machine) == digest_of(member.machine)
         member.index_all()
         revision = member.machine.revision
         if revision >= member.machine.compact_revision:
@@ -174,20 +175,20 @@ def test_a_snapshot_has_nothing_of_its_senders_identity(member: Member, tmp_path
     assert sql(tmp_path / "cut.sqlite", "SELECT count(*) FROM lives") == [(0,)]
     own = "SELECT term, voted_for, boot, disk FROM meta"
     assert sql(tmp_path / "cut.sqlite", own) == [(0, None, 0, None)]
-    assert stage(tmp_path / "cut.sqlite", name).machine.fingerprint() == member.machine.fingerprint()
+    assert digest_of(stage(tmp_path / "cut.sqlite", name).machine) == digest_of(member.machine)
 
 
 def test_a_snapshot_shows_one_moment_while_writes_go_on(member: Member, tmp_path: Path) -> None:
     member.put(*(f"k{number}" for number in range(300)))
     member.flush()
-    then = member.machine.fingerprint()
+    then = digest_of(member.machine)
     begun = member.database.cut(member.database.leaving_path)
     member.put("later")
     member.flush()
     begun.copy(name_of(begun.applied_index))
     begun.close()
     assert begun.applied_index == 300
-    assert stage(member.database.leaving_path, name_of(300)).machine.fingerprint() == then
+    assert digest_of(stage(member.database.leaving_path, name_of(300)).machine) == then
 
 
 def test_a_cut_can_be_interrupted(member: Member) -> None:
@@ -355,7 +356,7 @@ def test_a_crash_at_any_step_leaves_the_old_state_or_the_new(
     member.flush()
     arrived = tmp_path / "cut.sqlite"
     name = cut(member, arrived)
-    before, after = other.machine.fingerprint(), member.machine.fingerprint()
+    before, after = digest_of(other.machine), digest_of(member.machine)
     other.database.close()
     crashed = tmp_path / "crashed"
     told = [str(each) for each in (other.path.parent, arrived, crashed, name.last.index)]
@@ -365,7 +366,7 @@ def test_a_crash_at_any_step_leaves_the_old_state_or_the_new(
     for folder in sorted(crashed.iterdir()):
         found = Member(folder / "node.sqlite")
         loaded = found.loaded
-        outcomes.append(found.machine.fingerprint())
+        outcomes.append(digest_of(found.machine))
         assert (loaded.identity, loaded.lives) == (Identity(7, 2, "m2", ()), {1: Life(5, 1, 8)})
         assert loaded.disk == other.loaded.disk
         if outcomes[-1] == after:
@@ -402,7 +403,7 @@ def test_a_full_disk_while_a_snapshot_is_made_or_installed(
         patched.setattr(meta, "create", full)
         with pytest.raises(DiskFull):
             cut(member, member.path.with_name("cut.sqlite"))
-    before = other.machine.fingerprint()
+    before = digest_of(other.machine)
     other.database.adopt(staged, None)
     other.restart()
-    assert other.machine.fingerprint() == member.machine.fingerprint() != before
+    assert digest_of(other.machine) == digest_of(member.machine) != before

@@ -6,6 +6,7 @@ from jobguard_store.errors import DatabaseDamaged
 from jobguard_store.raft.configuration import Configuration
 from jobguard_store.raft.configuration import Member as Peer
 from jobguard_store.raft.messages import EntryId, Snapshot
+from tests.machine.digest import digest_of
 from tests.storage.member import TERM, Member, sql
 
 CONFIGURATION = Configuration((Peer(1, True, b"here"), Peer(2, False)), removed=(3,))
@@ -23,7 +24,7 @@ def indexes(member: Member) -> list[int]:
 def test_a_trimmed_log_begins_after_its_base(member: Member) -> None:
     member.put(*(f"k{number}" for number in range(2500)))
     member.flush()
-    before = member.machine.fingerprint()
+    before = digest_of(member.machine)
     member.database.rebase(base(2200))
     slices = []
     while member.database.trim():
@@ -35,7 +36,7 @@ def test_a_trimmed_log_begins_after_its_base(member: Member) -> None:
     assert (member.loaded.base, member.loaded.configuration) == (EntryId(TERM, 2200), CONFIGURATION)
     assert [entry.index for entry in member.loaded.entries] == list(range(2201, 2502))
     assert member.loaded.applied_index == 2501
-    assert member.machine.fingerprint() != before
+    assert digest_of(member.machine) != before
 
 
 def test_rows_that_a_crash_left_do_not_count(member: Member) -> None:

@@ -155,7 +155,7 @@ class Loop:
         if not self._election.met_another_cluster:
             role: Role = "leader" if self.term else "follower"
             refuses = self._election.refuses_to_lead
-            self._pulse.tick(role, problem, stands_back=refuses, no_broker=self._failover.error)
+            self._pulse.tick(role, problem, refuses_to_lead=refuses, no_broker=self._failover.error)
         return pause
 
     def _survive_errors(self) -> float:

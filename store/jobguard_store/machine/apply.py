@@ -6,11 +6,8 @@ and never raises it.
 """
 
 import contextlib
-import hashlib
 from collections.abc import Iterable, Mapping
 from typing import assert_never
-
-import msgspec
 
 from jobguard_store.errors import (
     Compacted,
@@ -309,17 +306,3 @@ class Machine:
         path = txns.TxnPath(txn, self.keys)
         txns.check(path, self.keys, self.leases, self.revision, self.compact_revision)
         return txns.run(path, self._writer(), self.keys)
-
-    def fingerprint(self) -> bytes:
-        """Return a digest of the whole state. Nodes that applied the same commands have equal digests."""
-        digest = hashlib.sha256()
-        leases = [(lease, self.leases.ttl(lease)) for lease in sorted(self.leases.ids())]
-        alarms = sorted(self.alarms.items())
-        digest.update(_encoder.encode((self.revision, self.compact_revision, leases, alarms)))
-        digest.update(_encoder.encode(self.auth.state))
-        for record in self.keys:
-            digest.update(_encoder.encode(msgspec.structs.astuple(record)))
-        return digest.digest()
-
-
-_encoder = msgspec.msgpack.Encoder()

@@ -216,11 +216,6 @@ class Auth:
             self._rights[user] = Rights(each for role in roles for each in self.roles.get(role, ()))
         return self._rights[user]
 
-    @property
-    def state(self) -> tuple[object, ...]:
-        """All users and roles, in an order that is the same on all nodes."""
-        return self.enabled, self.revision, sorted(self.users.items()), sorted(self.roles.items())
-
     # --- permissions --------------------------------------------------------------------------------
 
     def check(self, caller: Caller, command: Command, leases: LeaseTable) -> None:
