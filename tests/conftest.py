@@ -65,7 +65,7 @@ LONGEST = (
     "celery/test_rabbitmq.py",
     "celery/kept_scheduler/test_two_variables.py",
     "celery/test_resume.py",
-    "celery/beat/test_workers_with_message.py",
+    "celery/beat/test_lost_messages.py",
     "celery/test_old_schedules.py",
     "processes/test_single_faults.py",
     "processes/test_production.py",

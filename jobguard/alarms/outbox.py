@@ -21,7 +21,7 @@ from jobguard.jobs.policy import NOTHING, About
 from jobguard.observe.reader import Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import Delivery, Message
+from jobguard.runs.records.alarm import Message, Receipt
 from jobguard.runs.records.encoding import Record, encode
 from jobguard.runs.transaction_parts import TOGETHER, Fence, only_if
 from jobguard.system.struct_types import build_decoders, structs_in
@@ -109,7 +109,7 @@ class Outbox(Generic[Item]):
         self._combined_at = -math.inf
         self._next_try: dict[str, float] = {}  # by id
         self._quiet_until = 0.0
-        self._failure: Delivery | None = None
+        self._failure: Receipt | None = None
 
     def put(self, item: Item) -> RequestOp:
         """Return the operation that adds a message to this outbox."""
@@ -197,10 +197,10 @@ class Outbox(Generic[Item]):
         self._quiet_until = time.monotonic() + min(error.retry_after, _RETRY_AFTER_MAX_S)
         if self._failure is None:
             logger.warning("jobguard: %s is not accepting alarms: %s", self.name, error)
-        self._failure = Delivery(at=self._failure.at if self._failure else now, error=str(error))
+        self._failure = Receipt(at=self._failure.at if self._failure else now, error=str(error))
 
 
 def delivered(keys: Keys, name: str) -> tuple[RequestOp, RequestOp]:
     """Return the operations which note that a receiver has just accepted a message."""
-    now = Delivery(at=datetime.now(UTC))
+    now = Receipt(at=datetime.now(UTC))
     return put_op(keys.delivered(name), encode(now)), delete_op(keys.undelivered(name))

@@ -19,7 +19,7 @@ from kombu.transport import virtual
 
 from jobguard.inputs.masking import error_text
 
-PATIENCE_S = 1.0
+ANSWER_S = 1.0
 """How long to wait for answers. A worker answers in that time unless its main process is busy."""
 
 GUARDED = "jobguard_guarded"
@@ -37,7 +37,7 @@ _GUARDED_TASK = "Request=<class 'jobguard."
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class TaskRoute:
     """The task that a message asks for, and the queue that it goes to."""
 
     task: str
@@ -56,19 +56,19 @@ class WorkerNode:
     tasks: frozenset[str] | None = None  # None if it has not reported them
     guards: bool = False
 
-    def takes(self, route: Route) -> bool:
+    def takes(self, route: TaskRoute) -> bool:
         return route.queue is None or route.queue in self.queues
 
-    def may_run(self, route: Route) -> bool:
+    def may_run(self, route: TaskRoute) -> bool:
         return self.takes(route) and (self.tasks is None or route.task in self.tasks)
 
-    def throws_away(self, route: Route) -> bool:
+    def throws_away(self, route: TaskRoute) -> bool:
         if route.queue is None or self.tasks is None:
             return False
         return self.takes(route) and route.task not in self.tasks
 
 
-def route_of(app: Celery, task: str, options: Mapping[str, Any]) -> Route:
+def route_of(app: Celery, task: str, options: Mapping[str, Any]) -> TaskRoute:
     """Find out to which queue a message for this task goes if it is sent with these `apply_async` options."""
     known = app.tasks.get(task)
     own = {name: getattr(known, name, None) for name in ("queue", "exchange", "routing_key", "priority")}
@@ -76,15 +76,15 @@ def route_of(app: Celery, task: str, options: Mapping[str, Any]) -> Route:
     try:
         sent = app.amqp.router.route(said, task, (), {}, known)
     except QueueNotFound as error:
-        return Route(task, None, refused=str(error.args[0]))
+        return TaskRoute(task, None, refused=str(error.args[0]))
     except Exception:  # noqa: BLE001 - a router of the user's own may need the arguments
-        return Route(task, None)
+        return TaskRoute(task, None)
     queue = sent.get("queue")
     if queue is None or sent.get("exchange") or queue.exchange.type == "fanout":
-        return Route(task, None)
+        return TaskRoute(task, None)
     # Celery addresses a queue of a direct exchange by its name.
     key = queue.name if queue.exchange.type == "direct" else sent.get("routing_key") or queue.routing_key
-    return Route(task, queue.name, key=key, priority=priority_number(sent.get("priority")))
+    return TaskRoute(task, queue.name, key=key, priority=priority_number(sent.get("priority")))
 
 
 def priority_number(priority: object) -> int:
@@ -119,34 +119,32 @@ def can_be_asked(app: Celery) -> bool:
     return not why_no_remote_control(app)
 
 
-def find_workers(app: Celery, listed: Collection[str], routes: Collection[Route]) -> list[WorkerNode]:
+def find_workers(app: Celery, listed: Collection[str], routes: Collection[TaskRoute]) -> list[WorkerNode]:
     """Ask all workers which queues they consume, which tasks they know, and whether they guard them.
 
     `listed` names the workers that have an entry in the store, so they guard their tasks.
     """
     queues = {route.queue for route in routes}
     answers = ask(app, "active_queues")
-    taken = {node: queue_names(told) for node, told in answers.items()}
-    guarding = {*listed, *(node for node, told in answers.items() if any(GUARDED in each for each in told))}
+    taken = {node: queue_names(reply) for node, reply in answers.items()}
+    guarding = {*listed, *(node for node, reply in answers.items() if any(GUARDED in each for each in reply))}
     # These may guard their tasks, too, because entries expire while the store is unreachable. So ask each of
     # them that may take one of our messages.
     unlisted = [node for node in sorted(taken.keys() - set(listed)) if None in queues or taken[node] & queues]
-    told = ask(app, "registered", unlisted, taskinfoitems=["Request"], builtins=True)
+    known = ask(app, "registered", unlisted, taskinfoitems=["Request"], builtins=True)
     return [
         WorkerNode(
             node,
             taken[node],
-            tasks=task_names(told[node]) if node in told else None,
-            guards=node in guarding or _GUARDED_TASK in str(told.get(node)),
+            tasks=task_names(known[node]) if node in known else None,
+            guards=node in guarding or _GUARDED_TASK in str(known.get(node)),
         )
         for node in sorted(taken)
     ]
 
 
 def tasks_of_workers(app: Celery) -> frozenset[str]:
-    return frozenset[str]().union(
-        *(task_names(told) for told in ask(app, "registered", builtins=True).values())
-    )
+    return frozenset[str]().union(*map(task_names, ask(app, "registered", builtins=True).values()))
 
 
 def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **arguments: Any) -> dict[str, Any]:
@@ -158,11 +156,11 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
         arguments=arguments,
         destination=nodes,
         reply=True,
-        timeout=PATIENCE_S,
+        timeout=ANSWER_S,
         limit=len(nodes) if nodes else None,
     )
-    told = {node: answer for each in answers or () for node, answer in each.items()}
-    return {node: answer for node, answer in told.items() if not _is_error(answer)}
+    by_node = {node: answer for each in answers or () for node, answer in each.items()}
+    return {node: answer for node, answer in by_node.items() if not _is_error(answer)}
 
 
 def _is_error(answer: object) -> bool:

@@ -28,7 +28,7 @@ from jobguard.celery.beat.namespace import NamespaceOwner
 from jobguard.celery.install import STEPS
 from jobguard.celery.old_schedules import SCHEDULERS, old_schedules
 from jobguard.celery.task.call_limit_option import OPTION
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.worker.remote_control import SERVES, has_no_lease, read_serves
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.client import Client
@@ -234,7 +234,7 @@ def _guardable(app: Celery) -> Iterator[Finding]:
     app.finalize()  # some projects add their beat entries only then
     # Wrap all tasks in guards, as a worker does. That changes them, but this process never runs them.
     try:
-        wrap_tasks(app, Guard(app))
+        wrap_tasks(app, TaskGuard(app))
     except CannotGuard as error:
         yield failed("guardable", str(error), "give the task a class of its own that can be changed")
     else:

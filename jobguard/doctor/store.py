@@ -35,7 +35,7 @@ from jobguard.observe.reader import Reader, last_written
 from jobguard.observe.wording import duration, named
 from jobguard.operate.error_codes import kind_of
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import Delivery
+from jobguard.runs.records.alarm import Receipt
 from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Active, Done
 from jobguard.runs.records.schedule import StoredSchedule
@@ -357,7 +357,7 @@ def _check_problems(client: Client) -> Iterator[Finding]:
 
 
 def _check_heartbeat(client: Client) -> Finding:
-    last = first_readable([client.get(Keys(client.namespace).heartbeat())], Delivery)
+    last = first_readable([client.get(Keys(client.namespace).heartbeat())], Receipt)
     if last is None or (client.store_time() - last.at).total_seconds() > _HEARTBEAT_KEPT_S:
         text = "the leading beat reports no heartbeat, so nobody is alerted if all beats and web UIs stop"
         return warned("heartbeat", text, "set JOBGUARD_HEARTBEAT for all beats (docs/alarms.md)")

@@ -20,10 +20,10 @@ from jobguard.runs.transaction_parts import (
     Transaction,
     nested,
     next_attempt,
+    notify_callers,
     only_if,
     put_as_leader,
     put_attempt,
-    tell_callers,
 )
 
 # --- runs ---
@@ -139,7 +139,7 @@ def reopen(
     occurrence, key = record.occurrence, keys.open(record.occurrence)
     also = list(put_attempt(keys, occurrence, attempt))
     if attempt is not None and attempt.ended is not None:
-        also += tell_callers(keys, seen.record, f"lost: {attempt.error}", attempt.ended)
+        also += notify_callers(keys, seen.record, f"lost: {attempt.error}", attempt.ended)
     return put_as_leader(fence, key, record, _unclaimed_as_seen(keys, seen), also)
 
 
@@ -156,7 +156,7 @@ def close(
     if done.verdict is Verdict.RAN:
         also.append(delete_op(keys.checkpoint(occurrence)))
     elif done.verdict not in (Verdict.FAILED, Verdict.UNCLAIMED):  # of these, a worker may store the result
-        also += tell_callers(keys, seen.record, f"{done.verdict}: {done.reason}", done.finished)
+        also += notify_callers(keys, seen.record, f"{done.verdict}: {done.reason}", done.finished)
     return put_as_leader(fence, keys.done(occurrence), done, _unclaimed_as_seen(keys, seen), also)
 
 

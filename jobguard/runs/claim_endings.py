@@ -26,7 +26,7 @@ from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import RERUN_PATIENCE, Active, Attempt, Done, Open, Outcome, Verdict, Waiting
+from jobguard.runs.records.run import RERUN_WAIT_MAX, Active, Attempt, Done, Open, Outcome, Verdict, Waiting
 from jobguard.runs.transaction_parts import (
     Ops,
     Seen,
@@ -36,12 +36,12 @@ from jobguard.runs.transaction_parts import (
     nested,
     next_attempt,
     next_retry,
+    notify_callers,
     only_if,
     open_at,
     put_attempt,
     put_verdict,
     see,
-    tell_callers,
 )
 
 
@@ -197,7 +197,7 @@ def hand_over(
     ended = msgspec.structs.replace(claimed, outcome=Outcome.HANDED_OVER, ended=at)
     following = next_attempt(record, lost=record.lost, not_before=at)
     if expires and following.expires is None:
-        following = msgspec.structs.replace(following, expires=at + RERUN_PATIENCE)
+        following = msgspec.structs.replace(following, expires=at + RERUN_WAIT_MAX)
     return _continue_as(keys, record, following, token, claimed, ended)
 
 
@@ -309,7 +309,7 @@ def release(
             *outcome,
             *stop,
             *put_attempt(keys, occurrence, attempt),
-            *tell_callers(keys, seen.record, f"released by {audit.by}: {audit.reason}", audit.at),
+            *notify_callers(keys, seen.record, f"released by {audit.by}: {audit.reason}", audit.at),
             put_op(entry, encode(audit)),
         ),
         failure=(get_op(entry),),

@@ -29,11 +29,11 @@ from jobguard.runs.transaction_parts import (
     is_namespace,
     kvs,
     next_retry,
+    notify_callers,
     only_if,
     open_at,
     put_verdict,
     see,
-    tell_callers,
 )
 
 
@@ -222,8 +222,8 @@ def settle(
     """
     compare = (*_unclaimed(keys, occurrence, n, r, identity), *open_at(keys, occurrence, n, r))
     reason = f"{done.verdict}: {done.reason}"
-    told = tell_callers(keys, unanswered, reason, done.finished) if unanswered else ()
-    return only_if(compare, *put_verdict(keys, occurrence, done), *told)
+    notice = notify_callers(keys, unanswered, reason, done.finished) if unanswered else ()
+    return only_if(compare, *put_verdict(keys, occurrence, done), *notice)
 
 
 def retry_to_settle(opened: Seen[Open] | None, n: int, r: int) -> int:

@@ -9,7 +9,7 @@ An attempt is lost in these cases, and `_lost` decides what follows:
 
 A rerun or retry is also lost if, for a day, no worker starts it or has its message (`_unstarted_for_long`).
 
-If no worker claims a run, `lost_messages` decides where its message is. It is sent again only if it is lost.
+If no worker claims a run, `whereabouts` decides where its message is. It is sent again only if it is lost.
 A copy of a message that merely waits would do harm, although it never runs: the application's signals see it,
 and Celery counts it against the task's rate limit.
 
@@ -26,22 +26,26 @@ from datetime import datetime, timedelta
 from enum import Enum, auto
 from math import inf
 
-from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Checkpoint, Open, Verdict, Waiting
+from jobguard.runs.records.run import RERUN_WAIT_MAX, Attempt, Checkpoint, Open, Verdict, Waiting
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.state import Phase, RunState
 from jobguard.runs.subtasks import Report, Tally, added
 
-# --- Lost messages ------------------------------------------------------------------------------------------
-# Decide where the message of an unclaimed run is, and whether a second one would be safe.
-# The leading beat looks for the message every few seconds, first in its queue and then in the workers.
-# Workers can say which messages they hold. A broker says only how long a queue is, so the beat counts: once
-# the workers have taken more messages than were waiting, ours is no longer among them. That also finds a lost
-# message in a queue that is never empty, and never gives up on one in a queue that nobody reads.
-# A message that is in neither place is lost, unless a worker without jobguard has taken it. Such a worker
-# claims nothing, and only remote control reveals it. So a second message is safe only if remote control shows
-# no such worker, or if the user says that there is none.
-# Invariant: time alone never makes a message in a queue count as lost.
-
+RETRY_GRACE = timedelta(seconds=30)  # how late the message of a retry may come
+DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last moment
+LEASE_EXPIRED = (
+    "its lease expired, so its worker died or was cut off, in which case jobguard may have stopped it"
+)
+NO_WORKER = "no worker started it before its start_deadline"
+NOT_PUBLISHED = "it could not be published"
+SEND_FAILED = "; sending failed with "
+_REPLACED = "it was replaced by a workflow"
+_ALL_REPORTED = timedelta(seconds=2)
+"""By then, workers have also reported a run's links, and what a task had sent before its retry."""
+_LOOK_AGAIN = timedelta(seconds=5)
+_RERUN_S = (0, 10, 60, 300, 600)  # the pause before each rerun
+RERUNS = 3  # of a resumable run that makes no progress, if `on_lost` names no number
+RESUMES_MAX = 100  # reruns of one run, however much progress it makes
 _DISORDER = 2
 """So many times a queue's length must be taken, because SQS delivers only roughly in order."""
 
@@ -58,6 +62,266 @@ class Workers(Enum):
     PERHAPS = auto()  # all guard their tasks; one is silent, or the queue's length is unknown
     GUARDED = auto()  # all guard their tasks, and the message is lost
     VANISHED = auto()  # the message is lost, or a worker that the beat cannot see has taken it
+
+
+@dataclass(frozen=True, slots=True)
+class ResendPace:
+    """How long to wait before a message that no worker has claimed is sent again."""
+
+    ask_after: timedelta = timedelta(seconds=2)  # a free worker has claimed the run by then
+    again_s: tuple[float, ...] = (30, 60, 120, 300, 600)  # after the first sending, the second …
+    perhaps_held: timedelta = timedelta(minutes=10)  # before a message is sent again that a worker may hold
+
+
+PACE = ResendPace()
+
+
+@dataclass(frozen=True, slots=True)
+class DoNothing:
+    """Do nothing for the run before `until`. If that is None, do nothing until the run changes."""
+
+    until: datetime | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AskWorkers:
+    """Ask the workers whether they have the message of the run, and then decide again."""
+
+
+@dataclass(frozen=True, slots=True)
+class NoteUnguarded:
+    """Record that a worker without jobguard may have taken the message, so that no beat sends it again."""
+
+
+@dataclass(frozen=True, slots=True)
+class GiveWay:
+    """Let other runs of the job start, because the message of this retry or rerun is gone for now.
+
+    The run stays open. The broker may deliver the message again, as after a visibility timeout.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Publish:
+    """Publish the open attempt of a run. With `first`, it is certain that no beat has published it before."""
+
+    first: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Rerun:
+    """Open a new attempt in place of a lost one, and publish it no earlier than `not_before`."""
+
+    not_before: datetime
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    verdict: Verdict
+    reason: str
+    error: str = ""
+    at: datetime | None = None  # when its work has ended, if that was earlier
+
+
+Step = DoNothing | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | End
+
+
+def decide(
+    state: RunState,
+    *,
+    from_backup: bool,
+    busy: bool,
+    maybe_sent: bool,
+    workers: Workers,
+    now: datetime,
+    received_at: datetime | None = None,
+    pace: ResendPace = PACE,
+    checkpoint: Checkpoint | None = None,
+    fail_chosen: bool = False,
+    a_worker_stops: bool = False,
+    tally: Tally | None = None,
+) -> Step:
+    """Decide what the leading beat does next with one open run.
+
+    `busy` says that the run must wait for another run of its job. `maybe_sent` says that a beat may have sent
+    the open attempt's message. `received_at` is when a worker last said that it has the message.
+    `fail_chosen` says that the user has set `on_lost` to "fail", which holds for a resumable run, too.
+    `a_worker_stops` says that a worker is shutting down, and will not start the messages that it holds.
+
+    A run ends as *lost* if its attempt was lost and its `reruns` are used up, or if its rerun or retry has
+    not started for a day, and no worker has had the message in that time.
+    """
+    assert state.open, "only an open run needs something"
+    record, start = state.open.record, state.open.record.due
+    if state.phase is Phase.RUNNING:
+        return DoNothing()
+    if from_backup:
+        return End(Verdict.MISSED, RESTORED)
+    # A task that asks for a retry is not lost. The run is then open at that retry, which has no `attempt`.
+    # But the worker writes this after the delivery (`after_delivery` in celery/task/guard.py), and Celery has
+    # sent the retry before. If the process dies in between, the attempt counts as lost.
+    if state.phase is Phase.LAPSED and state.attempt:
+        return _lost(record, state.attempt.record, None if fail_chosen else checkpoint, now)
+    if record.waiting:
+        return _after_waiting(record, record.waiting, tally or Tally(), now)
+    if record.deadline and not record.claimed and now > record.deadline + DEADLINE_GRACE:
+        return _late(record, workers)
+    if now < start:
+        return DoNothing(start)
+    # A worker may have a backlog of days. It may also restart, or fail to answer once.
+    if record.claimed and now > max(start, received_at or start) + _longest_wait(record):
+        return _unstarted_for_long(record, workers)
+    if busy and record.overlap == "wait":
+        return _while_job_is_busy(record, workers) if maybe_sent else DoNothing()
+    if record.r == 0 and not maybe_sent and not record.unguarded:
+        return Publish(first=True)
+    return _resend(state, record, workers, now, pace, hurry=a_worker_stops)
+
+
+def _after_waiting(record: Open, waiting: Waiting, tally: Tally, now: datetime) -> DoNothing | End:
+    """Decide whether the work has ended that a run's task has left to its subtasks or to a workflow."""
+    tally = added(tally, Report(sent=waiting.sent))
+    end = tally.workflow if waiting.workflow and tally.workflow and tally.workflow.n == record.n else None
+    quiet_since = max(record.due, tally.reported_at or record.due)
+    last = max(waiting.done.finished, tally.last_ended or waiting.done.finished)
+    if end and end.error:
+        return End(Verdict.FAILED, f"{_REPLACED}, in which {end.task} failed", end.error, last)
+    if end and not waiting.subtasks:
+        return End(Verdict.RAN, f"{_REPLACED}, which has ended", at=last)
+    if tally.outstanding or (waiting.workflow and not end):
+        if now < (until := quiet_since + timedelta(seconds=waiting.timeout_s)):
+            return DoNothing(until)
+        what = tally.text(is_silent=True) if waiting.subtasks else f"{_REPLACED}, whose end is not known"
+        return End(Verdict.LOST, f"{what}; the run ended after {waiting.timeout_s:,.0f} s without a report")
+    if now < quiet_since + _ALL_REPORTED:
+        return DoNothing(quiet_since + _ALL_REPORTED)
+    if tally.has_too_many_failed:
+        return End(Verdict.FAILED, "", f"{tally.text()}: {tally.errors[0].error}", last)
+    return End(Verdict.RAN, "", at=last)
+
+
+def _while_job_is_busy(record: Open, workers: Workers) -> Step:
+    # Its message is out, because it was sent without the store, or because another run has come first since.
+    # A worker without jobguard may run it now, and be gone by its turn.
+    if record.unguarded or workers not in (Workers.UNKNOWN, Workers.MIXED):
+        return DoNothing()
+    return NoteUnguarded() if workers is Workers.MIXED else AskWorkers()
+
+
+def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: datetime) -> Step:
+    lost, why = f"{attempt_text(record)} on {attempt.holder} was lost", attempt.error or LEASE_EXPIRED
+    stalled, allowed = record.lost, record.reruns
+    if checkpoint and checkpoint.resumable and record.lost < RESUMES_MAX:
+        stalled, allowed = record.lost - checkpoint.lost, record.reruns or RERUNS
+    if stalled >= allowed:
+        again = f" after {record.lost} rerun{'s' * (record.lost > 1)}" if record.lost else ""
+        return End(Verdict.LOST, f"{lost}{again}: {why}")
+    return Rerun(now + _pause(_RERUN_S, stalled), f"{lost}: {why}")
+
+
+def is_last(record: Open, checkpoint: Checkpoint | None) -> bool:
+    """Whether no rerun would follow if the open attempt were lost now, whatever policy the beat has."""
+    return record.lost >= record.reruns and not (checkpoint and checkpoint.resumable)
+
+
+def _late(record: Open, workers: Workers) -> Step:
+    if record.published == 0 and not record.unguarded:
+        waited = record.overlap == "wait" and not record.send_error
+        why = "its turn did not come" if waited else NOT_PUBLISHED
+        return End(Verdict.LATE, with_send_error(f"{why} before its start_deadline", record))
+    return _unstarted(record, workers, Verdict.LATE, NO_WORKER)
+
+
+def _longest_wait(record: Open) -> timedelta:
+    # A worker without jobguard may have run it, so no verdict will ever come. Until the run ends, it can keep
+    # other runs of its job from starting. So it waits only as long as a first attempt would.
+    if record.unguarded and record.deadline:
+        return min(record.deadline - record.nominal + RETRY_GRACE, RERUN_WAIT_MAX)
+    return RERUN_WAIT_MAX
+
+
+def _unstarted_for_long(record: Open, workers: Workers) -> Step:
+    if workers in (Workers.UNKNOWN, Workers.UNASKED):
+        return AskWorkers()
+    return _unstarted(record, workers, Verdict.LOST, f"no worker started {attempt_text(record)} within a day")
+
+
+def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) -> Step:
+    if record.unguarded or workers in (Workers.MIXED, Workers.VANISHED):
+        verdict, reason = Verdict.UNCLAIMED, "no guarded worker claimed it; an unguarded one may have run it"
+    elif workers is Workers.UNKNOWN:
+        return AskWorkers()
+    elif workers is Workers.NONE:
+        reason += ", as far as is known, because none answers"
+    return End(verdict, with_send_error(reason, record))
+
+
+def _resend(
+    state: RunState, record: Open, workers: Workers, now: datetime, pace: ResendPace, *, hurry: bool
+) -> Step:
+    """Decide when to send a run's message again, after a beat has sent it or has died while sending it."""
+    if record.unguarded:
+        return DoNothing()
+    if workers is Workers.MIXED:
+        return NoteUnguarded()
+    sent = max(record.published_at or record.not_before or record.nominal, record.eta or record.nominal)
+    if record.retry_at and sent < record.retry_at:
+        sent = record.retry_at  # Celery sent it when the task asked for the retry
+        due = sent + RETRY_GRACE
+        if record.expires:  # after that, it would only keep the job's next run from starting
+            due = min(due, max(sent, record.expires) + DEADLINE_GRACE)
+    elif record.published == 0:
+        due = sent
+    else:
+        due = sent + _pause(pace.again_s, record.published - 1)
+    if hurry and record.published <= 1:
+        due = min(due, sent + pace.ask_after)
+    # Ask soon after the first sending, and not only just before the next. By then, the worker that took the
+    # message might be gone, and could not answer.
+    if workers is Workers.UNKNOWN and now >= min(due, sent + pace.ask_after):
+        return AskWorkers()
+    if now < due:
+        return DoNothing(due)
+    if workers is Workers.UNASKED:
+        return AskWorkers()
+    lost = workers is Workers.GUARDED or (workers is Workers.PERHAPS and now >= sent + pace.perhaps_held)
+    if record.expires is not None and now >= record.expires and (lost or workers is Workers.QUEUED):
+        # A worker would drop this message and the next one, and an open run may block its job for a day.
+        return End(Verdict.EXPIRED, with_send_error("its message expired before a worker started it", record))
+    if lost and not record.own_call:
+        return Publish(first=False)
+    if (lost or workers is Workers.VANISHED) and state.begun:
+        return GiveWay()
+    if workers is Workers.VANISHED and not record.claimed:
+        return NoteUnguarded()
+    return DoNothing(now + _LOOK_AGAIN)
+
+
+def with_send_error(text: str, record: Open) -> str:
+    return f"{text}{SEND_FAILED}{record.send_error}" if record.send_error else text
+
+
+def attempt_text(record: Open) -> str:
+    return f"attempt {record.n}" + (f" retry {record.r}" if record.r else "")
+
+
+def _pause(seconds: tuple[float, ...], count: int) -> timedelta:
+    return timedelta(seconds=seconds[min(count, len(seconds) - 1)])
+
+
+# --- where the message of an unclaimed run is ---
+#
+# The leading beat looks for the message every few seconds, first in its queue and then in the workers.
+# Workers can say which messages they hold. A broker says only how long a queue is, so the beat counts: once
+# the workers have taken more messages than were waiting, ours is no longer among them. That also finds a lost
+# message in a queue that is never empty, and never gives up on one in a queue that nobody reads.
+#
+# A message that is in neither place is lost, unless a worker without jobguard has taken it. Such a worker
+# claims nothing, and only remote control reveals it. So a second message is safe only if remote control shows
+# no such worker, or if the user says that there is none.
+#
+# Invariant: time alone never makes a message in a queue count as lost.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,268 +386,3 @@ def whereabouts(trail: Trail) -> Workers | None:
     if look.silent or trail.ahead > 0:
         return Workers.PERHAPS if look.sees_all else Workers.NONE
     return Workers.GUARDED if look.sees_all else Workers.VANISHED
-
-
-# --- Recovery -----------------------------------------------------------------------------------------------
-
-RETRY_GRACE = timedelta(seconds=30)  # how late the message of a retry may come
-DEADLINE_GRACE = timedelta(seconds=2)  # for a claim that is made at the last moment
-LEASE_EXPIRED = (
-    "its lease expired, so its worker died or was cut off, in which case jobguard may have stopped it"
-)
-NO_WORKER = "no worker started it before its start_deadline"
-NOT_PUBLISHED = "it could not be published"
-SEND_FAILED = "; sending failed with "
-_REPLACED = "it was replaced by a workflow"
-_ALL_REPORTED = timedelta(seconds=2)
-"""By then, workers have also reported a run's links, and what a task had sent before its retry."""
-_LOOK_AGAIN = timedelta(seconds=5)
-_RERUN_S = (0, 10, 60, 300, 600)  # the pause before each rerun
-RERUNS = 3  # of a resumable run that makes no progress, if `on_lost` names no number
-RESUMES_MAX = 100  # reruns of one run, however much progress it makes
-
-
-@dataclass(frozen=True, slots=True)
-class Pace:
-    """How long to wait before a message that no worker has claimed is sent again."""
-
-    ask_after: timedelta = timedelta(seconds=2)  # a free worker has claimed the run by then
-    again_s: tuple[float, ...] = (30, 60, 120, 300, 600)  # after the first sending, the second …
-    perhaps_held: timedelta = timedelta(minutes=10)  # before a message is sent again that a worker may hold
-
-
-PACE = Pace()
-
-
-@dataclass(frozen=True, slots=True)
-class Wait:
-    """Do nothing for the run before `until`. If that is None, do nothing until the run changes."""
-
-    until: datetime | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class AskWorkers:
-    """Ask the workers whether they have the message of the run, and then decide again."""
-
-
-@dataclass(frozen=True, slots=True)
-class NoteUnguarded:
-    """Record that a worker without jobguard may have taken the message, so that no beat sends it again."""
-
-
-@dataclass(frozen=True, slots=True)
-class GiveWay:
-    """Let other runs of the job start, because the message of this retry or rerun is gone for now.
-
-    The run stays open. The broker may deliver the message again, as after a visibility timeout.
-    """
-
-
-@dataclass(frozen=True, slots=True)
-class Publish:
-    """Publish the open attempt of a run. With `first`, it is certain that no beat has published it before."""
-
-    first: bool
-
-
-@dataclass(frozen=True, slots=True)
-class Rerun:
-    """Open a new attempt in place of a lost one, and publish it no earlier than `not_before`."""
-
-    not_before: datetime
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class End:
-    verdict: Verdict
-    reason: str
-    error: str = ""
-    at: datetime | None = None  # when its work has ended, if that was earlier
-
-
-Step = Wait | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | End
-
-
-def decide(
-    state: RunState,
-    *,
-    from_backup: bool,
-    busy: bool,
-    maybe_sent: bool,
-    workers: Workers,
-    now: datetime,
-    received_at: datetime | None = None,
-    pace: Pace = PACE,
-    checkpoint: Checkpoint | None = None,
-    fail_chosen: bool = False,
-    a_worker_stops: bool = False,
-    tally: Tally | None = None,
-) -> Step:
-    """Decide what the leading beat does next with one open run.
-
-    `busy` says that the run must wait for another run of its job. `maybe_sent` says that a beat may have sent
-    the open attempt's message. `received_at` is when a worker last said that it has the message.
-    `fail_chosen` says that the user has set `on_lost` to "fail", which holds for a resumable run, too.
-    `a_worker_stops` says that a worker is shutting down, and will not start the messages that it holds.
-
-    A run ends as *lost* if its attempt was lost and its `reruns` are used up, or if its rerun or retry has
-    not started for a day, and no worker has had the message in that time.
-    """
-    assert state.open, "only an open run needs something"
-    record, start = state.open.record, state.open.record.due
-    if state.phase is Phase.RUNNING:
-        return Wait()
-    if from_backup:
-        return End(Verdict.MISSED, RESTORED)
-    # A task that asks for a retry is not lost. The run is then open at that retry, which has no `attempt`.
-    # But the worker writes this after the delivery (`after_delivery` in celery/task/guard.py), and Celery has
-    # sent the retry before. If the process dies in between, the attempt counts as lost.
-    if state.phase is Phase.LAPSED and state.attempt:
-        return _lost(record, state.attempt.record, None if fail_chosen else checkpoint, now)
-    if record.waiting:
-        return _after_waiting(record, record.waiting, tally or Tally(), now)
-    if record.deadline and not record.claimed and now > record.deadline + DEADLINE_GRACE:
-        return _late(record, workers)
-    if now < start:
-        return Wait(start)
-    # A worker may have a backlog of days. It may also restart, or fail to answer once.
-    if record.claimed and now > max(start, received_at or start) + _longest_wait(record):
-        return _unstarted_for_long(record, workers)
-    if busy and record.overlap == "wait":
-        return _before_its_turn(record, workers) if maybe_sent else Wait()
-    if record.r == 0 and not maybe_sent and not record.unguarded:
-        return Publish(first=True)
-    return _resend(state, record, workers, now, pace, hurry=a_worker_stops)
-
-
-def _after_waiting(record: Open, waiting: Waiting, tally: Tally, now: datetime) -> Wait | End:
-    """Decide whether the work has ended that a run's task has left to its subtasks or to a workflow."""
-    tally = added(tally, Report(sent=waiting.sent))
-    end = tally.workflow if waiting.workflow and tally.workflow and tally.workflow.n == record.n else None
-    quiet_since = max(record.due, tally.reported_at or record.due)
-    last = max(waiting.done.finished, tally.last_ended or waiting.done.finished)
-    if end and end.error:
-        return End(Verdict.FAILED, f"{_REPLACED}, in which {end.task} failed", end.error, last)
-    if end and not waiting.subtasks:
-        return End(Verdict.RAN, f"{_REPLACED}, which has ended", at=last)
-    if tally.outstanding or (waiting.workflow and not end):
-        if now < (until := quiet_since + timedelta(seconds=waiting.timeout_s)):
-            return Wait(until)
-        what = tally.text(is_silent=True) if waiting.subtasks else f"{_REPLACED}, whose end is not known"
-        return End(Verdict.LOST, f"{what}; the run ended after {waiting.timeout_s:,.0f} s without a report")
-    if now < quiet_since + _ALL_REPORTED:
-        return Wait(quiet_since + _ALL_REPORTED)
-    if tally.has_too_many_failed:
-        return End(Verdict.FAILED, "", f"{tally.text()}: {tally.errors[0].error}", last)
-    return End(Verdict.RAN, "", at=last)
-
-
-def _before_its_turn(record: Open, workers: Workers) -> Step:
-    # Its message is out, because it was sent without the store, or because another run has come first since.
-    # A worker without jobguard may run it now, and be gone by its turn.
-    if record.unguarded or workers not in (Workers.UNKNOWN, Workers.MIXED):
-        return Wait()
-    return NoteUnguarded() if workers is Workers.MIXED else AskWorkers()
-
-
-def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: datetime) -> Step:
-    lost, why = f"{attempt_text(record)} on {attempt.holder} was lost", attempt.error or LEASE_EXPIRED
-    in_vain, allowed = record.lost, record.reruns
-    if checkpoint and checkpoint.resumable and record.lost < RESUMES_MAX:
-        in_vain, allowed = record.lost - checkpoint.lost, record.reruns or RERUNS
-    if in_vain >= allowed:
-        again = f" after {record.lost} rerun{'s' * (record.lost > 1)}" if record.lost else ""
-        return End(Verdict.LOST, f"{lost}{again}: {why}")
-    return Rerun(now + _pause(_RERUN_S, in_vain), f"{lost}: {why}")
-
-
-def is_last(record: Open, checkpoint: Checkpoint | None) -> bool:
-    """Whether no rerun would follow if the open attempt were lost now, whatever policy the beat has."""
-    return record.lost >= record.reruns and not (checkpoint and checkpoint.resumable)
-
-
-def _late(record: Open, workers: Workers) -> Step:
-    if record.published == 0 and not record.unguarded:
-        waited = record.overlap == "wait" and not record.send_error
-        turn = "its turn did not come" if waited else NOT_PUBLISHED
-        return End(Verdict.LATE, with_send_error(f"{turn} before its start_deadline", record))
-    return _unstarted(record, workers, Verdict.LATE, NO_WORKER)
-
-
-def _longest_wait(record: Open) -> timedelta:
-    # A worker without jobguard may have run it, so no verdict will ever come. Until the run ends, it can keep
-    # other runs of its job from starting. So it waits only as long as a first attempt would.
-    if record.unguarded and record.deadline:
-        return min(record.deadline - record.nominal + RETRY_GRACE, RERUN_PATIENCE)
-    return RERUN_PATIENCE
-
-
-def _unstarted_for_long(record: Open, workers: Workers) -> Step:
-    if workers in (Workers.UNKNOWN, Workers.UNASKED):
-        return AskWorkers()
-    return _unstarted(record, workers, Verdict.LOST, f"no worker started {attempt_text(record)} within a day")
-
-
-def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) -> Step:
-    if record.unguarded or workers in (Workers.MIXED, Workers.VANISHED):
-        verdict, reason = Verdict.UNCLAIMED, "no guarded worker claimed it; an unguarded one may have run it"
-    elif workers is Workers.UNKNOWN:
-        return AskWorkers()
-    elif workers is Workers.NONE:
-        reason += ", as far as is known, because none answers"
-    return End(verdict, with_send_error(reason, record))
-
-
-def _resend(
-    state: RunState, record: Open, workers: Workers, now: datetime, pace: Pace, *, hurry: bool
-) -> Step:
-    """Decide when to send a run's message again, after a beat has sent it or has died while sending it."""
-    if record.unguarded:
-        return Wait()
-    if workers is Workers.MIXED:
-        return NoteUnguarded()
-    sent = max(record.published_at or record.not_before or record.nominal, record.eta or record.nominal)
-    if record.retry_at and sent < record.retry_at:
-        sent = record.retry_at  # Celery sent it when the task asked for the retry
-        due = sent + RETRY_GRACE
-        if record.expires:  # after that, it would only keep the job's next run from starting
-            due = min(due, max(sent, record.expires) + DEADLINE_GRACE)
-    elif record.published == 0:
-        due = sent
-    else:
-        due = sent + _pause(pace.again_s, record.published - 1)
-    if hurry and record.published <= 1:
-        due = min(due, sent + pace.ask_after)
-    # Ask soon after the first sending, and not only just before the next. By then, the worker that took the
-    # message might be gone, and could not answer.
-    if workers is Workers.UNKNOWN and now >= min(due, sent + pace.ask_after):
-        return AskWorkers()
-    if now < due:
-        return Wait(due)
-    if workers is Workers.UNASKED:
-        return AskWorkers()
-    lost = workers is Workers.GUARDED or (workers is Workers.PERHAPS and now >= sent + pace.perhaps_held)
-    if record.expires is not None and now >= record.expires and (lost or workers is Workers.QUEUED):
-        # A worker would drop this message and the next one, and an open run may block its job for a day.
-        return End(Verdict.EXPIRED, with_send_error("its message expired before a worker started it", record))
-    if lost and not record.own_call:
-        return Publish(first=False)
-    if (lost or workers is Workers.VANISHED) and state.begun:
-        return GiveWay()
-    if workers is Workers.VANISHED and not record.claimed:
-        return NoteUnguarded()
-    return Wait(now + _LOOK_AGAIN)
-
-
-def with_send_error(text: str, record: Open) -> str:
-    return f"{text}{SEND_FAILED}{record.send_error}" if record.send_error else text
-
-
-def attempt_text(record: Open) -> str:
-    return f"attempt {record.n}" + (f" retry {record.r}" if record.r else "")
-
-
-def _pause(seconds: tuple[float, ...], count: int) -> timedelta:
-    return timedelta(seconds=seconds[min(count, len(seconds) - 1)])

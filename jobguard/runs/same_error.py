@@ -37,7 +37,7 @@ _IN_NAME = re.compile(rf"(?<!\d)(?:{_STATUS})(?!\d)")
 
 
 @lru_cache(maxsize=8192)  # each look at the jobs asks about the same errors
-def essence(error: str, job: str = "") -> str:
+def error_pattern(error: str, job: str = "") -> str:
     """Return the first line of an error, without the parts that vary from one occurrence to the next.
 
     A number from the name of the `job` is no status code, as in the errors of a job called "customer-404".

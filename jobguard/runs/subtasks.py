@@ -24,7 +24,7 @@ from jobguard.runs.job_summary import DAYS
 from jobguard.runs.keys import Keys, Occurrence, moment
 from jobguard.runs.records.encoding import Record, decode, encode, readable
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.same_error import essence
+from jobguard.runs.same_error import error_pattern
 from jobguard.runs.transaction_parts import Seen, Transaction, first, kvs, only_if, see
 from jobguard.system.struct_types import build_decoders, structs_in
 
@@ -80,7 +80,7 @@ def read_subtask(header: object, task_id: str) -> Subtask | None:
         return None
 
 
-class Sender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class SenderBits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The subtasks that one worker has sent for a run.
 
     `ended` and `failed` are bitmaps, compressed with zlib. Subtask i has bit i % 8 of byte i // 8.
@@ -122,7 +122,7 @@ class Tally(Record, frozen=True, kw_only=True):
     failed_on: date | None = None  # the day under which the run counts in `FailedDays`
     workflow: WorkflowEnd | None = None
     errors: list[SubtaskError] = []
-    senders: dict[str, Sender] = {}
+    senders: dict[str, SenderBits] = {}
 
     @property
     def outstanding(self) -> int:
@@ -190,7 +190,7 @@ class Outstanding(Record, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class SubtaskEnd:
     """The final outcome of one delivery of a subtask."""
 
     subtask: Subtask
@@ -205,8 +205,8 @@ class Report:
 
     sent: dict[str, int] = field(default_factory=dict)  # by sender
     cut: bool = False
-    ended: list[Ended] = field(default_factory=list)
-    workflow: Ended | None = None  # the subtask that has ended the run's workflow
+    ended: list[SubtaskEnd] = field(default_factory=list)
+    workflow: SubtaskEnd | None = None  # the subtask that has ended the run's workflow
 
 
 # --- deciding ---
@@ -214,21 +214,21 @@ class Report:
 
 def added(tally: Tally, report: Report) -> Tally:
     """Add a report to a tally. A subtask that was delivered twice has failed if either delivery has."""
-    by_sender: dict[str, list[Ended]] = {name: [] for name in report.sent}
+    by_sender: dict[str, list[SubtaskEnd]] = {name: [] for name in report.sent}
     for each in report.ended:
         by_sender.setdefault(each.subtask.sender, []).append(each)
-    senders, failures, cut = dict(tally.senders), list[Ended](), tally.cut or report.cut
-    sent, ended, news = tally.sent, tally.succeeded + tally.failed, list[Ended]()
+    senders, failures, cut = dict(tally.senders), list[SubtaskEnd](), tally.cut or report.cut
+    sent, ended, news = tally.sent, tally.succeeded + tally.failed, list[SubtaskEnd]()
     for name, outcomes in by_sender.items():
         if name not in senders and len(senders) >= SENDERS_MAX:
             cut = True
             continue
-        before = senders.get(name, Sender())
+        before = senders.get(name, SenderBits())
         # An outcome for number 9 proves that ten were sent, even if the sender was killed before it reported.
         count = max(before.sent, report.sent.get(name, 0), *(each.subtask.number + 1 for each in outcomes))
         ended_bits, new = _with_bits(before.ended, count, outcomes)
         failed_bits, failed = _with_bits(before.failed, count, [each for each in outcomes if each.error])
-        senders[name] = Sender(sent=count, ended=ended_bits, failed=failed_bits)
+        senders[name] = SenderBits(sent=count, ended=ended_bits, failed=failed_bits)
         sent, ended = sent + count - before.sent, ended + len(new)
         news += new
         failures += failed
@@ -248,7 +248,7 @@ def added(tally: Tally, report: Report) -> Tally:
     )
 
 
-def _with_bits(packed: bytes, size: int, outcomes: Iterable[Ended]) -> tuple[bytes, list[Ended]]:
+def _with_bits(packed: bytes, size: int, outcomes: Iterable[SubtaskEnd]) -> tuple[bytes, list[SubtaskEnd]]:
     """Set the bits of these outcomes. Also return the outcomes whose bits were not set before."""
     bits, new = bytearray(zlib.decompress(packed) if packed else b"").ljust((size + 7) // 8, b"\0"), []
     for each in outcomes:
@@ -259,11 +259,11 @@ def _with_bits(packed: bytes, size: int, outcomes: Iterable[Ended]) -> tuple[byt
     return zlib.compress(bits) if new else packed, new
 
 
-def _grouped(known: Sequence[SubtaskError], failures: Iterable[Ended]) -> list[SubtaskError]:
-    groups = {(each.task, essence(each.error)): each for each in known}
+def _grouped(known: Sequence[SubtaskError], failures: Iterable[SubtaskEnd]) -> list[SubtaskError]:
+    groups = {(each.task, error_pattern(each.error)): each for each in known}
     named = sum(len(each.task_ids) for each in known)
     for each in failures:
-        key = each.task, essence(each.error)
+        key = each.task, error_pattern(each.error)
         if key not in groups and len(groups) >= ERRORS_MAX:
             continue
         group = groups.get(key) or SubtaskError(task=each.task, error=each.error, count=0, task_ids=[])

@@ -12,7 +12,7 @@ from jobguard.etcd.wire import Compare, KeyValue, RequestOp, TxnRequest, TxnResp
 from jobguard.runs.keys import Keys, Occurrence, task_id
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import RERUN_PATIENCE, Attempt, Done, Open, Unanswered
+from jobguard.runs.records.run import RERUN_WAIT_MAX, Attempt, Done, Open, Unanswered
 
 if TYPE_CHECKING:
     from jobguard.etcd.client import EtcdClient
@@ -220,7 +220,7 @@ def next_attempt(record: Open, *, lost: int, not_before: datetime) -> Open:
         planner="",
         unguarded="",
         own_call=False,
-        expires=record.expiry_lasting(not_before + RERUN_PATIENCE),
+        expires=record.expiry_lasting(not_before + RERUN_WAIT_MAX),
         task_id="",
         send_error="",
         waiting=None,
@@ -248,7 +248,7 @@ def put_attempt(keys: Keys, occurrence: Occurrence, attempt: Attempt | None) -> 
     return (put_op(keys.attempt(occurrence, attempt.n, attempt.r), encode(attempt)),)
 
 
-def tell_callers(keys: Keys, given_up: Open, reason: str, at: datetime) -> tuple[RequestOp, ...]:
+def notify_callers(keys: Keys, given_up: Open, reason: str, at: datetime) -> tuple[RequestOp, ...]:
     """Have the leading beat notify the callers of the open attempt that no worker stores its result."""
     if given_up.task_id:
         # The scheduler that chose the id keeps its own records of the task. A beat lacks their details,

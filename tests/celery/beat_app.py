@@ -15,7 +15,7 @@ from kombu import Queue
 
 import jobguard
 from jobguard.celery.beat.loop import Loop
-from jobguard.runs.recovery import Pace
+from jobguard.runs.recovery import ResendPace
 
 app = Celery(os.environ.get("TEST_APP", "beats"), broker=os.environ["TEST_BROKER"])
 app.conf.broker_connection_retry_on_startup = True
@@ -32,7 +32,7 @@ app.conf.task_default_queue = os.environ.get("TEST_QUEUE", "celery")
 if not os.environ.get("TEST_STOCK_BEAT"):
     app.conf.beat_scheduler = "jobguard"
 if pauses := os.environ.get("TEST_AGAIN"):
-    Loop.pace = Pace(again_s=tuple(json.loads(pauses)))
+    Loop.pace = ResendPace(again_s=tuple(json.loads(pauses)))
 app.conf.jobguard_namespace = os.environ["TEST_NAMESPACE"]
 app.conf.jobguard_endpoints = os.environ["TEST_STORE"].split(",")
 app.conf.jobguard_session_ttl = float(os.environ.get("TEST_TTL", "4"))

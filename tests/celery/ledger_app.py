@@ -20,12 +20,12 @@ from jobguard.celery.beat.loop import Loop
 from jobguard.demo.outbox import open_outbox
 from jobguard.fencing.sqlalchemy import create_guards, fence
 from jobguard.runs import recovery
-from jobguard.runs.recovery import Pace
+from jobguard.runs.recovery import ResendPace
 from tests.celery.ledger_outbox import JOBS, STEPS, Effect, effects_of, metadata, write
 from tests.celery.ledger_plants import PLANTS
 
 # A slice of half a minute shall see what otherwise takes many: messages sent again, reruns of reruns.
-Loop.pace = Pace(again_s=(4, 4, 8, 15, 30))  # a slow host drowns in copies that come faster
+Loop.pace = ResendPace(again_s=(4, 4, 8, 15, 30))  # a slow host drowns in copies that come faster
 recovery._RERUN_S = (0, 1, 2)
 recovery.RETRY_GRACE = timedelta(seconds=4)
 

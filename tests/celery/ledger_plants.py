@@ -34,7 +34,7 @@ def lost_runs_are_forgotten() -> None:
     decide = recovery.decide
 
     def patient(state: RunState, **named: Any) -> recovery.Step:
-        return recovery.Wait() if state.phase is Phase.LAPSED else decide(state, **named)
+        return recovery.DoNothing() if state.phase is Phase.LAPSED else decide(state, **named)
 
     beat_recovery.decide = patient  # type: ignore[attr-defined]
 

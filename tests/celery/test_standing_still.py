@@ -10,7 +10,7 @@ import pytest
 from celery.app.task import Context
 
 from jobguard.celery.beat.election import BeatElection
-from jobguard.celery.task.call_limits import Call
+from jobguard.celery.task.call_limits import LimitedCall
 from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory, WorkerLease
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.shared import Shared
@@ -51,7 +51,9 @@ class Lease:
     def is_renewed(self) -> bool:
         process: Any = SimpleNamespace(client=self)
         option: Any = None
-        return Call(process, option, None, Context({}), "work()", "nonce", unscheduled=True)._is_renewed(1)
+        return LimitedCall(
+            process, option, None, Context({}), "work()", "nonce", unscheduled=True
+        )._is_renewed(1)
 
 
 @pytest.mark.parametrize("stands_still_s", [0.0, 0.4, 2.0, 4.0])

@@ -12,7 +12,7 @@ import pytest
 
 from jobguard import Client
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import Acknowledgement, Alarm, Delivery, Message
+from jobguard.runs.records.alarm import Acknowledgement, Alarm, Message, Receipt
 from jobguard.runs.records.encoding import decode, encode
 from tests.harness.releases import RELEASES, SINCE_0_2
 from tests.harness.stores import Cluster, make
@@ -95,7 +95,7 @@ def assert_says_as_much(told: list[str], released: list[str]) -> None:
 @pytest.mark.parametrize("recorded", SINCE_0_2, indirect=True)
 def test_alarms_are_read_whole(client: Client) -> None:
     """No page shows them. A field that this build dropped would be lost at its next write of the record."""
-    kinds = {"alarms": Alarm, "outbox-xml": Message, "undelivered": Delivery, "acknowledged": Acknowledgement}
+    kinds = {"alarms": Alarm, "outbox-xml": Message, "undelivered": Receipt, "acknowledged": Acknowledgement}
     for part, kind in kinds.items():
         stored = [kv.value for kv in client.prefix(Keys("shop").prefix(part)).kvs]
         assert stored, part

@@ -9,14 +9,14 @@ from jobguard.runs.records.run import Active, Attempt, Open, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     AskWorkers,
+    DoNothing,
     End,
     GiveWay,
     NoteUnguarded,
-    Pace,
     Publish,
     Rerun,
+    ResendPace,
     Step,
-    Wait,
     Workers,
     decide,
 )
@@ -63,14 +63,14 @@ def test_a_run_that_a_dead_beat_may_have_published_needs_an_answer_of_the_worker
 
 def test_no_second_message_is_sent_if_the_run_could_start_twice() -> None:
     for record in (opened(planner="dead"), opened(published=1, published_at=DUE)):
-        assert isinstance(needs(record, 600, maybe_sent=True, workers=Workers.NONE), Wait)
+        assert isinstance(needs(record, 600, maybe_sent=True, workers=Workers.NONE), DoNothing)
         assert needs(record, 600, maybe_sent=True, workers=Workers.MIXED) == NoteUnguarded()
 
 
 def test_no_second_message_is_sent_after_the_unguarded_workers_are_gone() -> None:
     """After a roll-out, runs of the old workers look like runs whose message was lost."""
     record = opened(published=1, published_at=DUE, unguarded="w9@old")
-    assert needs(record, 600, workers=Workers.GUARDED) == Wait()
+    assert needs(record, 600, workers=Workers.GUARDED) == DoNothing()
     ended = needs(record, 3603, workers=Workers.GUARDED)
     assert isinstance(ended, End)
     assert ended.verdict is Verdict.UNCLAIMED
@@ -78,13 +78,13 @@ def test_no_second_message_is_sent_after_the_unguarded_workers_are_gone() -> Non
 
 def test_workers_are_asked_soon_after_the_message_was_sent() -> None:
     record = opened(published=1, published_at=DUE)
-    assert needs(record, 1) == Wait(after(30))
+    assert needs(record, 1) == DoNothing(after(30))
     assert needs(record, 2) == AskWorkers()
 
 
 def test_a_run_waits_for_the_one_before_it() -> None:
-    assert needs(opened(overlap="wait"), 5, busy=True) == Wait()
-    assert needs(opened(overlap="wait"), 5, busy=True, workers=Workers.MIXED) == Wait()
+    assert needs(opened(overlap="wait"), 5, busy=True) == DoNothing()
+    assert needs(opened(overlap="wait"), 5, busy=True, workers=Workers.MIXED) == DoNothing()
     assert needs(opened(overlap="wait"), 5) == Publish(first=True)
 
 
@@ -93,9 +93,9 @@ def test_who_may_have_run_it_is_noted_before_its_turn_if_its_message_is_out() ->
     sent = opened(overlap="wait", published=1, published_at=DUE)
     assert needs(sent, 5, busy=True) == AskWorkers()
     assert needs(sent, 5, busy=True, workers=Workers.MIXED) == NoteUnguarded()
-    assert needs(sent, 600, busy=True, workers=Workers.GUARDED) == Wait()
+    assert needs(sent, 600, busy=True, workers=Workers.GUARDED) == DoNothing()
     noted = opened(overlap="wait", published=1, unguarded="w9@old")
-    assert needs(noted, 5, busy=True) == needs(noted, 5, busy=True, workers=Workers.MIXED) == Wait()
+    assert needs(noted, 5, busy=True) == needs(noted, 5, busy=True, workers=Workers.MIXED) == DoNothing()
 
 
 # --- published, and nobody claims it ---
@@ -114,20 +114,20 @@ def test_an_unclaimed_message_is_sent_again_with_growing_pauses() -> None:
 
 def test_the_workers_are_asked_about_a_run_before_it_is_sent_again() -> None:
     record = opened(published=1, published_at=DUE)
-    assert needs(record, 29, workers=Workers.UNASKED) == Wait(after(30))
+    assert needs(record, 29, workers=Workers.UNASKED) == DoNothing(after(30))
     assert needs(record, 30, workers=Workers.UNASKED) == AskWorkers()
 
 
 def test_a_message_that_a_worker_has_received_is_not_sent_again() -> None:
     """Each copy would use up a turn of the task's rate limit."""
     record = opened(published=1, published_at=DUE)
-    assert all(isinstance(needs(record, s, workers=Workers.RECEIVED), Wait) for s in range(0, 3600, 100))
+    assert all(isinstance(needs(record, s, workers=Workers.RECEIVED), DoNothing) for s in range(0, 3600, 100))
     assert needs(record, 3603, workers=Workers.RECEIVED) == needs(record, 3603, workers=Workers.GUARDED)
 
 
 def test_a_message_that_waits_in_its_queue_is_never_sent_again() -> None:
     record = opened(published=1, published_at=DUE)
-    assert all(isinstance(needs(record, s, workers=Workers.QUEUED), Wait) for s in range(0, 3600, 100))
+    assert all(isinstance(needs(record, s, workers=Workers.QUEUED), DoNothing) for s in range(0, 3600, 100))
     assert needs(record, 3603, workers=Workers.QUEUED) == needs(record, 3603, workers=Workers.GUARDED)
     expiring = opened(published=1, published_at=DUE, expires=after(40))
     assert needs(expiring, 40, workers=Workers.QUEUED) == needs(expiring, 40, workers=Workers.GUARDED)
@@ -135,17 +135,17 @@ def test_a_message_that_waits_in_its_queue_is_never_sent_again() -> None:
 
 def test_a_lost_retry_ends_when_it_expires_so_that_the_next_run_is_not_skipped() -> None:
     record = opened(r=1, published=1, published_at=DUE, retry_at=after(12), expires=after(15))
-    assert needs(record, 16, workers=Workers.GUARDED) == Wait(after(17))
+    assert needs(record, 16, workers=Workers.GUARDED) == DoNothing(after(17))
     assert needs(record, 17, workers=Workers.GUARDED).verdict is Verdict.EXPIRED
-    assert isinstance(needs(record, 17, workers=Workers.RECEIVED), Wait)
+    assert isinstance(needs(record, 17, workers=Workers.RECEIVED), DoNothing)
 
 
 def test_a_message_that_a_stopping_worker_may_hold_is_replaced_within_seconds() -> None:
     record = opened(published=1, published_at=DUE)
     assert needs(record, 2, workers=Workers.GUARDED, a_worker_stops=True) == Publish(first=False)
-    assert isinstance(needs(record, 2, workers=Workers.QUEUED, a_worker_stops=True), Wait)
+    assert isinstance(needs(record, 2, workers=Workers.QUEUED, a_worker_stops=True), DoNothing)
     again = opened(published=2, published_at=DUE)
-    assert needs(again, 2, workers=Workers.GUARDED, a_worker_stops=True) == Wait(after(60))
+    assert needs(again, 2, workers=Workers.GUARDED, a_worker_stops=True) == DoNothing(after(60))
 
 
 def test_a_message_that_an_unseen_worker_may_have_run_is_not_sent_again() -> None:
@@ -157,24 +157,24 @@ def test_a_message_that_an_unseen_worker_may_have_run_is_not_sent_again() -> Non
 def test_a_retry_that_is_gone_and_cannot_be_sent_again_gives_way_and_stays_open() -> None:
     for own_call, workers in ((False, Workers.VANISHED), (True, Workers.GUARDED)):
         record = opened(r=1, published=1, published_at=DUE, retry_at=after(60), own_call=own_call)
-        assert needs(record, 89, workers=workers, begun=True) == Wait(after(90))
+        assert needs(record, 89, workers=workers, begun=True) == DoNothing(after(90))
         assert needs(record, 90, workers=workers, begun=True) == GiveWay()
-        assert isinstance(needs(record, 9000, workers=workers), Wait)
-        assert isinstance(needs(record, 90, workers=Workers.QUEUED, begun=True), Wait)
+        assert isinstance(needs(record, 9000, workers=workers), DoNothing)
+        assert isinstance(needs(record, 90, workers=Workers.QUEUED, begun=True), DoNothing)
 
 
 def test_a_message_that_a_worker_may_have_is_sent_again_after_a_while() -> None:
     """It does not answer, or its queue does not empty. That may last, and the message may be lost."""
-    record, pace = opened(published=1, published_at=DUE), Pace(perhaps_held=timedelta(seconds=50))
-    assert isinstance(needs(record, 49, workers=Workers.PERHAPS, pace=pace), Wait)
+    record, pace = opened(published=1, published_at=DUE), ResendPace(perhaps_held=timedelta(seconds=50))
+    assert isinstance(needs(record, 49, workers=Workers.PERHAPS, pace=pace), DoNothing)
     assert needs(record, 50, workers=Workers.PERHAPS, pace=pace) == Publish(first=False)
-    assert isinstance(needs(record, 599, workers=Workers.PERHAPS), Wait)
+    assert isinstance(needs(record, 599, workers=Workers.PERHAPS), DoNothing)
     assert needs(record, 600, workers=Workers.PERHAPS) == Publish(first=False)
 
 
 def test_a_run_that_no_worker_starts_in_time_is_late() -> None:
     record = opened(published=3, published_at=after(3500))
-    assert needs(record, 3601, workers=Workers.GUARDED) == Wait(after(3620))
+    assert needs(record, 3601, workers=Workers.GUARDED) == DoNothing(after(3620))
     assert needs(record, 3603) == AskWorkers()
     late = needs(record, 3603, workers=Workers.GUARDED)
     assert late == End(Verdict.LATE, "no worker started it before its start_deadline")
@@ -209,9 +209,9 @@ def test_a_run_that_could_never_be_published_is_late_without_a_question() -> Non
 
 def test_a_message_with_an_eta_is_not_missed_before_then() -> None:
     record = opened(published=1, published_at=DUE, eta=after(90))
-    assert needs(record, 91) == Wait(after(120))
+    assert needs(record, 91) == DoNothing(after(120))
     assert needs(record, 92) == AskWorkers()
-    assert needs(record, 119, workers=Workers.GUARDED) == Wait(after(120))
+    assert needs(record, 119, workers=Workers.GUARDED) == DoNothing(after(120))
     assert needs(record, 120, workers=Workers.GUARDED) == Publish(first=False)
 
 
@@ -219,7 +219,7 @@ def test_a_run_ends_when_its_message_has_expired_and_no_worker_has_it() -> None:
     """A second message would expire with the first. And with `queue-one`, the run would block its job."""
     record = opened(published=1, published_at=DUE, expires=after(40))
     assert needs(record, 39, workers=Workers.GUARDED) == Publish(first=False)
-    assert needs(record, 40, workers=Workers.RECEIVED) == Wait(after(45))
+    assert needs(record, 40, workers=Workers.RECEIVED) == DoNothing(after(45))
     ended = needs(record, 40, workers=Workers.GUARDED)
     assert ended == End(Verdict.EXPIRED, "its message expired before a worker started it")
 
@@ -229,12 +229,12 @@ def test_a_run_ends_when_its_message_has_expired_and_no_worker_has_it() -> None:
 
 def test_a_run_that_is_going_on_is_left_alone_however_late_it_is() -> None:
     active = Active(n=1, r=0, host="h1", pid=7, nonce="x", since=DUE)
-    assert needs(opened(published=1), 99999, active=active, attempt=attempt()) == Wait()
+    assert needs(opened(published=1), 99999, active=active, attempt=attempt()) == DoNothing()
 
 
 def test_a_run_from_a_backup_is_missed_as_soon_as_its_lease_has_expired() -> None:
     record, active = opened(published=1, reruns=3), attempt().as_active()
-    assert needs(record, 100, active=active, attempt=attempt(), from_backup=True) == Wait()
+    assert needs(record, 100, active=active, attempt=attempt(), from_backup=True) == DoNothing()
     assert needs(record, 100, attempt=attempt(), from_backup=True) == End(Verdict.MISSED, RESTORED)
 
 
@@ -254,7 +254,7 @@ def test_a_job_that_must_not_repeat_is_lost_with_the_reason() -> None:
 
 def test_a_rerun_waits_for_its_pause_and_has_no_latest_start() -> None:
     record = opened(n=2, reruns=3, lost=1, not_before=after(4000))
-    assert needs(record, 3990) == Wait(after(4000))
+    assert needs(record, 3990) == DoNothing(after(4000))
     assert needs(record, 4000) == Publish(first=True)
 
 
@@ -290,7 +290,7 @@ def test_a_rerun_or_retry_waits_for_as_long_as_a_worker_has_its_message(facts: d
     for unguarded in ("", "w9@old"):
         record = opened(published=3, published_at=after(80_000), unguarded=unguarded, **facts)
         assert needs(record, week, workers=Workers.UNASKED) == AskWorkers()
-        assert isinstance(needs(record, week, workers=Workers.RECEIVED, received_at=after(week)), Wait)
+        assert isinstance(needs(record, week, workers=Workers.RECEIVED, received_at=after(week)), DoNothing)
     assert isinstance(needs(record, week, workers=Workers.PERHAPS), End), "a silent worker may never answer"
 
 
@@ -302,7 +302,7 @@ def test_a_rerun_that_an_unguarded_worker_may_have_run_ends_sooner(
 ) -> None:
     """That worker never writes a verdict, and the next run of the job must not wait a day for it."""
     record = opened(published=1, published_at=after(100), unguarded="w9@old", **facts)
-    assert needs(record, 3699, workers=Workers.GUARDED) == Wait()
+    assert needs(record, 3699, workers=Workers.GUARDED) == DoNothing()
     ended = needs(record, 3731, workers=Workers.GUARDED)
     assert isinstance(ended, End)
     assert ended.verdict is Verdict.UNCLAIMED
@@ -317,8 +317,8 @@ def test_a_rerun_that_an_unguarded_worker_may_have_run_ends_sooner(
 
 def test_a_retry_is_left_to_its_own_message() -> None:
     record = opened(r=1, published=1, published_at=DUE, retry_at=after(60))
-    assert needs(record, 59, workers=Workers.GUARDED) == Wait(after(60))
-    assert needs(record, 89, workers=Workers.GUARDED) == Wait(after(90))
+    assert needs(record, 59, workers=Workers.GUARDED) == DoNothing(after(60))
+    assert needs(record, 89, workers=Workers.GUARDED) == DoNothing(after(90))
 
 
 def test_a_retry_whose_message_is_lost_is_sent_by_the_leading_beat() -> None:
@@ -326,25 +326,25 @@ def test_a_retry_whose_message_is_lost_is_sent_by_the_leading_beat() -> None:
     assert needs(record, 90, workers=Workers.GUARDED) == Publish(first=False)
     assert needs(record, 90, workers=Workers.MIXED) == NoteUnguarded()
     again = opened(r=1, published=2, published_at=after(90), retry_at=after(60))
-    assert needs(again, 140, workers=Workers.GUARDED) == Wait(after(150))
+    assert needs(again, 140, workers=Workers.GUARDED) == DoNothing(after(150))
 
 
 def test_a_retry_has_no_latest_start() -> None:
     record = opened(r=1, published=1, published_at=DUE, retry_at=after(4000))
-    assert needs(record, 3999) == Wait(after(4000))
+    assert needs(record, 3999) == DoNothing(after(4000))
 
 
 def test_a_retry_with_other_arguments_is_never_sent_by_a_beat() -> None:
     record = opened(r=1, published=1, published_at=DUE, retry_at=after(60), own_call=True)
     assert needs(record, 62) == AskWorkers()
     assert needs(record, 62, workers=Workers.MIXED) == NoteUnguarded()
-    assert isinstance(needs(record, 600, workers=Workers.GUARDED), Wait)
+    assert isinstance(needs(record, 600, workers=Workers.GUARDED), DoNothing)
 
 
 def test_a_retry_with_other_arguments_ends_when_its_message_has_expired() -> None:
     """Celery gives a retry the `expires` of the first message, which may be over before the body asks."""
     record = opened(r=1, published=1, published_at=DUE, retry_at=after(60), own_call=True, expires=after(40))
     assert needs(record, 90, workers=Workers.UNASKED) == AskWorkers()
-    assert isinstance(needs(record, 90, workers=Workers.RECEIVED), Wait)
+    assert isinstance(needs(record, 90, workers=Workers.RECEIVED), DoNothing)
     ended = needs(record, 90, workers=Workers.GUARDED)
     assert ended == End(Verdict.EXPIRED, "its message expired before a worker started it")

@@ -18,7 +18,7 @@ from jobguard.runs.records.run import BROADCAST, Active, Open, Verdict
 from jobguard.runs.records.schedule import Unsent
 from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED, with_send_error
-from jobguard.runs.same_error import essence
+from jobguard.runs.same_error import error_pattern
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, health, occurrence, put
 
 ANN = Actor(by="ann", via="test", reason="asked for")
@@ -43,7 +43,7 @@ STORE = Cluster(health="well", summary="", leader="s1", term=1, members=[], revi
     ],
 )
 def test_codes_and_names_tell_errors_apart(one: str, other: str) -> None:
-    assert essence(one) != essence(other)
+    assert error_pattern(one) != error_pattern(other)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_codes_and_names_tell_errors_apart(one: str, other: str) -> None:
     ],
 )
 def test_rows_addresses_and_times_do_not(one: str, other: str) -> None:
-    assert essence(one) == essence(other)
+    assert error_pattern(one) == error_pattern(other)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,9 @@ def test_errors_that_differ_only_in_a_tenant_are_one_cause(error: str) -> None:
 
 
 def test_a_word_of_a_jobs_name_does_not_split_a_cause() -> None:
-    assert essence("the database is down", "database-backup") == essence("the database is down", "digest")
+    assert error_pattern("the database is down", "database-backup") == error_pattern(
+        "the database is down", "digest"
+    )
 
 
 def test_a_customer_number_is_no_status_code() -> None:

@@ -23,7 +23,16 @@ from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Open, Verdict
 from jobguard.runs.state import RunState
-from jobguard.runs.subtasks import Ended, Origin, Report, Subtask, Tally, WorkflowEnd, added, read_subtask
+from jobguard.runs.subtasks import (
+    Origin,
+    Report,
+    Subtask,
+    SubtaskEnd,
+    Tally,
+    WorkflowEnd,
+    added,
+    read_subtask,
+)
 from jobguard.runs.transaction_parts import Seen
 from tests.harness.sample_records import NOW, done, ended, occurrence
 from tests.webui.test_problems import FAILING, Scene, kind, scene  # noqa: F401 - fixtures
@@ -34,9 +43,9 @@ ANN = Actor(by="ann", via="test", reason="enough")
 ORIGIN = Origin(ns="default", job="digest", nominal="2026-01-01T00:00:00Z")
 
 
-def outcome(number: int, error: str = "", sender: str = "a", seconds_ago: float = 0) -> Ended:
+def outcome(number: int, error: str = "", sender: str = "a", seconds_ago: float = 0) -> SubtaskEnd:
     subtask = Subtask(origin=ORIGIN, n=1, task_id=f"id-{sender}{number}", sender=sender, number=number)
-    return Ended(subtask, "send_mail", NOW - timedelta(seconds=seconds_ago), error)
+    return SubtaskEnd(subtask, "send_mail", NOW - timedelta(seconds=seconds_ago), error)
 
 
 def fan_out(
@@ -391,7 +400,7 @@ def decided(record: Open, tally: Tally | None, after_s: float = 0) -> tuple[str,
     facts: dict[str, Any] = {"from_backup": False, "busy": False, "maybe_sent": True, "tally": tally}
     now = NOW + timedelta(seconds=after_s)
     step = recovery.decide(RunState(Seen(record, 1)), workers=recovery.Workers.GUARDED, now=now, **facts)
-    assert isinstance(step, recovery.Wait | recovery.End)
+    assert isinstance(step, recovery.DoNothing | recovery.End)
     return (step.verdict, step.error or step.reason) if isinstance(step, recovery.End) else None
 
 

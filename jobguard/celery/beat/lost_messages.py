@@ -20,7 +20,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.ask_workers import (
     SAY_ALL_GUARDED,
     UNSEEN_WORKERS,
-    Route,
+    TaskRoute,
     WorkerNode,
     ask,
     broker_kind,
@@ -85,7 +85,7 @@ class LostMessages:
         self._trails: dict[MessageKey, Trail] = {}
         self._unanswered_since = float("inf")  # the first question since the last answer
         self._refused_since: float | None = None
-        self._routes: dict[str, tuple[Job, Route]] = {}
+        self._routes: dict[str, tuple[Job, TaskRoute]] = {}
         self._listed: dict[str, Worker | None] = {}  # all workers that the store has listed so far
         self._nodes: dict[str, WorkerNode] = {}  # what each guarded worker answered last
         self._unguarded = _UnguardedNodes(app, client, keys)
@@ -152,15 +152,15 @@ class LostMessages:
     def _is_asking(self) -> bool:
         return self._asking is not None and self._asking.is_alive()
 
-    def _route_of(self, record: Open, job: Job | None) -> Route:
+    def _route_of(self, record: Open, job: Job | None) -> TaskRoute:
         """Return where a run's message went. A router, a retry or a replacement may choose another queue."""
         route = self._route(record.task, job)
         is_elsewhere = record.queue not in ("", route.queue)
         return replace(route, queue=record.queue, key=record.queue) if is_elsewhere else route
 
-    def _route(self, task: str, job: Job | None) -> Route:
+    def _route(self, task: str, job: Job | None) -> TaskRoute:
         if job is None:
-            return Route(task, None)
+            return TaskRoute(task, None)
         known = self._routes.get(job.name)
         if known is None or known[0] is not job:
             known = self._routes[job.name] = job, route_of(self._app, job.task, job.options)
@@ -187,7 +187,7 @@ class LostMessages:
                 self._unanswered_since = float("inf")
 
     def _ask_everyone(
-        self, routes: Collection[Route], messages: Sequence[tuple[Open, Route]], fence: Fence | None
+        self, routes: Collection[TaskRoute], messages: Sequence[tuple[Open, TaskRoute]], fence: Fence | None
     ) -> _Answer:
         listed, asked = self._list_guarded_workers(), time.monotonic()
         self._unguarded.recall(fence)
@@ -214,7 +214,7 @@ class LostMessages:
         return _Answer(time.monotonic(), state, blind, stops, unguarded, unclear)
 
     def _find_workers(
-        self, listed: Collection[str], routes: Collection[Route]
+        self, listed: Collection[str], routes: Collection[TaskRoute]
     ) -> tuple[list[WorkerNode], bool]:
         """Return the workers that answer, and whether there is remote control."""
         if why := why_no_remote_control(self._app):
@@ -247,7 +247,7 @@ class LostMessages:
 
     def _look_for(
         self,
-        messages: Sequence[tuple[Open, Route]],
+        messages: Sequence[tuple[Open, TaskRoute]],
         listed: Mapping[str, Worker | None],
         answering: Collection[str],
         *,
@@ -290,7 +290,7 @@ class LostMessages:
         self._trails = trails
 
     def _ask_for_deliveries(
-        self, nodes: list[str], ids: list[str], routes: Collection[Route]
+        self, nodes: list[str], ids: list[str], routes: Collection[TaskRoute]
     ) -> dict[str, Deliveries]:
         answers = ask(self._app, RECEIVED, nodes, ids=ids, tasks=sorted({route.task for route in routes}))
         for name, answer in answers.items():
@@ -302,7 +302,7 @@ class LostMessages:
             for name, answer in answers.items()
         }
 
-    def _taken(self, route: Route, deliveries: Mapping[str, Deliveries]) -> dict[str, int]:
+    def _taken(self, route: TaskRoute, deliveries: Mapping[str, Deliveries]) -> dict[str, int]:
         if route.queue is None:
             return {}
         rank = urgency(self._app, route.queue)
@@ -314,13 +314,13 @@ class LostMessages:
             for name, each in deliveries.items()
         }
 
-    def _may_hold(self, name: str, route: Route) -> bool:
+    def _may_hold(self, name: str, route: TaskRoute) -> bool:
         if name in self._nodes:
             return self._nodes[name].takes(route)
         worker = self._listed.get(name)
         return not (worker and worker.queues) or WorkerNode(name, frozenset(worker.queues)).takes(route)
 
-    def _warn_of_thrown_away(self, node: WorkerNode, route: Route) -> None:
+    def _warn_of_thrown_away(self, node: WorkerNode, route: TaskRoute) -> None:
         self._say_once(
             logging.WARNING,
             f"worker {node.name} takes messages from queue {route.queue} and does not know task "
@@ -358,7 +358,11 @@ class _UnguardedNodes:
         self._in_touch_since = float("inf")
 
     def note(
-        self, nodes: Collection[WorkerNode], routes: Collection[Route], asked: float, guarded_before: Set[str]
+        self,
+        nodes: Collection[WorkerNode],
+        routes: Collection[TaskRoute],
+        asked: float,
+        guarded_before: Set[str],
     ) -> None:
         """Note which workers take our messages and do not guard their tasks, or have yet to say so.
 
@@ -405,7 +409,7 @@ class _UnguardedNodes:
         self._named |= recorded.queues.keys()  # that beat has warned of them
         self._recorded = fence, recorded
 
-    def report(self, routes: Collection[Route], fence: Fence | None) -> None:
+    def report(self, routes: Collection[TaskRoute], fence: Fence | None) -> None:
         """Warn of new unguarded workers, and record all of them for the beat that leads next."""
         self._warn(routes)
         queues = {node.name: tuple(sorted(node.queues)) for node in self.nodes if node.name in self._named}
@@ -414,7 +418,7 @@ class _UnguardedNodes:
             self._client.txn_until_known([fence.holds()], [put_op(self._keys.unguarded(), encode(now))])
             self._recorded = fence, now
 
-    def _warn(self, routes: Collection[Route]) -> None:
+    def _warn(self, routes: Collection[TaskRoute]) -> None:
         ours = [route for route in routes if not route.task.startswith("celery.")]  # every worker knows those
         nodes = {node.name: node for node in self.nodes if any(node.may_run(route) for route in ours)}
         named = frozenset(nodes)

@@ -29,7 +29,7 @@ from jobguard.errors import JobguardError
 from jobguard.observe.facts.beats import other_beats
 from jobguard.observe.health.lateness import Late, Lateness
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import Delivery
+from jobguard.runs.records.alarm import Receipt
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import CLEAN_UP, CODE, DJANGO_CELERY_BEAT, Unsent
 from jobguard.runs.transaction_parts import put_as_leader
@@ -152,7 +152,7 @@ class Heartbeat:
     def _record(self, error: str) -> None:
         """Let `jobguard doctor` know on any host that there is a heartbeat."""
         with suppress(JobguardError):  # the next call records itself
-            record = Delivery(at=self._client.store_time(), error=error)
+            record = Receipt(at=self._client.store_time(), error=error)
             self._client.put(Keys(self._client.namespace).heartbeat(), encode(record))
 
 

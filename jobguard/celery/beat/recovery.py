@@ -37,14 +37,14 @@ from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     PACE,
     AskWorkers,
+    DoNothing,
     End,
     GiveWay,
     NoteUnguarded,
-    Pace,
     Publish,
     Rerun,
+    ResendPace,
     Step,
-    Wait,
     Workers,
     attempt_text,
     decide,
@@ -109,7 +109,7 @@ class Recovery:
 
     planner: Planner
     lost_messages: LostMessages
-    pace: Pace = PACE
+    pace: ResendPace = PACE
     cut_off: CutOffWorkers | None = None
     open_runs: Collection[Occurrence] = ()  # in the last round
     _resume_from: Occurrence | None = None
@@ -231,7 +231,7 @@ class Recovery:
 
     def _carry_out(self, step: Step, opened: Seen[Open], attempt: Attempt | None) -> None:
         match step:
-            case Wait():
+            case DoNothing():
                 return
             case AskWorkers():
                 self._unclear.append(opened)

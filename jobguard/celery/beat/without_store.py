@@ -20,7 +20,7 @@ from datetime import datetime
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import PATIENCE_S, ask, can_be_asked
+from jobguard.celery.ask_workers import ANSWER_S, ask, can_be_asked
 from jobguard.celery.beat.dispatcher import Sent
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.entries import Job, occurrence_text
@@ -38,7 +38,7 @@ from jobguard.system.threads import Work
 
 logger = get_logger("jobguard.beat")
 
-_SILENCE_MAX_S = 2 * PATIENCE_S  # for one question, because this beat itself may have been frozen
+_SILENCE_MAX_S = 2 * ANSWER_S  # for one question, because this beat itself may have been frozen
 _IF_UNASKED = 0.1  # how much the time counts in which the broker took no question; every run needs a verdict
 
 

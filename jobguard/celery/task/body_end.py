@@ -13,7 +13,7 @@
     SHUT_DOWN    lost                          nothing                  left to the main process
     EXITED       lost                          nothing                  left to the main process
 
-Some facts count more for a run, in this order. A body that was told to stop is lost, however it ended. If it
+Some facts count more for a run, in this order. A body that was asked to stop is lost, however it ended. If it
 has published a retry or a replacement, the run continues there. If it has caught HandedOver, it is still
 handed over. If it did not get its key, it is skipped. If it has stored the state FAILURE itself, then IGNORED
 means failed.

@@ -39,7 +39,7 @@ _WINDOW = '"run", or a number of seconds above zero and 100 years at most,'
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TurnOption:
+class CallLimitOption:
     task: str
     names: tuple[str, ...]  # of the arguments that make the key
     signature: inspect.Signature
@@ -63,7 +63,7 @@ class TurnOption:
         return f"{self.task}({', '.join(f'{name}={_in_key(name, values.get(name))}' for name in self.names)})"
 
 
-def read_option(task: Task) -> TurnOption | None:
+def read_option(task: Task) -> CallLimitOption | None:
     value = getattr(task, OPTION, None)
     if value is None:
         return None
@@ -76,7 +76,7 @@ def read_option(task: Task) -> TurnOption | None:
         raise ConfigurationError(f"{where}: {error}") from None
 
 
-def _parse(task: Task, options: Mapping[str, Any]) -> TurnOption:
+def _parse(task: Task, options: Mapping[str, Any]) -> CallLimitOption:
     kinds = [kind for kind in _NEEDED if kind in options]
     known = (*_NEEDED, *(need for need in _NEEDED.values() if need), *_COMMON)
     for key in options:
@@ -89,7 +89,7 @@ def _parse(task: Task, options: Mapping[str, Any]) -> TurnOption:
         if need and (need in options) != (other == kind):
             raise ValueError(f'"{other}" needs "{need}"' if other == kind else f'"{need}" is for "{other}"')
     signature = inspect.signature(compat.own_body(task))
-    common = TurnOption(
+    common = CallLimitOption(
         task=task.name,
         names=_names(options[kind], signature),
         signature=signature,

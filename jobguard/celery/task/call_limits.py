@@ -32,7 +32,7 @@ from jobguard.body import current
 from jobguard.celery.compat import Context, Task
 from jobguard.celery.task import body_end, resend, saved_results
 from jobguard.celery.task.body_end import BodyEnd, How
-from jobguard.celery.task.call_limit_option import TurnOption
+from jobguard.celery.task.call_limit_option import CallLimitOption
 from jobguard.celery.task.delivery import notes_of
 from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.message_fate import LATER_S
@@ -52,15 +52,6 @@ from jobguard.watch import Watch
 
 logger = get_logger(__name__)
 
-
-# --- Call limit queue ---------------------------------------------------------------------------------------
-# Take the key of a task with a `jobguard` option, such as `lock`: enter its queue, wait, and give it up.
-# Each call has an entry in the queue. The call whose entry is first holds the key. With the option `limit`,
-# the first `at_most` calls hold it together.
-# Invariant: no entry stays in the queue after its call. If this process cannot delete it, because the store
-# does not answer or a signal interrupted the call, the worker's main process does. The main process also
-# deletes the entries of calls that no process of its worker runs any more.
-
 POSTPONED = "jobguard_postponed"
 """The header of a call that a worker has sent again, because the store did not answer."""
 
@@ -68,6 +59,8 @@ _PAUSE_FIRST_S = 0.005
 _PAUSE_MAX_S = 0.25
 _LOOK_S = 1.0
 _LEAVE_S = 1.0
+_FOREVER = datetime.max.replace(tzinfo=UTC)
+_OVERDUE_S = 2.0  # if the worker has waited so long for a lease or its renewal, the store is unreachable
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,11 +71,19 @@ class HeldKey:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
-    """One delivery of a task with a `jobguard` option, such as `lock`."""
+class LimitedCall:
+    """One delivery of a task with a `jobguard` option, such as `lock`.
+
+    Each call has an entry in the queue of its key. The call whose entry is first holds the key. With the
+    option `limit`, the first `at_most` calls hold it together.
+
+    Invariant: no entry stays in the queue after its call. If this process cannot delete it, because the store
+    does not answer or a signal interrupted the call, the worker's main process does. The main process also
+    deletes the entries of calls that no process of its worker runs any more.
+    """
 
     process: PoolProcess
-    option: TurnOption
+    option: CallLimitOption
     task: Task
     request: Context
     name: str  # of its key
@@ -109,7 +110,7 @@ class Call:
         """
         settings = self.process.settings
         began, pause, old_completion = time.monotonic(), _PAUSE_FIRST_S, 0
-        patience = settings.claim_timeout + settings.session_ttl  # a call before us may go with its lease
+        longest_s = settings.claim_timeout + settings.session_ttl  # a call before us may go with its lease
         while True:
             lease = self.process.lease_to_claim_on(time.monotonic() + settings.claim_timeout)
             line = self._enter(lease, old_completion)
@@ -126,7 +127,7 @@ class Call:
                     old_completion = over
                     continue
                 full = len(line.turns) >= self.option.at_most
-                if (full and not self._follows_itself(line, lease)) or time.monotonic() >= began + patience:
+                if (full and not self._follows_itself(line, lease)) or time.monotonic() >= began + longest_s:
                     raise Skipped(self._taken_by(line.turns))
             time.sleep(pause)
             pause = min(2 * pause, _PAUSE_MAX_S)
@@ -298,7 +299,7 @@ class Call:
             if (answer.cluster_id, answer.term) != term:  # a new leader of the store restarts every TTL
                 expires, term = math.inf, (answer.cluster_id, answer.term)
             # The TTL was read at some moment between `asked` and now. The lease was renewed if the earliest
-            # expiry that this allows is later than the latest one that was told before. Any less, and a pause
+            # expiry that this allows is later than the latest one of earlier answers. Any less, and a pause
             # of ours would pass for a renewal.
             if left and asked + left > expires + 1:
                 return True
@@ -371,14 +372,16 @@ class Call:
         self.process.leave_unsent(self.nonce, call_limits.withdraw(key))
 
 
-# --- Call limit ---------------------------------------------------------------------------------------------
-
-_FOREVER = datetime.max.replace(tzinfo=UTC)
-_OVERDUE_S = 2.0  # if the worker has waited so long for a lease or its renewal, the store is unreachable
+# --- running the body ---
 
 
 def run(
-    process: PoolProcess, option: TurnOption, task: Task, request: Context, key: str, body: Callable[[], Any]
+    process: PoolProcess,
+    option: CallLimitOption,
+    task: Task,
+    request: Context,
+    key: str,
+    body: Callable[[], Any],
 ) -> Any:
     """Run a task's body while this call holds `key` in the store, or skip the body if other calls hold it."""
     notes = notes_of(request)
@@ -386,7 +389,9 @@ def run(
     nonce = stoppable.nonce + KEY_OF_RUN if notes.claimed else stoppable.nonce
     within = _sending_run(process, request) if option.per_run else None
     name = f"{key} in {within.job} {within.stamp}" if within else key
-    call = Call(process, option, task, request, name, nonce, unscheduled=notes.claimed is None, within=within)
+    call = LimitedCall(
+        process, option, task, request, name, nonce, unscheduled=notes.claimed is None, within=within
+    )
     try:
         return _run(call, stoppable, body)
     finally:
@@ -400,7 +405,7 @@ def _sending_run(process: PoolProcess, request: Context) -> Occurrence | None:
     return subtask.origin.occurrence.original if subtask and is_ours else None
 
 
-def _run(call: Call, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
+def _run(call: LimitedCall, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
     outage_s = boottime() - call.process.lease().answer_due_at
     may_postpone = call.unscheduled and call.option.per_run
     try:
@@ -426,7 +431,7 @@ def _run(call: Call, stoppable: StoppableBody, body: Callable[[], Any]) -> Any:
     return body_end.run(call.process, partial(run.call_body, body), run.record)
 
 
-def _postpone(call: Call, after_s: float) -> bool:
+def _postpone(call: LimitedCall, after_s: float) -> bool:
     """Publish the call again. Unlike a retry, this does not count against the task's `max_retries`."""
     again = call.task.signature_from_request(call.request)
     again.set(headers={**(again.options.get("headers") or {}), POSTPONED: True})
@@ -435,7 +440,7 @@ def _postpone(call: Call, after_s: float) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _HeldRun:
-    call: Call
+    call: LimitedCall
     held: HeldKey
     stoppable: StoppableBody
 
@@ -487,7 +492,7 @@ class _HeldRun:
         call, held = self.call, self.held
         notes = notes_of(call.request)
         has_failed = call.within and notes.failure  # by the state that it has stored, as its run counts it
-        if call.is_once and not (notes.retry_at or notes.told_to_leave or has_failed):
+        if call.is_once and not (notes.retry_at or notes.asked_to_leave or has_failed):
             kept = self._complete(result)
         else:
             kept = call.leave(held.key, held.token, held.lease)

@@ -15,7 +15,7 @@ from jobguard.celery.task.body_end import How, how_of
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.delivery import Delivery
 from jobguard.celery.task.dropped import Dropped
-from jobguard.celery.task.message_fate import Callers, Event
+from jobguard.celery.task.message_fate import Callers, NotRun
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import reject, reject_other_namespace
 from jobguard.celery.task.shared_files import Activity, WorkerLease
@@ -63,7 +63,9 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedR
     reject_other_namespace(process, delivery)
     # A worker with greenlets takes messages for seconds after SIGTERM, also of runs that it has handed over.
     if delivery.header.n > 1 and process.directory.is_shutting_down():
-        resend.drop(delivery, delivery.fate(Event.CANNOT_CLAIM), "left to a worker that is not shutting down")
+        resend.drop(
+            delivery, delivery.fate(NotRun.CANNOT_CLAIM), "left to a worker that is not shutting down"
+        )
     earlier_retry: Seen[Open] | None = None
     claiming, pause = delivery, _PAUSE_FIRST_S
     try:
@@ -82,7 +84,7 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedR
             time.sleep(pause)
             pause = min(2 * pause, _PAUSE_MAX_S)
     except SoftTimeLimitExceeded as limit:
-        if resend.carry_out(claiming, claiming.fate(Event.SOFT_LIMIT)).callers is Callers.WAIT:
+        if resend.carry_out(claiming, claiming.fate(NotRun.SOFT_LIMIT)).callers is Callers.WAIT:
             raise Dropped("left unclaimed at its soft time limit") from limit  # the next one gives the result
         raise
     except BaseException as error:
@@ -90,7 +92,7 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedR
         if how_of(error) is How.TIMED_OUT:
             # Before 5.7, Celery never returns the message to the broker at gevent's limit.
             requeues = delivery.task.acks_late and getattr(delivery.task, "acks_on_timeout", None) is False
-            resend.carry_out(claiming, claiming.fate(Event.HARD_LIMIT, celery_requeues=requeues))
+            resend.carry_out(claiming, claiming.fate(NotRun.HARD_LIMIT, celery_requeues=requeues))
         raise
 
 
@@ -99,7 +101,7 @@ def _send_claim(
 ) -> Claim | Rejected | UnguardedRun:
     while True:
         try:
-            lease = process.lease_to_claim_on(_patience(process, delivery, process.lease(), give_up_at))
+            lease = process.lease_to_claim_on(_wait_until(process, delivery, process.lease(), give_up_at))
         except (Unavailable, ServerError) as error:
             return _without_store(process, delivery, error)
         spared_s = lease.spared_s if _may_spare(process, delivery) else 0.0
@@ -118,7 +120,7 @@ def _send_claim(
             identity=delivery.header.identity,
         )
         try:
-            answer = process.send(step, _patience(process, delivery, lease, give_up_at))
+            answer = process.send(step, _wait_until(process, delivery, lease, give_up_at))
         except LeaseNotFound as error:
             if time.monotonic() >= give_up_at:
                 _leave_unclaimed(delivery, error)
@@ -155,14 +157,14 @@ def _may_spare(process: PoolProcess, delivery: Delivery) -> bool:
     return delivery.header.asks and not must_stop and getattr(delivery.task, OPTION, None) is None
 
 
-def _patience(process: PoolProcess, delivery: Delivery, lease: WorkerLease, give_up_at: float) -> float:
+def _wait_until(process: PoolProcess, delivery: Delivery, lease: WorkerLease, give_up_at: float) -> float:
     """Return until when to wait for the store. The time for which the worker has already waited counts.
 
     Otherwise each message would hold up this process, and all tasks behind it, for the whole claim timeout.
     """
     left_s = lease.answer_due_at + process.settings.claim_timeout - boottime()
     if delivery.header.without_store and not delivery.r and _may_run_unguarded(process, delivery):
-        left_s = 0.0  # its beat has waited in vain, too
+        left_s = 0.0  # its beat got no answer either
     # A beat has just sent this message, so the store may be back, and the lease a moment away. But perhaps
     # only this worker is cut off, so it seldom waits.
     elif left_s <= 0 and not (lease.id or delivery.message.handed_on) and boottime() >= process.may_wait_at:
@@ -192,14 +194,14 @@ def _without_store(process: PoolProcess, delivery: Delivery, error: Exception) -
 
 def _may_run_unguarded(process: PoolProcess, delivery: Delivery) -> bool:
     # A task with a `jobguard` option, such as `lock`, needs the store, because its lock is kept there.
-    in_turn = getattr(delivery.task, OPTION, None) is not None
-    return process.policy(delivery.header.job).no_quorum != "skip" and not in_turn
+    has_option = getattr(delivery.task, OPTION, None) is not None
+    return process.policy(delivery.header.job).no_quorum != "skip" and not has_option
 
 
 def _store_answers(process: PoolProcess) -> bool:
-    patience_s = min(process.settings.claim_timeout / 2, _ASK_MAX_S)
+    timeout_s = min(process.settings.claim_timeout / 2, _ASK_MAX_S)
     try:
-        process.client.txn(success=[get_op(process.keys.deploy())], timeout=patience_s)
+        process.client.txn(success=[get_op(process.keys.deploy())], timeout=timeout_s)
     except (Unavailable, OutcomeUnknown):
         return False
     except ServerError:  # the key may not be read, but the store is there
@@ -211,4 +213,4 @@ def _leave_unclaimed(delivery: Delivery, error: Exception) -> NoReturn:
     """Raise Ignore and leave the run open. Its message is published again, from here or else by a beat."""
     why = f"left unclaimed, to be published again: {error}"
     level = logging.INFO if delivery.message.handed_on else logging.WARNING
-    resend.drop(delivery, delivery.fate(Event.CANNOT_CLAIM), why, level=level)
+    resend.drop(delivery, delivery.fate(NotRun.CANNOT_CLAIM), why, level=level)

@@ -13,7 +13,7 @@ from celery.utils.log import get_logger
 from jobguard.body import current
 from jobguard.celery.compat import Context, Task
 from jobguard.celery.task.dropped import Dropped
-from jobguard.celery.task.message_fate import Death, Event, Fate, Message, Spread, decide
+from jobguard.celery.task.message_fate import Death, Fate, MessageFacts, NotRun, Spread, decide
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
@@ -56,9 +56,11 @@ class Delivery:
         return int(self.request.retries or 0)
 
     @property
-    def message(self) -> Message:
+    def message(self) -> MessageFacts:
         redelivered = bool((self.request.delivery_info or {}).get("redelivered"))
-        return Message(self.header, self.r, bool(self.task.acks_late), redelivered, spread=self._spread())
+        return MessageFacts(
+            self.header, self.r, bool(self.task.acks_late), redelivered, spread=self._spread()
+        )
 
     def _spread(self) -> Spread:
         if not (name := (self.request.delivery_info or {}).get("exchange")):
@@ -67,8 +69,8 @@ class Delivery:
         to_all = any(each and each.name == name and each.type == "fanout" for each in exchanges)
         return Spread.ALL if to_all else Spread.UNKNOWN
 
-    def fate(self, event: Event | Death, **facts: Any) -> Fate:
-        """Look up what happens to this message. `facts` are those of a Message that only the caller knows."""
+    def fate(self, event: NotRun | Death, **facts: Any) -> Fate:
+        """Look up what happens to this message. `facts` are the MessageFacts that only the caller knows."""
         return decide(event, replace(self.message, **facts))
 
     def with_header(self, **changes: Any) -> "Delivery":
@@ -127,11 +129,11 @@ class Notes:
     prerun: Callable[[], object] | None = None  # sends the signal that was held back
     began: bool = False  # the application has seen this delivery begin
     claimed: tuple[StoppableBody, WorkerLease] | None = None  # the run's body, and the lease of its claim
-    in_turn: bool = False  # it has asked for the key of the task's `jobguard` option
+    asked_for_key: bool = False  # it has asked for the key of the task's `jobguard` option
     skipped: str = ""  # why it did not get that key
     retry_at: datetime | None = None  # Celery has published a retry, so the run does not end with this body
     retry_header: object = None  # our header for that retry
-    told_to_leave: bool = False  # `checkpoint` has raised HandedOver, so the body's work is not done
+    asked_to_leave: bool = False  # `checkpoint` has raised HandedOver, so the body's work is not done
     failure: str = ""  # the error, if FAILURE is the last state that the body stored with `update_state`
     replaced: bool = False  # another task continues the run
     parent: Subtask | None = None  # what the subtasks of this run inherit, unless they are ignored

@@ -33,7 +33,7 @@ from jobguard.celery.task.body_output import BodyOutput
 from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.delivery import Delivery, noted, notes_of
 from jobguard.celery.task.dropped import Dropped, Revoked
-from jobguard.celery.task.message_fate import Event
+from jobguard.celery.task.message_fate import NotRun
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import replay
 from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory
@@ -63,7 +63,7 @@ _STOPPED = "jobguard stopped it, because "
 _LEAVING = "its worker is shutting down"
 
 
-class Guard:
+class TaskGuard:
     """Makes the tasks of a Celery app ask the store before their bodies run."""
 
     def __init__(self, app: Celery) -> None:
@@ -198,7 +198,7 @@ class ClaimedRun:
     def _end_unstarted(self, verdict: Verdict, reason: str) -> NoReturn:
         with self.process.recording():
             self._close(verdict, reason=reason)
-        resend.drop(self.delivery, self.delivery.fate(Event.OVER), reason)
+        resend.drop(self.delivery, self.delivery.fate(NotRun.OVER), reason)
 
     def why_gone(self, held: Mapping[bytes, int] | None) -> str:
         """Return why the claim is gone, or "" if it holds. `held` is the result of `held_tokens`."""
@@ -247,7 +247,7 @@ class ClaimedRun:
         # The next attempt is the call in the schedule, so it cannot continue a retry with other arguments.
         is_other_call = self.delivery.header.own_call and self.delivery.r > 0
         if self.process.directory.is_shutting_down() and not is_other_call and not notes.retry_at:
-            notes.told_to_leave = True
+            notes.asked_to_leave = True
             raise current.HandedOver(_LEAVING)
 
     # --- outcomes ---
@@ -257,6 +257,7 @@ class ClaimedRun:
         task, request, notes = self.delivery.task, self.delivery.request, notes_of(self.delivery.request)
         if self.progress:
             self.progress.commits.is_closed = True
+        must_leave = notes.asked_to_leave and not (notes.replaced or notes.workflow)
         match end.how:
             case How.STOPPED:
                 raise self.abandon(f"{_STOPPED}{end.value}") from None
@@ -269,9 +270,7 @@ class ClaimedRun:
                 self._hand_over(notes.retry_at)
             case How.HANDED_OVER:
                 self._leave_to_next_attempt()
-            case How.RETURNED | How.IGNORED | How.RAISED if notes.told_to_leave and not (
-                notes.replaced or notes.workflow
-            ):
+            case How.RETURNED | How.IGNORED | How.RAISED if must_leave:
                 self._leave_to_next_attempt()
             case How.RAISED if self.progress and self.progress.is_interrupted:
                 # Probably the LockLost of `checkpoint`. A verdict would leave the rest of the work undone.
@@ -321,7 +320,7 @@ class ClaimedRun:
             raise self.abandon(CLAIM_TAKEN) from None
         why = f"{_LEAVING}; attempt {claim.attempt.n + 1} continues at its checkpoint"
         self._log_end(datetime.now(UTC), Outcome.HANDED_OVER, why)
-        resend.carry_out(self.delivery, self.delivery.fate(Event.OVER), why)
+        resend.carry_out(self.delivery, self.delivery.fate(NotRun.OVER), why)
         raise Revoked(why) from None
 
     def _give_back(self) -> None:
@@ -331,7 +330,7 @@ class ClaimedRun:
         )
         self._send(step)
         self._log_end(datetime.now(UTC), "given back", "its message comes again")
-        resend.carry_out(delivery, delivery.fate(Event.HANDED_BACK))
+        resend.carry_out(delivery, delivery.fate(NotRun.HANDED_BACK))
 
     def _finish(self, verdict: Verdict, traceback: str = "", **how: Any) -> None:
         match self._close(verdict, traceback, **how):
@@ -438,11 +437,11 @@ class ClaimedRun:
         return self.claim.attempt.spared_s > 0 and not has_noticed
 
     def _send(self, step: Transaction[T]) -> T | None:
-        process, patience_s = self.process, math.inf
+        process, timeout_s = self.process, math.inf
         # Callers and the next task need not wait for the store, unless the main process is about to end.
         if self._counts_late and not process.directory.is_shutting_down():
-            patience_s = process.settings.timeout if process.lease().id else _ASK_S
-        return process.send_or_leave(self.unsent_name, step, self.claim.lease, patience_s)
+            timeout_s = process.settings.timeout if process.lease().id else _ASK_S
+        return process.send_or_leave(self.unsent_name, step, self.claim.lease, timeout_s)
 
     def _log_end(self, at: datetime, how: str, why: str, level: int = logging.INFO) -> None:
         attempt, why = self.claim.attempt, why.partition("\n")[0]  # Celery logs an error in full

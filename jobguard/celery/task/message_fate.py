@@ -1,6 +1,6 @@
 """Decide what happens to a message that did not run, and to the callers who wait for its result.
 
-Find the message's `Event` or `Death`, and then the first row for it that fits. `carry_out` in resend.py does
+Find the message's `NotRun` or `Death`, and then the first row for it that fits. `carry_out` in resend.py does
 most of what the row says, and its caller then answers Celery. Some messages never get here. One with an
 unreadable header is dropped, Celery itself revokes one that has expired or was revoked, and call_limits.py
 drops a second delivery of a call that waits for a lock.
@@ -28,7 +28,7 @@ _HAND_ON_S = (0.0, 1.0, 1.0, 2.0, 2.0, 4.0, 4.0, 8.0)  # the pause before each t
 _DEATHS_MAX = 4  # `on_lost: rerun` allows as many attempts
 
 
-class Event(Enum):
+class NotRun(Enum):
     """Why a pool process does not run a message."""
 
     # Its claim got no answer.
@@ -88,7 +88,7 @@ _HAND_ONS_MAX = {Spread.ONE: 43, Spread.UNKNOWN: 4, Spread.ALL: 0}
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class MessageFacts:
     header: Header
     r: int  # Celery's `retries`
     unacknowledged: bool  # by `acks_late`, the broker still has it
@@ -131,7 +131,7 @@ class Fate:
 _FAIL = Fate(Action.DROP, Callers.ERROR)
 
 
-def decide(event: Event | Death, message: Message) -> Fate:
+def decide(event: NotRun | Death, message: MessageFacts) -> Fate:
     """Return a message's fate. No message is resent forever, because its event changes when its run ends."""
     header, own_call = message.header, message.header.own_call
     unknown_to_beats = own_call or header.without_store
@@ -140,47 +140,53 @@ def decide(event: Event | Death, message: Message) -> Fate:
             return _after_death(event, message)
 
         # Perhaps only this worker is cut off from the store. A beat would wait half a minute or longer.
-        case Event.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
+        case NotRun.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
             return _hand_on(message, irreplaceable=unknown_to_beats or message.is_redelivery)
         # No beat sends a redelivery if its run has ended without a result, or if it is an old worker's retry.
-        case Event.CANNOT_CLAIM if unknown_to_beats or message.is_redelivery:
+        case NotRun.CANNOT_CLAIM if unknown_to_beats or message.is_redelivery:
             return Fate(Action.RESEND, Callers.WAIT, message.copy, LATER_S)
         # A message that was sent without the store would never get to its body, and pile up.
-        case Event.SOFT_LIMIT if own_call or message.is_redelivery:
+        case NotRun.SOFT_LIMIT if own_call or message.is_redelivery:
             return Fate(Action.RESEND, Callers.WAIT, message.copy, LATER_S, if_unsent=_FAIL)
-        case Event.HARD_LIMIT if message.celery_requeues:
+        case NotRun.HARD_LIMIT if message.celery_requeues:
             return Fate(Action.REQUEUE, Callers.ERROR)
-        case Event.HARD_LIMIT if own_call:
+        case NotRun.HARD_LIMIT if own_call:
             return Fate(Action.RESEND, Callers.ERROR, header, LATER_S)
-        case Event.SOFT_LIMIT | Event.HARD_LIMIT:
+        case NotRun.SOFT_LIMIT | NotRun.HARD_LIMIT:
             return _FAIL
 
         # A redelivery may have to give a recorded result. It goes round briefly: its namespace may be gone.
-        case Event.OTHER_NAMESPACE if unknown_to_beats or (message.is_redelivery and not message.is_stray):
+        case NotRun.OTHER_NAMESPACE if unknown_to_beats or (message.is_redelivery and not message.is_stray):
             return _pass_on(message)
-        case Event.OTHER_STORE:
+        case NotRun.OTHER_STORE:
             return _pass_on(message)
-        case Event.NOT_PLANNED if header.without_store and not message.is_stray:
+        case NotRun.NOT_PLANNED if header.without_store and not message.is_stray:
             return _pass_on(message, "it was sent without the store, and no beat has planned it yet")
 
-        case Event.HANDED_BACK if message.unacknowledged:
+        case NotRun.HANDED_BACK if message.unacknowledged:
             return Fate(Action.REQUEUE)
         # Also if a copy has the claim, because that claim may be about to be taken back.
-        case Event.IN_USE | Event.MUST_WAIT | Event.HANDED_BACK if own_call:
+        case NotRun.IN_USE | NotRun.MUST_WAIT | NotRun.HANDED_BACK if own_call:
             return Fate(Action.RESEND, Callers.WAIT, header, LATER_S)
-        case Event.MUST_WAIT:
+        case NotRun.MUST_WAIT:
             return Fate(Action.RETURN_TO_BEAT)
-        case Event.RESULT_MISSING:
+        case NotRun.RESULT_MISSING:
             return Fate(Action.DROP, Callers.REPLAY)
 
         # If a former store comes back, its beat sends the run again.
-        case Event.NOT_PLANNED | Event.FORMER_STORE | Event.OVER:
+        case NotRun.NOT_PLANNED | NotRun.FORMER_STORE | NotRun.OVER:
             return Fate(Action.DROP, Callers.REVOKE)
-        case Event.CANNOT_CLAIM | Event.OTHER_NAMESPACE | Event.IN_USE | Event.ANSWERED | Event.HANDED_BACK:
+        case (
+            NotRun.CANNOT_CLAIM
+            | NotRun.OTHER_NAMESPACE
+            | NotRun.IN_USE
+            | NotRun.ANSWERED
+            | NotRun.HANDED_BACK
+        ):
             return Fate(Action.DROP)
 
 
-def _after_death(death: Death, message: Message) -> Fate:
+def _after_death(death: Death, message: MessageFacts) -> Fate:
     header, is_first = message.header, message.header.replaces != message.r
     copy = replace(header, replaces=message.r, deaths=1 if is_first else header.deaths + 1)
     match death:
@@ -209,14 +215,14 @@ def _after_death(death: Death, message: Message) -> Fate:
             return _FAIL
 
 
-def _hand_on(message: Message, *, irreplaceable: bool) -> Fate:
+def _hand_on(message: MessageFacts, *, irreplaceable: bool) -> Fate:
     """Publish the message again for a worker that reaches the store. The pauses grow, in case none does."""
     header = replace(message.copy, handed_on=message.handed_on + 1, handed_on_r=message.r)
     pause = _HAND_ON_S[min(message.handed_on, len(_HAND_ON_S) - 1)]
     return Fate(Action.RESEND, Callers.WAIT, header, pause, waits_for_broker=irreplaceable)
 
 
-def _pass_on(message: Message, why: str = "{}") -> Fate:
+def _pass_on(message: MessageFacts, why: str = "{}") -> Fate:
     """Publish the message again, so that sooner or later it reaches a worker whose store has its run."""
     passes = message.header.passed_on + 1
     if passes > _PASSES_MAX:

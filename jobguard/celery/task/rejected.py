@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from jobguard.celery.task import resend
 from jobguard.celery.task.delivery import Delivery
-from jobguard.celery.task.message_fate import Action, Callers, Event
+from jobguard.celery.task.message_fate import Action, Callers, NotRun
 from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.saved_results import (
     awaits_retry,
@@ -40,18 +40,18 @@ _SETTLES_S = 3.0
 _PAUSE_FIRST_S = 0.005
 _PAUSE_MAX_S = 0.25
 _BY_REASON = {
-    RejectionReason.CHILD: Event.CANNOT_CLAIM,
-    RejectionReason.ELSEWHERE: Event.OTHER_STORE,
-    RejectionReason.UNKNOWN: Event.NOT_PLANNED,
-    RejectionReason.PREDECESSOR: Event.IN_USE,
-    RejectionReason.OVERLAP: Event.MUST_WAIT,
+    RejectionReason.CHILD: NotRun.CANNOT_CLAIM,
+    RejectionReason.ELSEWHERE: NotRun.OTHER_STORE,
+    RejectionReason.UNKNOWN: NotRun.NOT_PLANNED,
+    RejectionReason.PREDECESSOR: NotRun.IN_USE,
+    RejectionReason.OVERLAP: NotRun.MUST_WAIT,
 }
-_BY_OUTCOME: dict[str, Event] = {
-    Outcome.RETRY: Event.ANSWERED,  # the same task id comes again
-    Outcome.REPLACED: Event.ANSWERED,
-    Outcome.LOST: Event.OVER,
-    Outcome.RELEASED: Event.OVER,
-    Outcome.HANDED_OVER: Event.OVER,
+_BY_OUTCOME: dict[str, NotRun] = {
+    Outcome.RETRY: NotRun.ANSWERED,  # the same task id comes again
+    Outcome.REPLACED: NotRun.ANSWERED,
+    Outcome.LOST: NotRun.OVER,
+    Outcome.RELEASED: NotRun.OVER,
+    Outcome.HANDED_OVER: NotRun.OVER,
 }
 
 
@@ -77,7 +77,7 @@ def reject_other_namespace(process: PoolProcess, delivery: Delivery) -> None:
     logger.error("%s[%s] not run: %s", delivery.task.name, delivery.request.id, text)
     _report(process, delivery, Rejected(RejectionReason.NAMESPACE, text))
     why = f"it belongs to jobguard namespace {theirs!r}"
-    resend.drop(delivery, delivery.fate(Event.OTHER_NAMESPACE), why)
+    resend.drop(delivery, delivery.fate(NotRun.OTHER_NAMESPACE), why)
 
 
 def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
@@ -105,27 +105,27 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
             *(delivery, ", ".join(process.settings.endpoints)),
         )
     wait = partial(_wait_for_turn, process, delivery, refused.waiting)
-    return resend.drop(delivery, fate, why, tell_beat=wait)
+    return resend.drop(delivery, fate, why, notify_beat=wait)
 
 
-def _event(process: PoolProcess, delivery: Delivery, refused: Rejected) -> tuple[Event, str]:
+def _event(process: PoolProcess, delivery: Delivery, refused: Rejected) -> tuple[NotRun, str]:
     """Return the event that a rejection is, with a text for the log and the callers."""
     holder, text, nominal = refused.holder, refused.text, delivery.occurrence.nominal
     match refused.reason:
         case RejectionReason.DONE if refused.done is not None and refused.done.n == delivery.header.n:
             return _completed(delivery, refused.done)
         case RejectionReason.DONE | RejectionReason.SUPERSEDED:
-            return Event.OVER, text
+            return NotRun.OVER, text
         case RejectionReason.RUNNING:
             is_copy = holder is not None and holder.task_id == delivery.request.id
-            return Event.IN_USE if is_copy else Event.OVER, f"second delivery, {text}"
+            return NotRun.IN_USE if is_copy else NotRun.OVER, f"second delivery, {text}"
         case RejectionReason.CLAIMED:
             outcome = holder.outcome if isinstance(holder, Attempt) else ""
-            return _BY_OUTCOME.get(outcome, Event.IN_USE), f"second delivery, {text}"
+            return _BY_OUTCOME.get(outcome, NotRun.IN_USE), f"second delivery, {text}"
         case RejectionReason.ELSEWHERE:
             replaced_at, stray = process.client.store_replaced_at, delivery.message.is_stray
             if is_of_former_store(nominal, replaced_at=replaced_at, began=refused.since, stray=stray):
-                return Event.FORMER_STORE, "it was planned in the store that was here before"
+                return NotRun.FORMER_STORE, "it was planned in the store that was here before"
     return _BY_REASON[refused.reason], text
 
 
@@ -152,15 +152,15 @@ def _report(process: PoolProcess, delivery: Delivery, refused: Rejected) -> None
     process.directory.leave_rejected(delivery.nonce, encode(record))
 
 
-def _completed(delivery: Delivery, done: Done) -> tuple[Event, str]:
+def _completed(delivery: Delivery, done: Done) -> tuple[NotRun, str]:
     if done.verdict not in (Verdict.RAN, Verdict.FAILED):
-        return Event.OVER, f"{done.verdict}: {done.reason}"
+        return NotRun.OVER, f"{done.verdict}: {done.reason}"
     why = f"this attempt {done.verdict} already"
     if _is_settled_soon(delivery, done):
-        return Event.ANSWERED, why
+        return NotRun.ANSWERED, why
     if done.verdict is Verdict.RAN and kept_result(done, delivery.header.result_key) is None:
-        return Event.OVER, f"{why}, and its result was not kept"
-    return Event.RESULT_MISSING, why
+        return NotRun.OVER, f"{why}, and its result was not kept"
+    return NotRun.RESULT_MISSING, why
 
 
 def _is_settled_soon(delivery: Delivery, done: Done) -> bool:
@@ -236,4 +236,4 @@ def _skip_if_in_the_way(process: PoolProcess, delivery: Delivery, refused: Rejec
     at = claims.retry_to_settle(refused.waiting, header.n, delivery.r)
     step = claims.settle(process.keys, delivery.occurrence, header.n, at, done, identity=header.identity)
     process.send_briefly(delivery.nonce, step, time.monotonic() + process.settings.timeout)
-    resend.drop(delivery, delivery.fate(Event.OVER), f"skipped: {reason}")
+    resend.drop(delivery, delivery.fate(NotRun.OVER), f"skipped: {reason}")

@@ -22,7 +22,7 @@ from jobguard.runs.records.header import HEADER, Header
 
 logger = get_logger(__name__)
 
-_BROKER_PATIENCE_S = 600.0
+_BROKER_WAIT_S = 600.0
 """How long to wait for a broker. A host that cannot reach the store may not reach the broker either, and then
 the process has nothing else to do.
 """
@@ -36,19 +36,19 @@ def carry_out(
     fate: Fate,
     why: str = "",
     *,
-    tell_beat: Callable[[], None] | None = None,
-    patience_s: float = _BROKER_PATIENCE_S,
+    notify_beat: Callable[[], None] | None = None,
+    wait_s: float = _BROKER_WAIT_S,
 ) -> Fate:
     """Do what `fate` says, and return the fate that the message has met. The caller then answers Celery.
 
-    `tell_beat` writes to the store that the run is returned to the leading beat, or given up.
+    `notify_beat` writes to the store that the run is returned to the leading beat, or given up.
     """
     if not fate.waits_for_broker:
-        patience_s = min(patience_s, _CONNECT_S)
+        wait_s = min(wait_s, _CONNECT_S)
     if fate.action in (Action.RETURN_TO_BEAT, Action.GIVE_UP):
-        assert tell_beat is not None, "its event can lead to this"
-        tell_beat()
-    elif fate.header is not None and not send(delivery, fate.header, fate.after_s, patience_s):
+        assert notify_beat is not None, "its event can lead to this"
+        notify_beat()
+    elif fate.header is not None and not send(delivery, fate.header, fate.after_s, wait_s):
         fate = fate.if_unsent or Fate(Action.DROP, fate.callers)
     if fate.callers is Callers.REVOKE:
         store_revoked(delivery.task, delivery.request, why)
@@ -64,21 +64,21 @@ def drop(delivery: Delivery, fate: Fate, why: str, *, level: int = logging.INFO,
     raise Revoked(why) if fate.callers is Callers.REVOKE else Dropped(why)
 
 
-def send(delivery: Delivery, header: Header, after_s: float = 0.0, patience_s: float = 0.0) -> bool:
+def send(delivery: Delivery, header: Header, after_s: float = 0.0, wait_s: float = 0.0) -> bool:
     """Publish a run's message again, with a new jobguard header. Returns whether that succeeded."""
     again = delivery.task.signature_from_request(delivery.request)
     set_header(again, msgspec.to_builtins(header))
     with header_kept(delivery.request.id, lambda: again.options["headers"][HEADER]):
-        return publish(again, after_s, delivery, patience_s)
+        return publish(again, after_s, delivery, wait_s)
 
 
-def publish(again: Signature, after_s: float, call: object, patience_s: float = _BROKER_PATIENCE_S) -> bool:
+def publish(again: Signature, after_s: float, call: object, wait_s: float = _BROKER_WAIT_S) -> bool:
     """Publish a copy of the message of `call`, which is named in the log. Returns whether that succeeded.
 
-    `patience_s` is the time to wait for an unreachable broker. Only a process that runs tasks has any.
+    `wait_s` is the time to wait for an unreachable broker. Only a process that runs tasks has any.
     """
     # A soft time limit would lose the message, or leave it open whether the broker has it.
-    may_strike = patience_s and threading.current_thread() is threading.main_thread()
+    may_strike = wait_s and threading.current_thread() is threading.main_thread()
     try:
         # Not a connection of Celery's pool. A process that is forked in place of a dead one shuts those down,
         # perhaps before the broker has confirmed the message, and kombu would then publish it a second time.
@@ -86,10 +86,10 @@ def publish(again: Signature, after_s: float, call: object, patience_s: float = 
             without_soft_limit() if may_strike else nullcontext(),
             again.type.app.connection_for_write() as connection,
         ):
-            if patience_s:
+            if wait_s:
                 # Wait for the connection only. A message that was not confirmed may be out, and repeating it
                 # would multiply it.
-                connection.ensure_connection(timeout=patience_s)
+                connection.ensure_connection(timeout=wait_s)
             again.apply_async(countdown=after_s, connection=connection, **{confirm_option(): _CONFIRM_S})
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         logger.warning("%s: cannot be sent again by its worker: %s", call, error)

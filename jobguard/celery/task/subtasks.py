@@ -31,15 +31,15 @@ from jobguard.jobs.policy import Policy
 from jobguard.runs.keys import run_key
 from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import HEADER, Header
-from jobguard.runs.records.run import RERUN_PATIENCE, Done, Waiting
+from jobguard.runs.records.run import RERUN_WAIT_MAX, Done, Waiting
 from jobguard.runs.subtasks import (
     DEPTH_MAX,
     ERROR_TEXT_MAX,
     NUMBERS_MAX,
     SUBTASK,
-    Ended,
     Origin,
     Subtask,
+    SubtaskEnd,
     read_subtask,
 )
 from jobguard.system.struct_types import build_decoders
@@ -99,7 +99,7 @@ def awaited(notes: Notes, done: Done, *, is_replaced: bool) -> Waiting | None:
         return None
     waits, timeout_s = notes.parent.origin.waits, notes.parent.origin.timeout_s
     if not waits:  # it holds up no other run, and its user has not asked for a limit
-        timeout_s = max(timeout_s, RERUN_PATIENCE.total_seconds())
+        timeout_s = max(timeout_s, RERUN_WAIT_MAX.total_seconds())
     return Waiting(done=done, workflow=is_replaced, subtasks=waits, sent=notes.sent, timeout_s=timeout_s)
 
 
@@ -204,7 +204,7 @@ def _after_return(task: Task, state: str, **_: object) -> None:
     request, directory = task.request, WorkerDirectory.announced()
     failure = notes.failure if state == SUCCESS and (notes := noted(request)) else ""
     if failure and directory and (subtask := read_subtask(getattr(request, SUBTASK, None), request.id)):
-        ended = Ended(subtask, task.name, datetime.now(UTC), failure[:ERROR_TEXT_MAX])
+        ended = SubtaskEnd(subtask, task.name, datetime.now(UTC), failure[:ERROR_TEXT_MAX])
         directory.leave_failed_subtask(msgspec.json.encode(ended))
 
 

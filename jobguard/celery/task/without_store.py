@@ -17,7 +17,7 @@ from jobguard.body.checkpoints import last_success
 from jobguard.celery.task import resend
 from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.delivery import Delivery, notes_of
-from jobguard.celery.task.message_fate import Event
+from jobguard.celery.task.message_fate import NotRun
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import Activity
 from jobguard.errors import Unavailable
@@ -66,7 +66,7 @@ class UnguardedRun:
         notes = notes_of(self._delivery.request)
         match end.how:
             case How.HANDED_BACK:
-                resend.carry_out(self._delivery, self._delivery.fate(Event.HANDED_BACK))
+                resend.carry_out(self._delivery, self._delivery.fate(NotRun.HANDED_BACK))
             case how if notes.retry_at or (how is How.IGNORED and notes.replaced):
                 pass  # the run continues in the next message
             case How.IGNORED if notes.failure:

@@ -17,7 +17,7 @@ from celery.worker import state as worker_state
 
 from jobguard.celery import compat
 from jobguard.celery.compat import in_one_sentence
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.lease_keeper import self_check
@@ -47,7 +47,7 @@ def _guard_spawned_process(sender: str, **_: object) -> None:
     """Guard the tasks of a spawned pool process, which has no boot steps and gets a pickled app."""
     # Nothing here talks to the store, because the pool gives a process four seconds to come up.
     app = current_app()
-    wrap_tasks(app, Guard(app))
+    wrap_tasks(app, TaskGuard(app))
     # Celery has already made the tracers, which call the tasks. Make them again for the guarded tasks.
     for name, task in app.tasks.items():
         compat.set_tracer(task, build_tracer(name, task, app.loader, sender, app=app))
@@ -86,7 +86,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         pool = worker.pool_cls.__module__.rpartition(".")[2]
         _refuse_eventlet(pool)
         directory = WorkerDirectory.make()
-        self._guard = Guard(app)
+        self._guard = TaskGuard(app)
         entry = advertisement(worker.hostname, pool, worker.concurrency or 0, app)
         main = MainProcess(Shared(settings, directory, worker.hostname, self._guard.reports), entry)
         try:

@@ -2,6 +2,19 @@
 
 The keeper's thread never waits for the store. A few times a second, it tells the pool processes until when
 the lease lives, and kills those whose tasks would outlive it. Background work gets a new lease if needed.
+
+A *spared* body outlives the lease for as long as nothing starts in its place. A worker without the store does
+not know whether the store is down for all, or whether a beat has seen its lease expire. So the two talk
+through the broker. The beat's part is in beat/without_store.py.
+
+    if the body is lost   it gets another TTL whenever           because
+    no rerun follows      remote control reaches this worker     a beat asks before it gives the body up
+    a rerun follows       every beat says that it has no store   each promises to start no rerun for a TTL
+
+Without remote control, only a body that no rerun follows gets more time, and the beat simply waits as long.
+When the store is back, the worker puts the claims on its new lease.
+
+Invariant: spared bodies get time from a new lease only after each has its claim there, or was asked to stop.
 """
 
 import threading
@@ -34,8 +47,19 @@ logger = get_logger(__name__)
 
 _KEEP_S = 0.25
 
+SPARED = "jobguard_spared"
+"""The remote-control command, and the attribute of the app by which it finds this worker's bodies."""
+
+PROMISE, CLOCK = "jobguard_promise", "jobguard_clock"
+"""The command by which a beat promises to start no rerun, and the argument of `ping` that comes before it."""
+
+_OVERDUE = 0.6  # of the TTL is left; a lease is renewed at two thirds
+_UNASKED_TTLS, _UNASKED_MAX_S = 5, 75.0  # without remote control; enough for a restart of a minute
+
 
 class LeaseKeeper:
+    """`have_lease` runs in the background thread, and the rest in a `thread` of its own."""
+
     def __init__(self, shared: Shared, entry: WorkerEntry) -> None:
         self._shared, self._entry = shared, entry
         self._lease_file = shared.directory.lease_file()
@@ -96,18 +120,15 @@ class LeaseKeeper:
         """Kill the processes of tasks that were asked to stop and did not, before their lease can expire."""
         moment = boottime()
         late = {lease for lease, at in self._kill_at.items() if moment >= at}
-        shared = self._shared
-        ttl = shared.session.ttl if shared.session else 0.0
+        shared, ttl = self._shared, self._shared.ttl
 
         def has_no_rerun(report: ActivityReport) -> bool:
             return report.spared and not report.has_rerun
 
         def is_late(report: ActivityReport) -> bool:
-            if report.spared:
-                return (
-                    moment >= shared.lease.for_spared(report.lease, ttl, has_rerun=report.has_rerun).kill_at
-                )
-            return report.lease in late
+            if not report.spared:
+                return report.lease in late
+            return moment >= shared.lease.for_spared(report.lease, ttl, has_rerun=report.has_rerun).kill_at
 
         if not late and moment < shared.lease.for_spared(0, ttl, has_rerun=True).kill_at:
             return
@@ -136,34 +157,12 @@ class LeaseKeeper:
         self._logged = (self._logged & running) | {report.nonce for report in found}
 
 
-# --- Spared bodies ------------------------------------------------------------------------------------------
-# Let a body outlive its worker's lease for as long as nothing starts in its place. Such a body is *spared*.
-# A worker without the store cannot tell whether the store is down for all, or whether a beat has seen its
-# lease expire. So the two talk through the broker. The beat's part is in beat/without_store.py.
-#
-#   if the body is lost   it gets another TTL whenever              because
-#   no rerun follows      remote control reaches this worker        a beat asks before it gives the body up
-#   a rerun follows       every beat says that it has no store      each promises to start no rerun for a TTL
-#
-# Without remote control, only a body that no rerun follows gets more time, and the beat simply waits as long.
-# When the store is back, the worker puts the claims on its new lease.
-# Invariant: spared bodies get time from a new lease only after each has its claim there, or was asked to
-# stop.
-
-SPARED = "jobguard_spared"
-"""The remote-control command, and the attribute of the app by which it finds this worker's bodies."""
-
-PROMISE, CLOCK = "jobguard_promise", "jobguard_clock"
-"""The command by which a beat promises to start no rerun, and the argument of `ping` that comes before it."""
-
-_OVERDUE = 0.6  # of the TTL is left; a lease is renewed at two thirds
-_UNASKED_TTLS, _UNASKED_MAX_S = 5, 75.0  # without remote control; enough for a restart of a minute
+# --- spared bodies ---
 
 
 def with_time_for_spared(shared: Shared, lease: WorkerLease) -> WorkerLease:
     """Return the worker's lease as it is now, with the times until which spared bodies may run."""
-    before, now = shared.lease, boottime()
-    ttl = shared.session.ttl if shared.session else 0.0
+    before, now, ttl = shared.lease, boottime(), shared.ttl
     unasked_s = 0.0 if shared.has_remote_control else min(_UNASKED_TTLS * ttl, _UNASKED_MAX_S)
     claimed_until = lease.expires_at if lease.id == shared.regained_on else 0.0
     no_rerun_until = max(before.no_rerun_until, claimed_until)
@@ -247,7 +246,7 @@ def self_check(app: Celery, shared: Shared) -> Work:
     """Answer beats from now on. Returns the work that gives spared bodies time while the lease is overdue."""
 
     def check() -> float:
-        sent_at, ttl = boottime(), shared.session.ttl if shared.session else 0.0
+        sent_at, ttl = boottime(), shared.ttl
         if shared.lease.spared_until - sent_at < ttl * _OVERDUE and _running(shared):
             try:
                 if ask(app, SPARED, [shared.name], nonces=[], stop=[]):

@@ -58,6 +58,7 @@ its pool only messages that are just this late, and those must still be in time 
 _LATE_IN_A_ROW, _late_messages = 50, itertools.count(1)
 """After each message that is dropped so, Celery takes the next one by recursion. So some go to the pool."""
 _UNSTARTED = (Death.BEFORE_BODY, Death.NOT_NEEDED)
+_PROCESS_IS_GONE = (WorkerLostError, Terminated, TimeLimitExceeded, SystemExit, KeyboardInterrupt)
 
 
 class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
@@ -142,10 +143,8 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
             self._announce(exc)
         if return_ok or not isinstance(exc, _PROCESS_IS_GONE):
             return proceed()  # the body raised it, perhaps about another process
-        delivery, reason = (
-            Delivery.of(self.task, context_of(self)),
-            f"{type(exc).__name__}: {exc}".rstrip("."),
-        )
+        delivery = Delivery.of(self.task, context_of(self))
+        reason = f"{type(exc).__name__}: {exc}".rstrip(".")
         if why := self._main.shared.directory.why_killed(self.worker_pid):
             reason = f"jobguard killed its process, because {why}, and the task did not stop when asked to"
             logger.error("%s: %s", delivery or self, reason)
@@ -244,7 +243,7 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
         unacknowledged = self.task.acks_late and not self.acknowledged
         fate = delivery.fate(death, unacknowledged=unacknowledged, celery_requeues=celery_requeues)
         give_up = partial(self._main.reaper.give_up, delivery)
-        return resend.carry_out(delivery, fate, tell_beat=give_up, patience_s=0)
+        return resend.carry_out(delivery, fate, notify_beat=give_up, wait_s=0)
 
 
 def _unless_late(execute_using_pool: Callable[..., Any]) -> Callable[..., Any]:
@@ -282,9 +281,6 @@ def _noticing_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
     return notice_the_end
 
 
-_PROCESS_IS_GONE = (WorkerLostError, Terminated, TimeLimitExceeded, SystemExit, KeyboardInterrupt)
-
-
 def guarded_request(base: type, main: MainProcess) -> type:
     if issubclass(base, GuardedRequest):
         base._main = main
@@ -296,8 +292,7 @@ def _unwrapped(exc: BaseException) -> BaseException:
     return exc.exc if isinstance(exc, ExceptionWithTraceback) else exc
 
 
-# --- Revoked messages ---------------------------------------------------------------------------------------
-# End a run that has no claim, because its message expired or was revoked.
+# --- messages that expired or were revoked ---
 
 
 def on_revoked(
@@ -309,7 +304,10 @@ def on_revoked(
     by_jobguard: bool = False,
     **_: object,
 ) -> None:
-    """Receive Celery's signal. With `terminated`, a process had the message, and Celery has ended it."""
+    """End a run that has no claim, at Celery's signal `task_revoked`.
+
+    With `terminated`, a process had the message, and Celery has ended that process.
+    """
     delivery = Delivery.of(sender, request)
     # If the body has begun under a claim, the store does not let us end the run here. Celery also sets
     # `terminated` for messages that were not revoked. They are delivered again, so their runs stay open.

@@ -35,6 +35,11 @@ class Shared:
         self.has_remote_control = True
         self.promises: dict[str, float] = {}  # by each beat in the election: until when it starts no rerun
 
+    @property
+    def ttl(self) -> float:
+        """The TTL that the store has granted, or 0 before the first lease."""
+        return self.session.ttl if self.session else 0.0
+
     def send(self, step: Transaction[T]) -> T:
         return step.send(self.client)
 

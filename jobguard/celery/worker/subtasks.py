@@ -29,7 +29,7 @@ from jobguard.errors import JobguardError, Skipped
 from jobguard.inputs.masking import error_text, kept_text
 from jobguard.runs import subtasks
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.subtasks import ERROR_TEXT_MAX, SUBTASK, Ended, Origin, Report, read_subtask
+from jobguard.runs.subtasks import ERROR_TEXT_MAX, SUBTASK, Origin, Report, SubtaskEnd, read_subtask
 
 if TYPE_CHECKING:
     from jobguard.celery.compat import Request
@@ -39,7 +39,7 @@ else:
 logger = get_logger(__name__)
 
 REPORT_S = 1.0
-_BUSY_S = 0.5  # then the thread's other work gets a turn
+_BUSY_S = 0.5  # then the thread's other work comes first
 _IDLE_S = 60.0
 """A counter is removed after so long without a send. A run that the store does not know is forgotten then."""
 _WAITING_MAX = 200_000  # outcomes; about 50 MB
@@ -49,11 +49,11 @@ _TRIES = 3
 class SubtaskReports:
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
-        self._noted: deque[tuple[Origin, Ended, bool]] = deque()
+        self._noted: deque[tuple[Origin, SubtaskEnd, bool]] = deque()
         self._unsent: dict[Origin, Report] = {}
         self._unknown_since: dict[Origin, float] = {}
         self._counters: dict[str, tuple[Counter, float]] = {}  # by path: as last read, and since when
-        self._turn = threading.Lock()
+        self._reporting = threading.Lock()
 
     def note(self, headers: dict[str, Any], error: str, *following: object, is_last: bool = True) -> None:
         """Note a subtask's outcome. `following` is its chain and its chord, which a failure ends, too."""
@@ -65,7 +65,7 @@ class SubtaskReports:
             if subtask.task_id == subtask.workflow
             else error and leads_to(subtask.workflow, *following)
         )
-        ended = Ended(subtask, headers["task"], datetime.now(UTC), error[:ERROR_TEXT_MAX])
+        ended = SubtaskEnd(subtask, headers["task"], datetime.now(UTC), error[:ERROR_TEXT_MAX])
         self._noted.append((subtask.origin, ended, bool(ends_workflow)))
 
     def on_unknown_task(self, message: Any, exc: BaseException, **_: object) -> None:
@@ -75,7 +75,7 @@ class SubtaskReports:
 
     def report(self, busy_s: float = _BUSY_S) -> float:
         """Store what is new, for up to `busy_s` seconds. Return the seconds until the next call."""
-        with self._turn:
+        with self._reporting:
             unread = self._collect()
             until = time.monotonic() + busy_s
             for origin in list(self._unsent):
@@ -95,9 +95,9 @@ class SubtaskReports:
                     break
         return REPORT_S
 
-    def finish(self, patience_s: float) -> None:
+    def finish(self, timeout_s: float) -> None:
         """Report for the last time, when the worker stops."""
-        self.report(patience_s)
+        self.report(timeout_s)
         if self._unsent:
             jobs = ", ".join(sorted({each.job for each in self._unsent}))
             logger.warning("jobguard: some subtasks of %s could not be reported", jobs)
@@ -108,7 +108,7 @@ class SubtaskReports:
         room = _WAITING_MAX - sum(len(each.ended) for each in self._unsent.values())
         noted = [self._noted.popleft() for _ in range(len(self._noted))]
         # Read second, so that no subtask that has failed and then returned is stored as a success alone.
-        failed = (msgspec.json.decode(each, type=Ended) for each in directory.take_failed_subtasks())
+        failed = (msgspec.json.decode(each, type=SubtaskEnd) for each in directory.take_failed_subtasks())
         noted += (
             (each.subtask.origin, each, False) for each in failed if each.subtask.origin.ns == namespace
         )

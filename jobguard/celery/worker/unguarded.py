@@ -1,16 +1,6 @@
 """Notice what bypasses jobguard: bodies that ran without a claim, and beats that send without a plan.
 
-Some libraries call a task's body where its request is not at hand, so jobguard's guard does not see the call
-and claims nothing. The leading beat would take such a run for lost, and send it again. But the worker's main
-process sees each delivery end:
-
-    the pool process has guarded this task before    do nothing
-    it never has                                     ask the store, in the background: if no delivery has
-                                                     claimed this attempt, record the run as `unclaimed`
-
-Invariant: when a process guards a delivery, it first notes that it guards this task
-(`WorkerDirectory.mark_guarded`). The guard may then reject the delivery, or undo its claim, so the store may
-have no claim although the guard works. Because of the note, such a run is not recorded as `unclaimed`.
+Celery's event loop waits for `ended`, `taken` and `note`, so these leave the store to the background thread.
 """
 
 import os
@@ -40,12 +30,25 @@ logger = get_logger(__name__)
 
 UNSEEN_S = 2.0
 """How long after a library took a message its process has surely begun the body."""
+BEAT_HEADER = "celery_beat_task"
+WRITE_S = 5.0
+_KEPT_MAX = 50
 
 
 class UnclaimedRuns:
     """Finds runs whose tasks ran without a claim, and records them as `unclaimed`, so that none is repeated.
 
-    `ended` and `taken` only queue a check, because Celery's event loop calls them and must not wait.
+    Some libraries call a task's body where its request is not at hand, so the guard does not see the call and
+    claims nothing. The leading beat would take such a run for lost, and send it again. But the worker's main
+    process sees each delivery end:
+
+        the pool process has guarded this task before    do nothing
+        it never has                                     ask the store: if no delivery has claimed this
+                                                         attempt, record the run as `unclaimed`
+
+    Invariant: when a process guards a delivery, it first notes that it guards this task
+    (`WorkerDirectory.mark_guarded`). The guard may then reject the delivery, or undo its claim, so the store
+    may have no claim although the guard works. Because of the note, such a run is not called `unclaimed`.
     """
 
     def __init__(self, shared: Shared) -> None:
@@ -145,21 +148,13 @@ class UnclaimedRuns:
         )
 
 
-# --- Other beats --------------------------------------------------------------------------------------------
-# Note which beats without jobguard send this worker scheduled messages, and write that to the store.
-# Celery 5.7 marks the messages of every beat with a header, and jobguard's beats add their own. A message
-# with the first header alone comes from another beat: Celery's own, django-celery-beat's or redbeat. A call
-# by hand has neither header.
-# Invariant: a message is noted in memory only, because Celery's event loop waits for that.
-
-BEAT_HEADER = "celery_beat_task"
-
-WRITE_S = 5.0
-_KEPT_MAX = 50
-
-
 class OtherBeatMessages:
-    """The messages that beats without jobguard sent this worker, the latest for each task and arguments."""
+    """The messages that beats without jobguard sent this worker, the latest for each task and arguments.
+
+    Celery 5.7 marks the messages of every beat with a header, and jobguard's beats add their own. A message
+    with the first header alone comes from another beat: Celery's own, django-celery-beat's or redbeat. A call
+    by hand has neither header.
+    """
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared

@@ -32,7 +32,7 @@ from jobguard.celery.task import call_limits, other_libraries, subtasks
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.delivery import Notes, noted, notes_of
 from jobguard.celery.task.dropped import Dropped
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import ConfigurationError, JobguardError
@@ -50,7 +50,7 @@ class CannotGuard(JobguardError):
     """Raised for a task that cannot be guarded, so that the worker does not start. The text says why."""
 
 
-def wrap_tasks(app: celery.Celery, guard: Guard, main: MainProcess | None = None) -> None:
+def wrap_tasks(app: celery.Celery, guard: TaskGuard, main: MainProcess | None = None) -> None:
     """Guard every task that the app knows. A second call guards only the tasks that were added since.
 
     `main` is notified when a process dies during a delivery. It is None in a spawned pool process, which
@@ -72,7 +72,7 @@ def _is_marked(cls: type) -> bool:
     return hasattr(cls.__dict__.get("__call__"), _MARK)
 
 
-def _wrap_class(cls: Any, guard: Guard, main: MainProcess | None) -> None:
+def _wrap_class(cls: Any, guard: TaskGuard, main: MainProcess | None) -> None:
     if cls is celery.Task:
         raise TypeError("it is an instance of celery's Task itself; give it a class of its own")
     if main is not None:
@@ -125,16 +125,16 @@ def _wrapped_call(cls: type) -> Method:
             except Ignore as ignored:
                 subtasks.explain(ignored, request)
                 raise
-        guard: Guard = self._jobguard_guard
+        guard: TaskGuard = self._jobguard_guard
         notes = notes_of(request)
 
         def call_body() -> Any:
             nonlocal args, kwargs
             if _catch_up(notes):
                 args, kwargs = tuple(request.args or ()), dict(request.kwargs or {})  # a hook may change them
-            if option is None or notes.in_turn:
+            if option is None or notes.asked_for_key:
                 return previous(self, *args, **kwargs)
-            notes.in_turn = True
+            notes.asked_for_key = True
             key, body = option.name(args, kwargs), partial(previous, self, *args, **kwargs)
             return call_limits.run(guard.own_process(), option, self, request, key, body)
 
@@ -290,7 +290,7 @@ def _as_delivered(task: Task, request: Context) -> Context:
 
 def _guarded(request: Context) -> Notes | None:
     notes = noted(request)
-    return notes if notes and (notes.passed or notes.in_turn) else None
+    return notes if notes and (notes.passed or notes.asked_for_key) else None
 
 
 # --- holding back what Celery does before the body, until the run is claimed ---

@@ -7,7 +7,7 @@ import msgspec
 from jobguard.client import Client
 from jobguard.observe.facts.locks import contender, holder
 from jobguard.observe.reader import Reader, readable_by_name
-from jobguard.runs.records.alarm import NOTIFY, WEBHOOK, Delivery
+from jobguard.runs.records.alarm import NOTIFY, WEBHOOK, Receipt
 
 
 class AlarmReceiver(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,7 +40,7 @@ def alarms(client: Client, *, stale: bool = False) -> Alarms:
     reader = Reader(client, stale)
     elections = (reader.part("elections", name) for name in ("beat", NOTIFY, WEBHOOK))
     found = reader.read(reader.part("delivered"), reader.part("undelivered"), *elections).ranges
-    delivered, failing = (readable_by_name(reader.keys, kvs, Delivery) for kvs in found[:2])
+    delivered, failing = (readable_by_name(reader.keys, kvs, Receipt) for kvs in found[:2])
     beat, notify, webhook = (min(kvs, key=lambda kv: kv.create_revision, default=None) for kvs in found[2:])
     older_beat = beat is not None and not contender(beat).level
     receivers = [

@@ -23,7 +23,7 @@ from jobguard.observe.problems import BEATS, STORE_FIRST, WORST, Kind
 from jobguard.observe.wording import named, sentence
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.schedule import CLEAN_UP, JOBS_MAX, NAME_BYTES_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
-from jobguard.runs.same_error import essence
+from jobguard.runs.same_error import error_pattern
 
 _NAME_MAX = 60
 _AGAIN_ON_A_HOST = {
@@ -206,10 +206,10 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
     if job.route:
         return (Kind.WAITING if job.kind is Kind.WAITING else Kind.NOT_STARTED).value, *_in_the_way(job.route)
     if job.kind in (Kind.NOT_PUBLISHED, Kind.UNCONFIRMED, Kind.NEVER_SENT):
-        return Kind.NOT_PUBLISHED.value, essence(job.detail)
+        return Kind.NOT_PUBLISHED.value, error_pattern(job.detail)
     if job.state in (Kind.HANGING, Kind.CRASHING, Kind.BLOCKED) or (job.error and not job.detail):
         return job.state, job.job
-    return job.state, essence(job.detail, job.job)
+    return job.state, error_pattern(job.detail, job.job)
 
 
 def _in_the_way(route: Route) -> tuple[str, ...]:

@@ -60,7 +60,7 @@ class Message(Record, frozen=True, kw_only=True):
         return repr(self.title)
 
 
-class Delivery(Record, frozen=True, kw_only=True):
+class Receipt(Record, frozen=True, kw_only=True):
     """The last message that a service accepted, under delivered/<service>.
 
     While the service accepts none, undelivered/<service> says since when, and why. The key heartbeat has

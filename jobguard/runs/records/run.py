@@ -12,7 +12,7 @@ from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record
 from jobguard.system.struct_types import build_decoders, structs_in
 
-RERUN_PATIENCE = timedelta(days=1)  # how long a rerun or retry, which blocks its job, may wait for a worker
+RERUN_WAIT_MAX = timedelta(days=1)  # how long a rerun or retry, which blocks its job, may wait for a worker
 
 
 class Open(Record, frozen=True, kw_only=True):

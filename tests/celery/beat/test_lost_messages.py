@@ -18,7 +18,15 @@ from kombu.exceptions import ContentDisallowed, OperationalError
 from msgspec import structs
 
 from jobguard.celery import ask_workers
-from jobguard.celery.ask_workers import Route, WorkerNode, ask, can_be_asked, queue_lengths, route_of, urgency
+from jobguard.celery.ask_workers import (
+    TaskRoute,
+    WorkerNode,
+    ask,
+    can_be_asked,
+    queue_lengths,
+    route_of,
+    urgency,
+)
 from jobguard.celery.beat import lost_messages
 from jobguard.celery.beat.entries import Job
 from jobguard.celery.beat.lost_messages import LostMessages
@@ -91,7 +99,7 @@ def test_a_guarded_worker_whose_lease_expired_still_counts_as_guarded(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After an outage of the store all leases have expired, and no message would ever be sent again."""
-    monkeypatch.setattr("jobguard.celery.ask_workers.PATIENCE_S", 5.0)  # a silent worker might be an old one
+    monkeypatch.setattr("jobguard.celery.ask_workers.ANSWER_S", 5.0)  # a silent worker might be an old one
     fleet = LostMessages(app, bench.client, Keys("elsewhere"))
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     state = until(lambda: found if (found := answered(fleet)) is not Workers.NONE else None, "it answers")
@@ -108,7 +116,7 @@ def test_a_worker_says_with_its_queues_that_it_guards(
 
     monkeypatch.setattr(ask_workers, "ask", ask_only_once)
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
-    found = until(lambda: ask_workers.find_workers(app, [], [Route(WORK, "celery")]), "it answers")
+    found = until(lambda: ask_workers.find_workers(app, [], [TaskRoute(WORK, "celery")]), "it answers")
     assert found == [WorkerNode("w1@test", TAKEN, guards=True)]
 
 
@@ -135,7 +143,7 @@ def test_a_worker_that_has_yet_to_name_its_tasks_is_asked_again(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Its host stood still between two questions. No store lists the worker, because it had just started."""
-    monkeypatch.setattr("jobguard.celery.ask_workers.PATIENCE_S", 5.0)
+    monkeypatch.setattr("jobguard.celery.ask_workers.ANSWER_S", 5.0)
     fleet = LostMessages(app, bench.client, Keys("elsewhere"))
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     until(lambda: "w1@test" in (app.control.inspect().ping() or {}), "it answers")
@@ -263,11 +271,11 @@ def test_a_worker_of_another_project_keeps_no_message_from_being_sent_again(
 
 
 def test_a_worker_can_run_a_task_that_it_receives_and_knows() -> None:
-    ours, elsewhere = Route(WORK, "celery"), Route(WORK, "mail")
+    ours, elsewhere = TaskRoute(WORK, "celery"), TaskRoute(WORK, "mail")
     node = WorkerNode("w1", TAKEN, frozenset({WORK}))
     assert (node.may_run(ours), node.throws_away(ours)) == (True, False)
     assert (node.may_run(elsewhere), node.throws_away(elsewhere)) == (False, False)
-    assert (node.may_run(Route(WORK, None)), node.throws_away(Route("other", None))) == (True, False)
+    assert (node.may_run(TaskRoute(WORK, None)), node.throws_away(TaskRoute("other", None))) == (True, False)
     stranger = WorkerNode("w2", TAKEN, frozenset({"other"}))
     assert (stranger.may_run(ours), stranger.throws_away(ours)) == (False, True)
     silent = WorkerNode("w3", TAKEN)

@@ -14,7 +14,7 @@ from jobguard.celery.kept_scheduler.choose import is_kept
 from jobguard.errors import ConfigurationError
 from jobguard.runs import recovery, state
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.transaction_parts import tell_callers
+from jobguard.runs.transaction_parts import notify_callers
 from tests.celery.kept_scheduler.conftest import Project
 from tests.harness.workers import until
 
@@ -104,8 +104,8 @@ def test_a_run_is_not_sent_twice_because_that_would_write_a_second_ticket(projec
         workers=recovery.Workers.GUARDED,  # none has the message
         now=record.nominal + timedelta(minutes=20),
     )
-    assert isinstance(step, recovery.Wait)
-    assert not tell_callers(
+    assert isinstance(step, recovery.DoNothing)
+    assert not notify_callers(
         shop.bench.keys, record, "lost", record.nominal
     )  # the ticket is not ours to change
 

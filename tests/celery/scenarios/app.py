@@ -19,7 +19,7 @@ import jobguard
 from jobguard.celery.beat.loop import Loop
 from jobguard.celery.beat.publisher import Publisher
 from jobguard.celery.task import guard
-from jobguard.runs.recovery import Pace
+from jobguard.runs.recovery import ResendPace
 
 # The moments of the table in docs/runs.md at which a process may die.
 PLANNED = "planned, and not yet sent"
@@ -73,7 +73,7 @@ def hold_at_moments(folder: Path) -> None:
     Publisher.publish = publishing  # type: ignore[method-assign]
     guard.claim = claiming
     guard.ClaimedRun._finish = finishing  # type: ignore[method-assign]
-    Loop.pace = Pace(ask_after=timedelta(seconds=1), again_s=(3, 6, 600))
+    Loop.pace = ResendPace(ask_after=timedelta(seconds=1), again_s=(3, 6, 600))
 
 
 def prepare(app: Celery, folder: Path) -> None:

@@ -18,7 +18,7 @@ from jobguard.celery.task import body_end, guard
 from jobguard.celery.task.body_end import How
 from jobguard.celery.task.delivery import notes_of
 from jobguard.celery.task.dropped import Revoked
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.stopping import RunAborted
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.errors import LockLost
@@ -67,7 +67,7 @@ def task(bench: Bench, main: MainProcess) -> Iterator[Any]:
     app = Celery("endings", set_as_current=False)
     app.conf.update(jobguard_endpoints=[bench.store.url], jobguard_namespace=bench.namespace)
     task = app.tasks["celery.backend_cleanup"]
-    task.ours = Guard(app)
+    task.ours = TaskGuard(app)
     yield task
     task.ours.own_process().client.close()
 

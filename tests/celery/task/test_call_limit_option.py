@@ -9,7 +9,7 @@ from celery.app.task import Context
 from celery.exceptions import Retry
 
 from jobguard.celery.task import call_limits
-from jobguard.celery.task.call_limit_option import TurnOption, read_option
+from jobguard.celery.task.call_limit_option import CallLimitOption, read_option
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.errors import ConfigurationError
 
@@ -35,7 +35,7 @@ def app() -> Celery:
     return Celery("optin", set_as_current=False)
 
 
-def asked(app: Celery, said: Any, **options: Any) -> TurnOption:
+def asked(app: Celery, said: Any, **options: Any) -> CallLimitOption:
     @app.task(name="invoice", jobguard=said, **options)
     def invoice(customer: int, month: str = "may", *, token: str = "") -> None: ...
 

@@ -12,7 +12,7 @@ from celery import Celery, Task
 from celery.exceptions import Reject, Retry
 
 from jobguard.celery.task import guard
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
@@ -45,7 +45,7 @@ def task(bench: Bench, main: MainProcess) -> Iterator[Any]:
         return len(requests)
 
     task = app.task(shared=False, name="count", base=Batches)(count)
-    its_guard = Guard(app)
+    its_guard = TaskGuard(app)
     wrap_tasks(app, its_guard, main)
     task.got = got
     yield task

@@ -20,7 +20,7 @@ from jobguard import observe
 from jobguard.celery.task import call_limits, guard, resend
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.delivery import Delivery, notes_of
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.without_store import UnguardedRun
 from jobguard.celery.worker.main_process import MainProcess
@@ -41,7 +41,7 @@ class Worker:
         self.bench = bench
         app = Celery("resumes", broker="memory://", backend="cache+memory://", set_as_current=False)
         app.conf.update(jobguard_endpoints=[bench.store.url], jobguard_namespace=bench.namespace)
-        self.task, self.guard = app.tasks["celery.backend_cleanup"], Guard(app)
+        self.task, self.guard = app.tasks["celery.backend_cleanup"], TaskGuard(app)
         self.process = self.guard.own_process()
 
     def deliver(

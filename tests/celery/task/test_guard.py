@@ -15,9 +15,9 @@ from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from jobguard.body.current import current
 from jobguard.celery.task import call_limits, guard, resend
 from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.call_limits import Call, HeldKey
+from jobguard.celery.task.call_limits import HeldKey, LimitedCall
 from jobguard.celery.task.delivery import notes_of
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import _running_instead
 from jobguard.celery.task.shared_files import Activity, WorkerLease
@@ -70,7 +70,7 @@ def test_a_soft_limit_keeps_no_late_run_from_its_verdict(
     before = signal.signal(signal.SIGUSR1, exceed)
     try:
         with pytest.raises(Ignore):
-            Guard(app).run(task, task.request, header(bench.namespace, late, 1), lambda: None)
+            TaskGuard(app).run(task, task.request, header(bench.namespace, late, 1), lambda: None)
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert bench.verdict(late).verdict is Verdict.LATE
@@ -90,7 +90,9 @@ def test_no_body_begins_after_its_worker_has_lost_the_lease(
     monkeypatch.setattr(PoolProcess, "report", stand_still)
     occurrence, began = bench.plan("suspended", "t"), []
     with pytest.raises(LockLost, match="before the body began"):
-        Guard(app).run(task, task.request, header(bench.namespace, occurrence, 1), lambda: began.append("it"))
+        TaskGuard(app).run(
+            task, task.request, header(bench.namespace, occurrence, 1), lambda: began.append("it")
+        )
     assert began == []
 
 
@@ -129,9 +131,9 @@ def test_a_claim_that_outlasts_its_lease_is_taken_back_and_the_run_is_not_lost(
     occurrence = bench.plan("waited", "t")
     ours = header(bench.namespace, occurrence, 1)
     with claims_answered_late(lease_after), pytest.raises(Ignore, match="left unclaimed"):
-        Guard(app).run(task, task.request, ours, lambda: "too early")
+        TaskGuard(app).run(task, task.request, ours, lambda: "too early")
     until(lambda: bench.active(occurrence) is None, "the claim is taken back")
-    assert Guard(app).run(task, task.request, ours, lambda: "result") == "result"
+    assert TaskGuard(app).run(task, task.request, ours, lambda: "result") == "result"
 
 
 def test_a_body_that_nothing_stops_begins_as_long_as_the_lease_lives(
@@ -139,7 +141,7 @@ def test_a_body_that_nothing_stops_begins_as_long_as_the_lease_lives(
 ) -> None:
     ours = header(bench.namespace, bench.plan("in a thread", "t"), 1)
     with claims_answered_late(about_to_end, can_be_stopped=False):
-        assert Guard(app).run(task, task.request, ours, lambda: "result") == "result"
+        assert TaskGuard(app).run(task, task.request, ours, lambda: "result") == "result"
 
 
 def test_all_messages_that_follow_the_retry_of_an_old_worker_say_that_no_beat_sends_them(
@@ -156,7 +158,7 @@ def test_all_messages_that_follow_the_retry_of_an_old_worker_say_that_no_beat_se
     ours = header(bench.namespace, bench.plan("old", "t"), 1)
     task.request.update({"retries": 1, HEADER: ours})
     with pytest.raises(Reject):
-        Guard(app).run(task, task.request, ours, hand_back)
+        TaskGuard(app).run(task, task.request, ours, hand_back)
     assert [each.own_call for each in sent] == [True]
 
 
@@ -168,7 +170,9 @@ def test_the_retry_of_an_old_worker_is_sent_again_if_its_claim_is_taken_back(
     monkeypatch.setattr(resend, "send", lambda _, header, *__: sent.append(header))
     task.request.retries = 1
     with claims_answered_late(ended), pytest.raises(Ignore, match="left unclaimed"):
-        Guard(app).run(task, task.request, header(bench.namespace, bench.plan("old", "t"), 1), lambda: None)
+        TaskGuard(app).run(
+            task, task.request, header(bench.namespace, bench.plan("old", "t"), 1), lambda: None
+        )
     assert [each.own_call for each in sent] == [True]
 
 
@@ -184,7 +188,9 @@ def test_no_body_begins_after_an_operator_has_released_its_run(
 
     monkeypatch.setattr(guard.ClaimedRun, "end_if_late", release)
     with pytest.raises(LockLost, match="was taken from it"):
-        Guard(app).run(task, task.request, header(bench.namespace, occurrence, 1), lambda: began.append("it"))
+        TaskGuard(app).run(
+            task, task.request, header(bench.namespace, occurrence, 1), lambda: began.append("it")
+        )
     assert began == []
 
 
@@ -194,7 +200,7 @@ def test_a_body_that_returns_after_its_claim_is_gone_has_no_result(
     occurrence = bench.plan("released", "t")
     release = partial(bench.client.delete, bench.keys.active(occurrence))
     with pytest.raises(LockLost, match=r"its claim \(token \d+\) was gone: not recorded as ran"):
-        Guard(app).run(task, task.request, header(bench.namespace, occurrence, 1), release)
+        TaskGuard(app).run(task, task.request, header(bench.namespace, occurrence, 1), release)
     assert bench.verdict(occurrence).verdict is Verdict.UNRECORDED
 
 
@@ -214,7 +220,7 @@ def run_in_turn(
     bench: Bench, app: Celery, locked: Any, occurrence: Occurrence, body: Any, *, window: float = 0.0
 ) -> Any:
     """Run the task as a scheduled run, and its body when it has the key."""
-    guard, request, asked = Guard(app), locked.request, read_option(locked)
+    guard, request, asked = TaskGuard(app), locked.request, read_option(locked)
     assert asked is not None
     option = dataclasses.replace(asked, window=window)
 
@@ -228,13 +234,13 @@ def test_nobody_stops_a_process_that_only_gives_the_key_of_its_task_up(
     bench: Bench, app: Celery, locked: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While the store is away, that may take until the lease ends. The run has returned, and is not lost."""
-    leave, activities = Call.leave, []
+    leave, activities = LimitedCall.leave, []
 
-    def see(call: Call, *args: Any) -> bool:
+    def see(call: LimitedCall, *args: Any) -> bool:
         activities.extend(each.activity for each in call.process.reports())
         return leave(call, *args)
 
-    monkeypatch.setattr(Call, "leave", see)
+    monkeypatch.setattr(LimitedCall, "leave", see)
     occurrence = bench.plan("locked", "locked")
     assert run_in_turn(bench, app, locked, occurrence, lambda: "result") == "result"
     assert activities == [Activity.NOTHING]
@@ -245,16 +251,16 @@ def test_no_body_begins_that_lost_its_claim_while_it_waited_for_its_key(
     bench: Bench, app: Celery, locked: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker has a new lease by then, and the key depends on that."""
-    take, began = Call.take, []
+    take, began = LimitedCall.take, []
 
-    def take_late(call: Call) -> HeldKey:
+    def take_late(call: LimitedCall) -> HeldKey:
         held = take(call)
         assert isinstance(held, HeldKey)
         new = dataclasses.replace(held.lease, id=held.lease.id + 1)
         monkeypatch.setattr(PoolProcess, "lease", lambda _: new)
         return dataclasses.replace(held, lease=new)
 
-    monkeypatch.setattr(Call, "take", take_late)
+    monkeypatch.setattr(LimitedCall, "take", take_late)
     with pytest.raises(LockLost, match="before the body began"):
         run_in_turn(bench, app, locked, bench.plan("waited", "locked"), lambda: began.append("it"))
     assert began == []
@@ -276,12 +282,12 @@ def test_a_body_that_was_told_to_stop_and_returned_has_not_completed(
 def test_a_run_that_cannot_ask_for_its_key_starts_when_the_store_is_back(
     bench: Bench, app: Celery, locked: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(_: Call) -> None:
+    def fail(_: LimitedCall) -> None:
         raise Unavailable("no leader")
 
     occurrence = bench.plan("locked", "locked")
     with monkeypatch.context() as away:
-        away.setattr(Call, "take", fail)
+        away.setattr(LimitedCall, "take", fail)
         with pytest.raises(Reject, match="no leader") as rejected:
             run_in_turn(bench, app, locked, occurrence, lambda: "result")
     assert rejected.value.requeue
@@ -330,7 +336,7 @@ def test_a_run_waits_for_its_turn_though_its_message_says_that_it_is_skipped(
 ) -> None:
     """One beat sent the message without the store, and another one has planned the run since, to catch up."""
     first, second = (bench.plan("caught up", "t", overlap="wait") for _ in range(2))
-    guard = Guard(app)
+    guard = TaskGuard(app)
 
     def while_it_runs() -> None:
         task.push_request(id="2", retries=0)
@@ -357,10 +363,10 @@ def test_a_window_ends_by_the_stores_clock(
 
 def test_no_run_is_skipped_for_one_that_has_ended_since(bench: Bench, app: Celery, task: Any) -> None:
     other = bench.plan("overlap", "t")
-    Guard(app).run(task, task.request, header(bench.namespace, other, 1), lambda: None)
+    TaskGuard(app).run(task, task.request, header(bench.namespace, other, 1), lambda: None)
     claim = Active(n=1, r=0, host="here", pid=1, nonce="n", since=other.nominal)
     refused = Rejected(RejectionReason.OVERLAP, overlap_text(other, claim), claim, other=other)
-    assert _running_instead(Guard(app).own_process(), refused) == ""
+    assert _running_instead(TaskGuard(app).own_process(), refused) == ""
 
 
 def test_a_run_behind_one_that_may_be_dead_goes_back_to_the_beat(
@@ -372,7 +378,7 @@ def test_a_run_behind_one_that_may_be_dead_goes_back_to_the_beat(
     claims.claim(bench.keys, dead, attempt, lease=0).send(bench.client)
     bench.client.delete(bench.keys.active(dead))
     with pytest.raises(Ignore):
-        Guard(app).run(task, task.request, header(bench.namespace, catch_up, 1), lambda: None)
+        TaskGuard(app).run(task, task.request, header(bench.namespace, catch_up, 1), lambda: None)
     opened = bench.open(catch_up)
     assert opened is not None
     assert opened.published == 0
@@ -408,7 +414,7 @@ def test_an_outcome_counts_after_the_lease_if_the_body_has_noticed_nothing(
                 current().check()
         return "result"
 
-    counts, guard = case in ("default", "continue", "rerun"), Guard(app)
+    counts, guard = case in ("default", "continue", "rerun"), TaskGuard(app)
     with nullcontext() if counts else pytest.raises(LockLost):
         guard.run(task, task.request, sent, body)
     assert bench.verdict(run).verdict is (Verdict.RAN if counts else Verdict.UNRECORDED)
@@ -421,4 +427,4 @@ def test_after_an_outage_the_first_message_waits_for_the_new_lease(
     lease, overdue = PoolProcess.lease, [WorkerLease(answer_due_at=boottime() - 60)] * 5
     monkeypatch.setattr(PoolProcess, "lease", lambda self: overdue.pop() if overdue else lease(self))
     run = bench.plan("catches up", "t")
-    assert Guard(app).run(task, task.request, header(bench.namespace, run, 1), lambda: "ran") == "ran"
+    assert TaskGuard(app).run(task, task.request, header(bench.namespace, run, 1), lambda: "ran") == "ran"

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from jobguard.celery.task import body_end, claiming, resend
 from jobguard.celery.task.delivery import Delivery
-from jobguard.celery.task.message_fate import Action, Callers, Death, Event, Message, decide
+from jobguard.celery.task.message_fate import Action, Callers, Death, MessageFacts, NotRun, decide
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.without_store import UnguardedRun
 from jobguard.celery.worker.request import guarded_request
@@ -33,10 +33,10 @@ from tests.celery.stage import START
 
 RUN = Occurrence("work", START)
 BOTH = (False, True)
-EVENTS = {*Event, *Death}
+EVENTS = {*NotRun, *Death}
 
 
-def messages() -> Iterator[Message]:
+def messages() -> Iterator[MessageFacts]:
     """Yield every kind of message, with its counters on both sides of each limit."""
     counters = [(0, 0), (2, 9), (3, 10), (0, 2999), (3, 3000)]
     for own_call, without_store, replaces, (deaths, passed_on), *rest in itertools.product(
@@ -44,7 +44,9 @@ def messages() -> Iterator[Message]:
     ):
         header = Header(job=RUN.job, nominal=RUN.stamp, n=1, own_call=own_call, without_store=without_store)
         header = replace(header, handed_on=passed_on, handed_on_r=1)
-        message = Message(replace(header, replaces=replaces, deaths=deaths, passed_on=passed_on), 1, *rest)
+        message = MessageFacts(
+            replace(header, replaces=replaces, deaths=deaths, passed_on=passed_on), 1, *rest
+        )
         if message.unacknowledged or not message.celery_requeues:  # else the broker does not have it
             yield message
 
@@ -52,30 +54,30 @@ def messages() -> Iterator[Message]:
 # --- the laws ---
 
 NEED_NOT_RUN = {
-    Event.ANSWERED,
-    Event.RESULT_MISSING,
-    Event.OVER,
+    NotRun.ANSWERED,
+    NotRun.RESULT_MISSING,
+    NotRun.OVER,
     Death.NOT_NEEDED,
     Death.OTHERWISE,
 }
-ELSEWHERE = {Event.OTHER_NAMESPACE, Event.OTHER_STORE}
-ERRORS = {Event.HARD_LIMIT, *Death}
+ELSEWHERE = {NotRun.OTHER_NAMESPACE, NotRun.OTHER_STORE}
+ERRORS = {NotRun.HARD_LIMIT, *Death}
 """Events at which Celery itself may return the message to the broker."""
 
-DROPPED_ON_PURPOSE: dict[str, Callable[[Event | Death, Header], bool]] = {
+DROPPED_ON_PURPOSE: dict[str, Callable[[NotRun | Death, Header], bool]] = {
     "after a day, the beat that planned the run has ended it": lambda event, header: (
         event in ELSEWHERE and header.passed_on >= 3000
     ),
-    "its store is gone": lambda event, _: event is Event.FORMER_STORE,
+    "its store is gone": lambda event, _: event is NotRun.FORMER_STORE,
     "the run is not open, and no beat is about to plan it": lambda event, header: (
-        event is Event.NOT_PLANNED and (not header.without_store or header.passed_on >= 10)
+        event is NotRun.NOT_PLANNED and (not header.without_store or header.passed_on >= 10)
     ),
     "the store has the run, so a beat has planned it after all": lambda event, header: (
-        not header.own_call and event in (Event.IN_USE, Event.MUST_WAIT, Death.FOUND_LATE)
+        not header.own_call and event in (NotRun.IN_USE, NotRun.MUST_WAIT, Death.FOUND_LATE)
     ),
     "it is left to the beat that plans its run when the store is back": lambda event, header: (
         not header.own_call
-        and event in (Event.SOFT_LIMIT, Event.HARD_LIMIT, Event.HANDED_BACK, Death.BEFORE_BODY)
+        and event in (NotRun.SOFT_LIMIT, NotRun.HARD_LIMIT, NotRun.HANDED_BACK, Death.BEFORE_BODY)
     ),
 }
 
@@ -99,7 +101,7 @@ def test_a_message_has_at_most_one_successor() -> None:
     """A fate has one action. So a second successor could come only from Celery, or from the broker."""
     for event, message in itertools.product(EVENTS, messages()):
         fate = decide(event, message)
-        comes_again = message.unacknowledged if event is Event.HANDED_BACK else False
+        comes_again = message.unacknowledged if event is NotRun.HANDED_BACK else False
         if comes_again or (event in ERRORS and message.celery_requeues):
             assert fate.action is Action.REQUEUE, (event, message)
         assert (fate.header is not None) == (fate.action is Action.RESEND), (event, message)
@@ -122,23 +124,23 @@ def test_the_callers_of_a_message_that_comes_again_are_not_told_that_it_was_revo
 def test_a_message_is_passed_on_after_growing_pauses() -> None:
     message, pauses = next(messages()), []
     for _ in range(8):
-        fate = decide(Event.OTHER_STORE, message)
+        fate = decide(NotRun.OTHER_STORE, message)
         assert fate.header is not None
-        message = Message(fate.header, 1, unacknowledged=False, redelivered=False)
+        message = MessageFacts(fate.header, 1, unacknowledged=False, redelivered=False)
         pauses.append(fate.after_s)
     assert pauses == [0, 1, 2, 4, 8, 16, 30, 30]
 
 
 def test_a_message_that_cannot_be_claimed_is_handed_on_quickly_and_then_slowly_for_five_minutes() -> None:
     message, pauses = next(messages()), []
-    while (fate := decide(Event.CANNOT_CLAIM, message)).header and len(pauses) < 100:
-        message = Message(fate.header, 1, unacknowledged=False, redelivered=False)
+    while (fate := decide(NotRun.CANNOT_CLAIM, message)).header and len(pauses) < 100:
+        message = MessageFacts(fate.header, 1, unacknowledged=False, redelivered=False)
         pauses.append(fate.after_s)
     assert pauses == [0, 1, 1, 2, 2, 4, 4] + [8] * 36
     assert fate.action is Action.DROP
     assert not message.is_stray, "its run was not looked for"
-    next_retry = Message(message.header, 2, unacknowledged=False, redelivered=False)
-    assert decide(Event.CANNOT_CLAIM, next_retry).action is Action.RESEND
+    next_retry = MessageFacts(message.header, 2, unacknowledged=False, redelivered=False)
+    assert decide(NotRun.CANNOT_CLAIM, next_retry).action is Action.RESEND
 
 
 # --- workers follow the table ---
@@ -148,7 +150,7 @@ def test_a_message_that_cannot_be_claimed_is_handed_on_quickly_and_then_slowly_f
 class Worker:
     """A worker that has one message, and notes what it does with it."""
 
-    message: Message
+    message: MessageFacts
     broker_is_up: bool
     stored: str = "PENDING"  # in the result backend
     did: list[object] = field(default_factory=list)
@@ -297,38 +299,44 @@ def overlaps(overlap: str) -> Callable[[Worker], None]:
 COPY = Attempt(n=1, r=1, host="here", pid=1, nonce="b", since=START, task_id="1")
 RAN = Done(job=RUN.job, nominal=START, verdict=Verdict.RAN, nonce="a", finished=START, n=1, r=1, result="7")
 OF_ANOTHER_STORE = Rejected(RejectionReason.ELSEWHERE, "elsewhere")
-SITUATIONS: dict[str, tuple[Event | Death, Callable[[Worker], None]]] = {
-    "no store": (Event.CANNOT_CLAIM, lambda worker: worker.claims(Unavailable("no leader"))),
-    "given up": (Event.CANNOT_CLAIM, claims(RejectionReason.CHILD)),
-    "soft limit": (Event.SOFT_LIMIT, lambda worker: worker.claims(SoftTimeLimitExceeded())),
-    "hard limit": (Event.HARD_LIMIT, lambda worker: worker.claims(gevent.Timeout())),
-    "namespace": (Event.OTHER_NAMESPACE, lambda worker: worker.claims(AssertionError(), namespace="other")),
-    "other store": (Event.OTHER_STORE, claims(RejectionReason.ELSEWHERE)),
+SITUATIONS: dict[str, tuple[NotRun | Death, Callable[[Worker], None]]] = {
+    "no store": (NotRun.CANNOT_CLAIM, lambda worker: worker.claims(Unavailable("no leader"))),
+    "given up": (NotRun.CANNOT_CLAIM, claims(RejectionReason.CHILD)),
+    "soft limit": (NotRun.SOFT_LIMIT, lambda worker: worker.claims(SoftTimeLimitExceeded())),
+    "hard limit": (NotRun.HARD_LIMIT, lambda worker: worker.claims(gevent.Timeout())),
+    "namespace": (NotRun.OTHER_NAMESPACE, lambda worker: worker.claims(AssertionError(), namespace="other")),
+    "other store": (NotRun.OTHER_STORE, claims(RejectionReason.ELSEWHERE)),
     "replaced store": (
-        Event.FORMER_STORE,
+        NotRun.FORMER_STORE,
         lambda worker: worker.claims(OF_ANOTHER_STORE, replaced_at=START.timestamp()),
     ),
-    "not planned": (Event.NOT_PLANNED, claims(RejectionReason.UNKNOWN)),
-    "predecessor": (Event.IN_USE, claims(RejectionReason.PREDECESSOR)),
-    "running": (Event.IN_USE, claims(RejectionReason.RUNNING, holder=COPY.as_active())),
+    "not planned": (NotRun.NOT_PLANNED, claims(RejectionReason.UNKNOWN)),
+    "predecessor": (NotRun.IN_USE, claims(RejectionReason.PREDECESSOR)),
+    "running": (NotRun.IN_USE, claims(RejectionReason.RUNNING, holder=COPY.as_active())),
     "running with another id": (
-        Event.OVER,
+        NotRun.OVER,
         claims(RejectionReason.RUNNING, holder=replace(COPY, task_id="2").as_active()),
     ),
-    "claimed": (Event.IN_USE, claims(RejectionReason.CLAIMED, holder=COPY)),
-    "a later retry is open": (Event.IN_USE, claims(RejectionReason.CLAIMED)),
-    "retried": (Event.ANSWERED, claims(RejectionReason.CLAIMED, holder=replace(COPY, outcome="retry"))),
-    "lost": (Event.OVER, claims(RejectionReason.CLAIMED, holder=replace(COPY, outcome="lost"))),
-    "released": (Event.OVER, claims(RejectionReason.CLAIMED, holder=replace(COPY, outcome="released"))),
-    "superseded": (Event.OVER, claims(RejectionReason.SUPERSEDED)),
-    "waits": (Event.MUST_WAIT, overlaps("wait")),
-    "skipped": (Event.OVER, overlaps("skip")),
-    "ran": (Event.ANSWERED, claims(RejectionReason.DONE, "SUCCESS", done=RAN)),
-    "ran, overwritten": (Event.RESULT_MISSING, claims(RejectionReason.DONE, "RETRY", done=replace(RAN, r=0))),
-    "ran, not kept": (Event.OVER, claims(RejectionReason.DONE, "RETRY", done=replace(RAN, r=0, result=None))),
-    "another attempt ran": (Event.OVER, claims(RejectionReason.DONE, done=replace(RAN, n=2))),
-    "late": (Event.OVER, claims(RejectionReason.DONE, done=replace(RAN, verdict=Verdict.LATE))),
-    "handed back": (Event.HANDED_BACK, Worker.hands_back),
+    "claimed": (NotRun.IN_USE, claims(RejectionReason.CLAIMED, holder=COPY)),
+    "a later retry is open": (NotRun.IN_USE, claims(RejectionReason.CLAIMED)),
+    "retried": (NotRun.ANSWERED, claims(RejectionReason.CLAIMED, holder=replace(COPY, outcome="retry"))),
+    "lost": (NotRun.OVER, claims(RejectionReason.CLAIMED, holder=replace(COPY, outcome="lost"))),
+    "released": (NotRun.OVER, claims(RejectionReason.CLAIMED, holder=replace(COPY, outcome="released"))),
+    "superseded": (NotRun.OVER, claims(RejectionReason.SUPERSEDED)),
+    "waits": (NotRun.MUST_WAIT, overlaps("wait")),
+    "skipped": (NotRun.OVER, overlaps("skip")),
+    "ran": (NotRun.ANSWERED, claims(RejectionReason.DONE, "SUCCESS", done=RAN)),
+    "ran, overwritten": (
+        NotRun.RESULT_MISSING,
+        claims(RejectionReason.DONE, "RETRY", done=replace(RAN, r=0)),
+    ),
+    "ran, not kept": (
+        NotRun.OVER,
+        claims(RejectionReason.DONE, "RETRY", done=replace(RAN, r=0, result=None)),
+    ),
+    "another attempt ran": (NotRun.OVER, claims(RejectionReason.DONE, done=replace(RAN, n=2))),
+    "late": (NotRun.OVER, claims(RejectionReason.DONE, done=replace(RAN, verdict=Verdict.LATE))),
+    "handed back": (NotRun.HANDED_BACK, Worker.hands_back),
     "died": (Death.BEFORE_BODY, lambda worker: worker.dies(Death.BEFORE_BODY)),
     "died, found late": (
         Death.FOUND_LATE,

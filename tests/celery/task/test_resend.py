@@ -28,8 +28,8 @@ from jobguard.celery.compat import keep_receivers_in_one_list
 from jobguard.celery.task import body_end, claiming, rejected, resend
 from jobguard.celery.task.claiming import Claim
 from jobguard.celery.task.delivery import Delivery, notes_of
-from jobguard.celery.task.guard import ClaimedRun, Guard, after_delivery
-from jobguard.celery.task.message_fate import Action, Death, Event
+from jobguard.celery.task.guard import ClaimedRun, TaskGuard, after_delivery
+from jobguard.celery.task.message_fate import Action, Death, NotRun
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.without_store import UnguardedRun
@@ -60,7 +60,7 @@ def turn(page: int) -> int:
 def task() -> Iterator[Any]:
     with Celery("again", broker="memory://", set_as_current=False) as app:
         task = app.task(shared=False, name="again.turn")(turn)
-        wrap_tasks(app, Guard(app))
+        wrap_tasks(app, TaskGuard(app))
         yield task
 
 
@@ -102,7 +102,7 @@ def test_a_message_keeps_our_header_though_its_task_replaces_the_headers(
     """Without it, a worker ran the retry unguarded, and a beat sent the retry once more."""
     with Celery("again", broker="memory://", set_as_current=False) as app:
         task = app.task(shared=False, name="again.turn", base=Tenants)(turn)
-        wrap_tasks(app, Guard(app))
+        wrap_tasks(app, TaskGuard(app))
         request = delivered(PLANNED, called_directly=False)
         notes_of(request).passed = True
         task.request_stack.push(request)
@@ -365,7 +365,7 @@ def test_a_soft_limit_loses_no_message_that_is_being_sent_again(
     before = signal.signal(signal.SIGUSR1, exceed)
     try:
         delivery = Delivery.read(task, delivered(OWN), OWN | HANDED_ON_ENOUGH)
-        assert resend.carry_out(delivery, delivery.fate(Event.CANNOT_CLAIM)).action is Action.RESEND
+        assert resend.carry_out(delivery, delivery.fate(NotRun.CANNOT_CLAIM)).action is Action.RESEND
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert_later(sent)

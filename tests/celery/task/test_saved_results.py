@@ -13,7 +13,7 @@ from celery.app.task import Context
 from celery.exceptions import Ignore
 
 from jobguard.celery.task import rejected
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.saved_results import decode_result, encode_result
 from jobguard.runs.keys import task_id
 from jobguard.runs.records.header import header
@@ -62,7 +62,7 @@ def test_only_the_runs_message_can_read_its_result(
     app.conf.update(jobguard_endpoints=[bench.store.url], jobguard_namespace=bench.namespace)
     task, guard, run = (
         app.task(refresh, acks_late=True, shared=False, lazy=False),
-        Guard(app),
+        TaskGuard(app),
         bench.plan("refresh", "t"),
     )
 

@@ -22,7 +22,7 @@ from kombu.exceptions import EncodeError
 
 from jobguard.celery.task import guard
 from jobguard.celery.task.delivery import Delivery, notes_of
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.message_fate import Death
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import (
@@ -33,10 +33,9 @@ from jobguard.celery.task.shared_files import (
     WorkerLease,
 )
 from jobguard.celery.worker import reaper
-from jobguard.celery.worker import request as revoked_messages
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.main_process import MainProcess
-from jobguard.celery.worker.request import guarded_request
+from jobguard.celery.worker.request import guarded_request, on_revoked
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.worker_entry import advertisement
 from jobguard.client import Client
@@ -557,7 +556,7 @@ def test_two_threads_that_begin_at_once_are_one_process_to_the_worker(
         return PoolProcess(*args)
 
     monkeypatch.setattr(guard, "PoolProcess", slow)
-    ours = Guard(Celery("threads", set_as_current=False))
+    ours = TaskGuard(Celery("threads", set_as_current=False))
 
     def begin(nonce: str) -> None:
         ours.own_process().report(Activity.UNSTOPPABLE, nonce, 1)
@@ -579,7 +578,7 @@ def test_a_retry_is_not_due_before_its_message_may_run(
     monkeypatch.setattr(Client, "clock_offset", lambda _: behind_s)
     app = Celery("retrying", set_as_current=False)
     app.conf.update(jobguard_endpoints=[bench.store.url], jobguard_namespace=bench.namespace)
-    task, occurrence, ours = app.tasks["celery.backend_cleanup"], bench.plan("work", "t"), Guard(app)
+    task, occurrence, ours = app.tasks["celery.backend_cleanup"], bench.plan("work", "t"), TaskGuard(app)
     main.shared.reports_here = ours.reports
 
     def body() -> None:
@@ -606,7 +605,7 @@ def test_a_retry_that_expires_before_its_attempt_has_handed_over_ends_the_run(
     work: list[Callable[[], float | None]] = []
     with monkeypatch.context() as patch:
         patch.setattr(main.shared, "background", SimpleNamespace(add=work.append))
-        revoked_messages.on_revoked(main.shared, TASK, request_of(occurrence, 1), expired=True)
+        on_revoked(main.shared, TASK, request_of(occurrence, 1), expired=True)
     (settle,) = work
     assert settle() is not None
     active, claimed = bench.client.get(bench.keys.active(occurrence)), bench.open(occurrence)
@@ -635,9 +634,9 @@ def test_a_body_that_is_terminated_while_it_runs_without_the_store_has_failed(
 ) -> None:
     """The body has begun, although it has no claim. So "expired" would be untrue."""
     occurrence = bench.plan("work", "t")
-    monkeypatch.setattr(revoked_messages, "revoked", {"1"})
+    monkeypatch.setattr("jobguard.celery.worker.request.revoked", {"1"})
     report.write(Activity.UNSTOPPABLE, "d" * 32)
-    revoked_messages.on_revoked(main.shared, TASK, request_of(occurrence), terminated=True)
+    on_revoked(main.shared, TASK, request_of(occurrence), terminated=True)
     verdict = bench.verdict(occurrence)
     assert (verdict.verdict, verdict.reason) == (Verdict.FAILED, "terminated by a revoke")
 
@@ -650,7 +649,7 @@ def test_a_retry_that_expires_ends_the_run_if_the_one_before_ran_without_a_claim
 ) -> None:
     """The store still shows the earlier retry as open. A beat would send that again, or wait for a day."""
     occurrence = bench.plan("work", "t", **before)
-    revoked_messages.on_revoked(main.shared, TASK, request_of(occurrence, 2), expired=True)
+    on_revoked(main.shared, TASK, request_of(occurrence, 2), expired=True)
     verdict = bench.verdict(occurrence)
     assert (verdict.verdict, verdict.r) == (Verdict.EXPIRED, 2)
 
@@ -662,7 +661,7 @@ def test_a_message_that_expires_before_its_run_is_planned_ends_the_run(
     occurrence = Occurrence("work", datetime(2026, 11, 24, tzinfo=UTC))
     request = request_of(occurrence, 1)
     request.jobguard["without_store"] = True
-    revoked_messages.on_revoked(main.shared, TASK, request, expired=True)
+    on_revoked(main.shared, TASK, request, expired=True)
     assert bench.verdict(occurrence).verdict is Verdict.EXPIRED
 
 

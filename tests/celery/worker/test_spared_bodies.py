@@ -92,7 +92,7 @@ def test_until_when_bodies_with_and_without_a_rerun_may_run(
 ) -> None:
     monkeypatch.setattr(lease_keeper, "boottime", lambda: 100.0)
     lease = WorkerLease(7, 100 + left_s, 10)
-    shared: Any = SimpleNamespace(lease=lease, session=lease, regained_on=7, reachable_until=0.0)
+    shared: Any = SimpleNamespace(lease=lease, ttl=lease.ttl, regained_on=7, reachable_until=0.0)
     shared.promises, shared.has_remote_control = promises, remote_control
     now = lease_keeper.with_time_for_spared(shared, lease)
     assert (now.no_rerun_until, now.spared_until) == expected

@@ -18,7 +18,7 @@ from celery.worker.request import create_request_cls
 
 from jobguard.celery.message_header import header_kept
 from jobguard.celery.task.dropped import Dropped
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
 from jobguard.runs.keys import Occurrence, task_id
@@ -47,7 +47,7 @@ class Worker:
 
     def deliver(self, message: Message) -> None:
         setup_worker_optimizations(self.app)  # as a worker does; in Celery 5.3 a body needs it
-        wrap_tasks(self.app, Guard(self.app), self.main)
+        wrap_tasks(self.app, TaskGuard(self.app), self.main)
         headers, body = message
         task = self.app.tasks[headers["task"]]
         received = SimpleNamespace(headers=headers, payload=body, body=body, delivery_info={}, properties={})
@@ -241,7 +241,7 @@ def test_a_worker_that_has_fallen_behind_drops_late_runs_without_its_pool_and_th
     report, taken, acknowledged = bracketed(worker), [], []
     _, (headers, body) = worker.planned(report)
     headers |= {HEADER: headers[HEADER] | {"deadline": time.time() - late_s}, **more}
-    wrap_tasks(worker.app, Guard(worker.app), worker.main)
+    wrap_tasks(worker.app, TaskGuard(worker.app), worker.main)
     until(lambda: worker.main.shared.clock_offset is not None, "the worker knows the store's time")
     pool = SimpleNamespace(apply_async=lambda *_, **named: taken.append(named["correlation_id"]))
     kind = create_request_cls(report.Request, report, pool, "w", None, app=worker.app)

@@ -21,7 +21,7 @@ from celery.worker.request import Request
 
 from jobguard.celery.install import install
 from jobguard.celery.task.delivery import notes_of
-from jobguard.celery.task.guard import Guard
+from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.shared_files import WorkerDirectory
 from jobguard.celery.worker.boot import GuardTasks
 from jobguard.celery.worker.request import GuardedRequest
@@ -190,7 +190,7 @@ class Recorder:
 @pytest.fixture
 def recorder(monkeypatch: pytest.MonkeyPatch) -> Recorder:
     recorder = Recorder()
-    monkeypatch.setattr(Guard, "run", lambda *args: recorder.run(*args))
+    monkeypatch.setattr(TaskGuard, "run", lambda *args: recorder.run(*args))
     return recorder
 
 
@@ -347,7 +347,7 @@ def test_a_retry_or_replacement_is_noted_though_the_body_has_a_copy_of_its_reque
         delivered.append(request)
         return body()
 
-    monkeypatch.setattr(Guard, "run", run)
+    monkeypatch.setattr(TaskGuard, "run", run)
     app = Celery("nested", set_as_current=False, broker="memory://")
     install(app)
 

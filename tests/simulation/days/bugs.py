@@ -113,7 +113,7 @@ _REGRESSIONS = [
             "_resend",
             r"""
 -        return GiveWay()
-+        return Wait(now + _LOOK_AGAIN)
++        return DoNothing(now + _LOOK_AGAIN)
 """,
         ),
         "broker-restart-no-control",

@@ -89,8 +89,8 @@ _BUGS = [
         "jobguard.runs.recovery",
         "decide",
         r"""
--        return Wait(start)
-+        return GiveWay() if state.begun else Wait(start)
+-        return DoNothing(start)
++        return GiveWay() if state.begun else DoNothing(start)
 """,
         Temper(faults=("set_config",), habits=("retries",), policy={"overlap": "skip"}, every_s=5),
     ),
@@ -182,7 +182,7 @@ _BUGS = [
         "jobguard.celery.ask_workers",
         "find_workers",
         r"""
--            guards=node in guarding or _GUARDED_TASK in str(told.get(node)),
+-            guards=node in guarding or _GUARDED_TASK in str(known.get(node)),
 +            guards=node in listed,
 """,
         Temper(faults=("cut_off_from_store",), pause_s=5, every_s=5),
@@ -194,10 +194,10 @@ _BUGS = [
         "jobguard.celery.task.message_fate",
         "decide",
         r"""
--        case Event.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
-+        case Event.CANNOT_CLAIM if unknown_to_beats and not message.is_redelivery:
+-        case NotRun.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
++        case NotRun.CANNOT_CLAIM if unknown_to_beats and not message.is_redelivery:
 +            return Fate(Action.DROP)
-+        case Event.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
++        case NotRun.CANNOT_CLAIM if message.handed_on < _HAND_ONS_MAX[message.spread]:
 """,
         Temper(faults=("cut_off_from_store",), pause_s=5, habits=("retries",), every_s=10),
     ),

@@ -17,7 +17,7 @@ from jobguard.jobs.time_zones import zone_called
 from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard.operate import stacks
 from jobguard.operate.release_holders import HolderChanged, stop_waiting
-from jobguard.runs.same_error import essence
+from jobguard.runs.same_error import error_pattern
 from jobguard_webui.auth import by_form
 from jobguard_webui.charts import steps
 from jobguard_webui.reading import first_page, jobs_health, read, store
@@ -69,7 +69,7 @@ def _by_cause(find: Callable[..., observe.Page[observe.Run]]) -> tuple[list[list
         for run in page.items:
             errors = (each.error for each in (run.subtasks.errors if run.subtasks else ()))
             why = run.error or run.reason or next(errors, "")
-            causes.setdefault((run.shown_as, essence(why, run.job)), []).append(run)
+            causes.setdefault((run.shown_as, error_pattern(why, run.job)), []).append(run)
         if not (cursor := page.next_cursor):
             break
     return sorted(causes.values(), key=len, reverse=True), bool(cursor)

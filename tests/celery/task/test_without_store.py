@@ -19,9 +19,8 @@ from jobguard import schedules
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.beat.without_store import OfflineSender
 from jobguard.celery.task import body_end, claiming, resend
-from jobguard.celery.task import delivery as notes
 from jobguard.celery.task.claiming import Claim
-from jobguard.celery.task.delivery import Delivery, Notes, notes_of
+from jobguard.celery.task.delivery import NAME, Delivery, Notes, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
 from jobguard.celery.task.without_store import UnguardedRun
@@ -230,7 +229,7 @@ def test_a_body_that_ran_unguarded_has_a_verdict_unless_another_message_follows(
         report=lambda *_: None,
         leave_unsent=lambda _, done: left.append(done),
     )
-    request = Context(id="1", retries=1, hostname="w1@test", **{notes.NAME: Notes(**noted)})
+    request = Context(id="1", retries=1, hostname="w1@test", **{NAME: Notes(**noted)})
     task = SimpleNamespace(name="t", acks_late=False)
     delivery = Delivery.read(task, request, header("default", Occurrence("work", START), 1))
 

@@ -16,11 +16,10 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject
 
 from jobguard.body import current
-from jobguard.celery.task import call_limits as call_limit_queue
-from jobguard.celery.task import call_limits as turn
+from jobguard.celery.task import call_limits as in_worker
 from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.call_limits import Call, HeldKey
+from jobguard.celery.task.call_limits import HeldKey, LimitedCall
 from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
@@ -60,7 +59,7 @@ def process(stage: Stage, directory: WorkerDirectory) -> PoolProcess:
     return PoolProcess(settings, directory)
 
 
-def call(process: PoolProcess, option: dict[str, Any], *, task_id: str = "ours", r: int = 0) -> Call:
+def call(process: PoolProcess, option: dict[str, Any], *, task_id: str = "ours", r: int = 0) -> LimitedCall:
     app = Celery("line", set_as_current=False)
 
     @app.task(name="work", shared=False, jobguard=option)
@@ -69,7 +68,7 @@ def call(process: PoolProcess, option: dict[str, Any], *, task_id: str = "ours",
     task = app.tasks["work"]
     asked = read_option(task)
     assert asked is not None
-    return Call(
+    return LimitedCall(
         process, asked, task, Context({"id": task_id, "retries": r}), NAME, f"{task_id}-{r}", unscheduled=True
     )
 
@@ -121,7 +120,7 @@ def test_a_call_takes_its_own_entry_in_a_restored_store_for_no_other_delivery(
 ) -> None:
     """The backup has the entry, on the worker's former lease. That begins its TTL anew, as if renewed."""
     stands(stage, "ours", ttl=600)
-    monkeypatch.setattr(Call, "_is_renewed", lambda *_: True)
+    monkeypatch.setattr(LimitedCall, "_is_renewed", lambda *_: True)
     waiting = dataclasses.replace(call(process, {"lock": ["customer"], "wait": 60}), nonce="other")
     assert isinstance(waiting.take(), HeldKey)
 
@@ -152,7 +151,7 @@ def test_a_call_that_waits_while_the_worker_takes_another_lease_has_the_key_on_t
 def test_a_call_that_waited_has_the_key_since_the_end_of_its_wait(
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(call_limit_queue, "SHORT_WAIT_S", 0)
+    monkeypatch.setattr(in_worker, "SHORT_WAIT_S", 0)
     before = stands(stage, "before", ttl=60)
     look = call_limits.look(stage.keys, NAME, before.key)
     with ThreadPoolExecutor(1) as pool:
@@ -172,7 +171,7 @@ def test_a_call_whose_key_goes_at_the_end_of_its_wait_enters_again(
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As when the store is restored to an older state just then."""
-    monkeypatch.setattr(call_limit_queue, "SHORT_WAIT_S", 0)
+    monkeypatch.setattr(in_worker, "SHORT_WAIT_S", 0)
     before, begin = stands(stage, "before", ttl=60), call_limits.begin
 
     def release_it_first(place: bytes, token: int, turn: Turn, *, lease: int) -> Transaction[bool]:
@@ -195,17 +194,17 @@ def test_a_call_whose_key_goes_while_it_looks_at_its_first_delivery_enters_again
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A call may wait for a whole lease to learn whether the worker of its first delivery lives."""
-    monkeypatch.setattr(call_limit_queue, "SHORT_WAIT_S", 0.2)
+    monkeypatch.setattr(in_worker, "SHORT_WAIT_S", 0.2)
     first = stands(stage, "ours", ttl=600)
 
     def store_is_restored_meanwhile(*_: object) -> bool:
         for each in send(stage.client, look).turns:
             stage.client.delete(each.key)
-        time.sleep(call_limit_queue.SHORT_WAIT_S)  # stands for that wait; a longer one does no harm
+        time.sleep(in_worker.SHORT_WAIT_S)  # stands for that wait; a longer one does no harm
         return False
 
     look = call_limits.look(stage.keys, NAME, first.key)
-    monkeypatch.setattr(Call, "_is_renewed", store_is_restored_meanwhile)
+    monkeypatch.setattr(LimitedCall, "_is_renewed", store_is_restored_meanwhile)
     held = call(process, {"limit": ["customer"], "at_most": 2, "wait": 60}).take()
     assert isinstance(held, HeldKey)
     assert [each.token for each in send(stage.client, look).turns] == [held.token]
@@ -228,15 +227,15 @@ def test_a_window_that_is_over_lets_a_call_wait(stage: Stage, process: PoolProce
 def test_a_process_that_was_suspended_until_the_wait_was_over_takes_a_free_key(
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before, moves = stands(stage, "before", ttl=60), Call._wait_for_change
+    before, moves = stands(stage, "before", ttl=60), LimitedCall._wait_for_change
 
     def stand_still(
-        self: Call, line: TurnQueue, ours: call_limits.QueuedTurn, lease: WorkerLease, until: float
+        self: LimitedCall, line: TurnQueue, ours: call_limits.QueuedTurn, lease: WorkerLease, until: float
     ) -> bool:
         stage.client.delete(before.key)
         return moves(self, line, ours, lease, time.monotonic())
 
-    monkeypatch.setattr(Call, "_wait_for_change", stand_still)
+    monkeypatch.setattr(LimitedCall, "_wait_for_change", stand_still)
     assert isinstance(call(process, {"lock": ["customer"], "wait": 1000}).take(), HeldKey)
 
 
@@ -282,7 +281,7 @@ def test_a_call_that_hands_its_message_back_is_out_of_the_queue_before_the_messa
     monkeypatch.setattr(Client, "txn_known", late)
     ours = call(process, {"lock": ["customer"]})
     with pytest.raises(Reject):
-        turn.run(process, ours.option, ours.task, ours.request, NAME, hand_back)
+        in_worker.run(process, ours.option, ours.task, ours.request, NAME, hand_back)
     assert not failures
     assert not send(stage.client, call_limits.look(stage.keys, NAME, b"-")).turns
 
@@ -314,7 +313,7 @@ def test_what_completes_is_recorded_though_the_lease_of_its_window_has_ended(
     def run(customer: int, body: Callable[[], Any]) -> None:
         first = call(process, {"once": ["customer"], "window": 60}, task_id=str(customer))
         name = first.option.name((customer,), {})
-        ran.append(turn.run(process, first.option, first.task, first.request, name, body))
+        ran.append(in_worker.run(process, first.option, first.task, first.request, name, body))
 
     def revoke() -> str:
         kv = stage.client.get(stage.keys.completed("work(customer=7)"))
@@ -339,7 +338,7 @@ def send_mail(process: PoolProcess, task_id: str, body: Callable[[], Any]) -> An
     origin = Origin(ns=process.keys.namespace, job="digest", nominal="2026-01-01T00:00:00Z")
     subtask = Subtask(origin=origin, n=1, task_id=task_id, sender="a", number=0)
     setattr(mail.request, SUBTASK, encode(subtask).decode())
-    return turn.run(process, mail.option, mail.task, mail.request, NAME, body)
+    return in_worker.run(process, mail.option, mail.task, mail.request, NAME, body)
 
 
 def test_a_subtask_goes_back_to_the_broker_at_once_if_the_worker_knows_of_an_outage(
@@ -353,7 +352,7 @@ def test_a_subtask_goes_back_to_the_broker_at_once_if_the_worker_knows_of_an_out
         send_mail(process, "first", pytest.fail)
     ((again, after_s),) = sent
     assert (again.options["task_id"], again.options["retries"], after_s) == ("first", 0, 30)
-    assert again.options["headers"][call_limit_queue.POSTPONED]
+    assert again.options["headers"][in_worker.POSTPONED]
 
     monkeypatch.setattr(resend, "publish", lambda *_: False)
     with pytest.raises(Unavailable):  # so that its run counts it as failed
@@ -365,10 +364,10 @@ def test_a_postponed_subtask_waits_for_the_entry_that_it_has_left_behind(
 ) -> None:
     """The store's answer was lost, and the main process has not deleted the entry yet."""
     left = stands(stage, "ours", ttl=600)
-    monkeypatch.setattr(Call, "_is_renewed", lambda *_: True)
-    monkeypatch.setattr(Call, "_wait_for_change", lambda *_: stage.client.delete(left.key) or True)
+    monkeypatch.setattr(LimitedCall, "_is_renewed", lambda *_: True)
+    monkeypatch.setattr(LimitedCall, "_wait_for_change", lambda *_: stage.client.delete(left.key) or True)
     again = call(process, {"once": ["customer"], "window": "run"})
-    setattr(again.request, call_limit_queue.POSTPONED, True)
+    setattr(again.request, in_worker.POSTPONED, True)
     assert isinstance(again.take(), HeldKey)
 
 
@@ -418,17 +417,21 @@ def test_a_call_reads_the_queue_again_if_its_watch_loses_an_event(
     stage: Stage, process: PoolProcess, monkeypatch: pytest.MonkeyPatch, outages: int
 ) -> None:
     """Some releases of etcd lose one when they compact. A read that fails does not end the wait."""
-    before, look, errors = stands(stage, "before", ttl=600), Call._look, [Unavailable("down")] * outages
+    before, look, errors = (
+        stands(stage, "before", ttl=600),
+        LimitedCall._look,
+        [Unavailable("down")] * outages,
+    )
 
     def lose_the_event(*_: Any) -> None:
         stage.client.delete(before.key)
 
-    def look_or_fail(self: Call, lease: WorkerLease) -> TurnQueue:
+    def look_or_fail(self: LimitedCall, lease: WorkerLease) -> TurnQueue:
         if errors:
             raise errors.pop()
         return look(self, lease)
 
     monkeypatch.setattr(lock_queue, "_WATCH_MAX_S", 0)
     monkeypatch.setattr(Watch, "poll", lose_the_event)
-    monkeypatch.setattr(Call, "_look", look_or_fail)
+    monkeypatch.setattr(LimitedCall, "_look", look_or_fail)
     assert isinstance(call(process, {"lock": ["customer"], "wait": 3600}).take(), HeldKey)
