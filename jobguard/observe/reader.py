@@ -5,17 +5,19 @@ Invariant: a record that cannot be read is left out, so it hides no other.
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from jobguard.client import Client
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeRequest, RequestOp, int64
-from jobguard.observe.paging import Page, T
+from jobguard.observe.paging import Page
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import R, readable
 from jobguard.runs.transaction_parts import TOGETHER
+
+T = TypeVar("T")
 
 KeyOrRange = bytes | RangeRequest
 KeyValues = tuple[KeyValue, ...]
@@ -59,6 +61,7 @@ class Reader:
         )
 
     def read_parts(self, *parts: str) -> ConsistentRead:
+        """Read whole parts of the namespace in one transaction."""
         return self.read(*map(self.part, parts))
 
     def read_one(self, wanted: KeyOrRange) -> KeyValues:
@@ -75,6 +78,7 @@ class Reader:
         return list(readable(self.read_one(self.part(part)), kind))
 
     def page(self, items: list[T], revision: int, next_cursor: str | None = None) -> Page[T]:
+        """Return a page of what this reader has read, which says so if it may be stale."""
         return Page(items=items, next_cursor=next_cursor, revision=revision, stale=self.stale)
 
 

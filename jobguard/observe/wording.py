@@ -39,6 +39,7 @@ def duration(seconds: float | None) -> str:
 
 
 def clock(moment: datetime) -> str:
+    """Format a time in UTC, with its date unless that is today."""
     today = moment.date() == datetime.now(UTC).date()
     return f"{moment:%H:%M:%S} UTC" if today else f"{moment:%Y-%m-%d %H:%M:%S} UTC"
 

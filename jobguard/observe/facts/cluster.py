@@ -137,7 +137,7 @@ def survey(client: Client) -> Survey:
 def _members(client: Client) -> Sequence[WireMember]:
     try:
         return client.members(linearizable=False)
-    except WrongCluster:  # that is for this module to explain
+    except WrongCluster:  # ask all the same, because the survey explains that
         deadline = time.monotonic() + ANSWER_S
         answer = client.endpoints.ask(
             MEMBERS, b"{}", repeatable=True, deadline=deadline, node_timeout=ANSWER_S
@@ -157,20 +157,19 @@ def ask_all(client: Client, members: Sequence[WireMember]) -> tuple[list[Answer]
         asked = [pool.submit(client.status, url) if url else None for url in announced]
         others = [pool.submit(client.status, url) for url in ours]
         wait([future for future in (*asked, *others) if future], timeout=ANSWER_S)
+        answers = list(map(answer_of, asked, members))
         heard = {
             url: other.result()
             for url, other in zip(ours, others, strict=True)
             if other.done() and other.exception() is None
         }
-        found = {answer.member_id: answer for answer in heard.values()}
-        return [
-            answer
-            if isinstance(answer, StatusResponse) or answer.is_misaddressed
-            else found.get(each.ID, answer)
-            for each, answer in zip(members, map(answer_of, asked, members), strict=True)
-        ], heard
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
+    by_id = {answer.member_id: answer for answer in heard.values()}
+    for position, answer in enumerate(answers):
+        if isinstance(answer, NoStatus) and not answer.is_misaddressed:
+            answers[position] = by_id.get(members[position].ID, answer)
+    return answers, heard
 
 
 def answer_of(future: "Future[StatusResponse] | None", member: WireMember) -> Answer:
@@ -182,7 +181,7 @@ def answer_of(future: "Future[StatusResponse] | None", member: WireMember) -> An
         answer = future.result()
     except NotPermitted as error:
         return NoStatus(str(error), is_denied=True)
-    except JobguardError as error:
+    except JobguardError as error:  # "Connection refused" says enough, without the address and the errno
         return NoStatus(str(error).rpartition("[Errno ")[2].partition("] ")[2] or str(error))
     if answer.member_id != member.ID:
         why = f"another member answers at {member.clientURLs[0]}: --advertise-client-urls is wrong there"

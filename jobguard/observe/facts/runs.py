@@ -347,6 +347,7 @@ def open_runs(reader: Reader, ranges: Sequence[KeyValues]) -> list[Run]:
 
 
 def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
+    """Return a run that a beat has planned. One that waits for its subtasks has its task's verdict ready."""
     held, claim = state.active, state.active or state.running
     holder = claim.record if claim else None
     if (waiting := record.waiting) and state.phase is Phase.WAITING:
@@ -386,6 +387,7 @@ def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
 
 
 def _runs_of_hosts(keys: Keys, hosts: Iterable[KeyValue], once: Iterable[KeyValue]) -> Iterator[Run]:
+    """Yield the open runs in the records of jobs that hosts start. `hosts` has the keys of those hosts."""
     places = {kv.key: kv for kv in hosts}
     with_hosts = {keys.parts(key)[1] for key in places}
     for job in readable(once, OnceJob):
@@ -429,6 +431,7 @@ def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, 
 
 
 def ended_runs(kvs: Iterable[KeyValue]) -> Iterator[Run]:
+    """Yield the runs of these verdicts, without their subtasks."""
     return map(_ended_run, readable(kvs, Done))
 
 

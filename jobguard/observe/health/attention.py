@@ -202,7 +202,7 @@ def cause_of(job: JobHealth) -> str:
 
 
 def _cause(job: JobHealth) -> tuple[str, ...]:
-    # A cause stays the same when a run that waited is dropped.
+    """Return what other jobs with the same cause have, too. It stays the same if a waiting run is dropped."""
     if job.route:
         return (Kind.WAITING if job.kind is Kind.WAITING else Kind.NOT_STARTED).value, *_in_the_way(job.route)
     if job.kind in (Kind.NOT_PUBLISHED, Kind.UNCONFIRMED, Kind.NEVER_SENT):

@@ -103,6 +103,7 @@ def system_concern(
 
 
 def digest(*parts: object) -> str:
+    """Return the id of a cause. Alarms and acknowledgements are stored under it, so it must stay the same."""
     return sha256(repr(parts).encode()).hexdigest()[:16]
 
 

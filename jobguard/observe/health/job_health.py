@@ -317,6 +317,7 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
         error=last.error or last.reason,
         detail=detail,
         printed=printed,
+        # The stored reason begins with their counts.
         subtasks=detail.partition(":")[0].partition(";")[0] if ground is Ground.SUBTASKS else "",
         route=found,
     )

@@ -314,6 +314,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def status(client: Client, *, stale: bool = False) -> Status:
+    """Sum up the first page. If the store cannot be read, ask its members why."""
     try:
         return status_of(overview(client, stale=stale))
     except (Unavailable, WrongCluster):
