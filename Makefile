@@ -6,9 +6,7 @@ PYTHON ?= $(shell $(SYSTEM) -c 'import ensurepip' 2>/dev/null && echo $(SYSTEM) 
 VENV   := .venv
 BIN    := $(VENV)/bin
 READY  := $(VENV)/.ready
-BENCH  := $(VENV)/.bench
 PACK   := $(VENV)/.release
-NEWER  := $(VENV)/python3.14
 PYTEST := $(BIN)/python -m tests.harness.process_tree $(BIN)/python -m pytest
 SIDE_BY_SIDE := --numprocesses 8 --dist loadfile --no-loadscope-reorder
 ARGS   ?=
@@ -52,9 +50,9 @@ help:
 	@echo "  SECONDS=600 lets sim, fuzz, chaos and chaos-celery run longer than a minute"
 	@echo ""
 	@echo "Measure it"
-	@echo "  make bench         compare with other schedulers, etcd and other locks; writes benchmarks/RESULTS.md in about 50 minutes"
-	@echo "                     (ARGS=\"--only put --rounds 3\" for a part, which writes nothing)"
-	@echo "                     (the store also runs on Python 3.14, if there is a python3.14)"
+	@echo "  make bench         compare with other schedulers and job queues in a burst and a crash; writes benchmarks/RESULTS.md in 25 minutes"
+	@echo "                     (ARGS=\"--only crash\" for a part, which writes nothing; ARGS=--help for more)"
+	@echo "                     (ARGS=\"--against main\" compares this checkout with a commit or another checkout)"
 	@echo "  make failover      how long clients cannot write when the leader dies, hangs, is cut off or stops"
 	@echo "  make isolation     how long puts take while another client hangs, reads 100,000 keys or sends half a request"
 	@echo "  make scale         start, memory and catching up of a node with a million keys"
@@ -72,18 +70,8 @@ $(READY): pyproject.toml constraints.txt
 	@touch $@
 	@echo "Ready"
 
-$(BENCH): $(READY)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable ".[bench]"
-	@touch $@
-
 $(PACK): $(READY)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable ".[release]"
-	@touch $@
-
-# make bench also measures the store on Python 3.14, if the machine has it.
-$(NEWER): pyproject.toml constraints.txt
-	@python3.14 -m venv $@
-	@$@/bin/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable ".[store]"
 	@touch $@
 
 demo: $(READY)
@@ -155,9 +143,7 @@ up: $(READY)
 	@mkdir -p .demo
 	@PYTHONUNBUFFERED=1 $(BIN)/honcho start
 
-bench: $(BENCH) $(if $(shell python3.14 -V 2>/dev/null),$(NEWER))
-	@command -v wrk >/dev/null || apt-get install -qq -y wrk || sudo -n apt-get install -qq -y wrk \
-		|| { echo "wrk, which makes the load, is missing and could not be installed: apt-get install wrk"; exit 1; }
+bench: $(READY)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
 failover: $(READY)

@@ -7,30 +7,25 @@ Three nodes, two beats and the web UI share this machine. Each job is due once a
 """
 
 import argparse
-import signal
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from pathlib import Path
 from statistics import median
 
 from benchmarks import viewers
-from benchmarks.midnight import OURS, Scene, prepared
-from benchmarks.plan import FULL
-from benchmarks.session import ROOT, Session, memory_mib
-from benchmarks.takeover import in_line
-from jobguard import Client, holders, observe, schedules
+from benchmarks.session import memory_mib, new_session
+from benchmarks.systems import Jobguard, System
+from jobguard import Client, observe, schedules
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Open
 from tests.harness.stores import eventually
 
-TASK = "benchmark.begin"
+TASK = "benchmark.body"
 ACTOR = schedules.Actor(by="benchmark", via="", reason="")
 THREADS = 8
 PATIENCE_S = 600.0
@@ -40,43 +35,37 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--jobs", type=int, default=100_000)
     jobs = parser.parse_args().jobs
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # or the processes would outlive us
-    with tempfile.TemporaryDirectory(prefix=".bench-", dir=ROOT) as folder:
-        session = Session(replace(FULL, by_crontab=False), Path(folder))
-        with prepared(session, OURS, 0, time.time()) as scene:
-            print(f"| {jobs:,} schedules | |\n|---|---|")
-            for what, figure in measure(scene, jobs):
-                print(f"| {what} | {figure} |", flush=True)
+    with new_session() as session, ExitStack() as stack:
+        print(f"| {jobs:,} schedules | |\n|---|---|")
+        for what, figure in measure(Jobguard(System("jobguard", Jobguard), session, stack), jobs):
+            print(f"| {what} | {figure} |", flush=True)
     return 0
 
 
-def measure(scene: Scene, jobs: int) -> Iterator[tuple[str, str]]:
-    assert scene.cluster is not None
-    with Client(scene.cluster.endpoints, timeout=60) as client:
-        leader = scene.celery("beat", "--pidfile=")
-        in_line(client, 1)
-        standby = scene.celery("beat", "--pidfile=")
-        in_line(client, 2)
-        scene.pids = {"beat": [leader.pid, standby.pid], "store": scene.node_pids}
-        sent = partial(until_sent, client)
+def measure(ours: Jobguard, jobs: int) -> Iterator[tuple[str, str]]:
+    client, leader = ours.client, ours.start_scheduler()
+    ours.wait(ours.is_ready, "the first beat")
+    ours.start_scheduler()
+    ours.wait(ours.is_ready, "the second beat")
+    sent = partial(until_sent, client)
 
-        yield f"adding them with {THREADS} threads", f"{timed(partial(add_all, client, jobs)):.0f} s"
-        yield "then, until the leading beat has caught up", f"{timed(sent):.1f} s"
-        yield "a new job is sent after (median of 5)", f"{median(timed(sent) for _ in range(5)):.1f} s"
-        yield "two idle beats and three nodes", f"{scene.idle_percent():.1f} % of a core"
-        yield "memory of the leading beat", f"{memory_mib(leader.pid):.0f} MiB"
-        yield "memory of the largest node", f"{max(map(memory_mib, scene.node_pids)):.0f} MiB"
-        if [each.holder.contender.pid for each in holders(client, kind="election")] != [leader.pid]:
-            raise SystemExit("the first beat has lost its lead meanwhile")
-        leader.kill()
-        yield "after `kill -9`, the other beat sends after", f"{timed(sent):.1f} s"
-        yield "`jobguard status`", f"{timed(partial(observe.status, client)):.1f} s"
-        with viewers.served(scene.cluster.endpoints) as url:
-            page = viewers.Tab(url, "/").refresh
-            yield "the first page, for the first viewer", f"{timed(page):.1f} s"
-            yield "and afterwards (median of 5)", f"{median(timed(page, after_s=2) for _ in range(5)):.2f} s"
-            schedules.remove(client, "customer 0", actor=ACTOR)
-            yield "and after a schedule was removed", f"{timed(page, after_s=2):.2f} s"
+    yield f"adding them with {THREADS} threads", f"{timed(partial(add_all, client, jobs)):.0f} s"
+    yield "then, until the leading beat has caught up", f"{timed(sent):.1f} s"
+    yield "a new job is sent after (median of 5)", f"{median(timed(sent) for _ in range(5)):.1f} s"
+    yield "two idle beats, three nodes and the broker", f"{ours.share_of_a_core(20):.1%} of a core"
+    yield "memory of the leading beat", f"{memory_mib(leader.pid):.0f} MiB"
+    yield "memory of the largest node", f"{max(map(memory_mib, ours.pids['store'])):.0f} MiB"
+    if not ours.leads(leader):
+        raise SystemExit("the first beat has lost its lead meanwhile")
+    ours.kill(leader)
+    yield "after `kill -9`, the other beat sends after", f"{timed(sent):.1f} s"
+    yield "`jobguard status`", f"{timed(partial(observe.status, client)):.1f} s"
+    with viewers.served(list(ours.scenario.store)) as url:
+        page = viewers.Tab(url, "/").refresh
+        yield "the first page, for the first viewer", f"{timed(page):.1f} s"
+        yield "and afterwards (median of 5)", f"{median(timed(page, after_s=2) for _ in range(5)):.2f} s"
+        schedules.remove(client, "customer 0", actor=ACTOR)
+        yield "and after a schedule was removed", f"{timed(page, after_s=2):.2f} s"
 
 
 def timed(work: Callable[[], object], after_s: float = 0.0) -> float:

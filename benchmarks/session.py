@@ -1,172 +1,93 @@
-"""One run of the benchmark: its stores, its processes, what it measured so far.
-
-Place in the house   __main__ -> families (requests, watching, locks, growth, …) -> session -> harness.stores
-Gives                stores on an empty folder and a quiet disk; child processes that end with their use
-Never                leaves a process behind, also after a failure or Ctrl-C
-"""
+"""Folders and processes that end with their use, also after a failure or Ctrl-C, and what they cost."""
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import count
 from pathlib import Path
-from typing import IO
+from typing import Any
 
-from benchmarks.other_builds import OtherBuild
-from benchmarks.plan import Plan
-from benchmarks.results import Results, Row, Sample
-from tests.harness.stores import KINDS, Cluster, Kind, Node, eventually, leader_of, running
-
-ROOT = Path(__file__).resolve().parent.parent
 PATIENCE_S = 120.0
+ON_DISK = Path("/var/tmp")  # /tmp may be memory, where a sync costs nothing
 
 
 @dataclass
 class Session:
-    plan: Plan
-    folder: Path  # on the disk that is measured
-    results: Results = field(default_factory=Results)
-    round: int = 0
-    _begin: float = field(default_factory=time.monotonic)
-    _number: Iterator[int] = field(default_factory=count)
-    _kept: dict[tuple[str, int], Cluster] = field(default_factory=dict)
-    _stack: ExitStack = field(default_factory=ExitStack)
-
-    def close(self) -> None:
-        self._stack.close()
-
-    def turns(self, nodes: int = 3, others: Sequence[OtherBuild] = ()) -> Iterator[tuple[str, Cluster]]:
-        """Start each store in turn, alone on the machine, and yield it with its name in the report.
-
-        Each round begins with another one, because the first may find the disk busy with what was before.
-        """
-        builds: list[tuple[Kind, OtherBuild | None]] = [(kind, None) for kind in KINDS]
-        builds += [("jobguard", other) for other in others]
-        first = (self.round - 1) % len(builds)
-        for kind, other in (*builds[first:], *builds[:first]):
-            with self.store(kind, nodes, other) as cluster:
-                yield other.name if other else kind, cluster
+    folder: Path  # all systems keep their data below it, so they have the same disk
+    start_s: dict[object, float] = field(default_factory=dict)  # how long a start needs, as learned so far
 
     @contextmanager
-    def store(self, kind: Kind, nodes: int = 3, other: OtherBuild | None = None) -> Iterator[Cluster]:
-        name, program = (other.name, other.program) if other else (kind, ())
-        if self.plan.fresh_stores:
-            os.sync()  # what others left unwritten is not this one's burden
-            folder = self.new_folder()
-            with running(kind, folder, nodes, self.plan.flags, program=program) as cluster:
-                yield cluster
-            shutil.rmtree(folder)  # a million keys of three nodes, in each round
-            return
-        if (name, nodes) not in self._kept:
-            started = running(kind, self.new_folder(), nodes, self.plan.flags, program=program)
-            self._kept[name, nodes] = self._stack.enter_context(started)
-        yield self._kept[name, nodes]
-
-    def new_folder(self) -> Path:
-        folder = self.folder / str(next(self._number))
-        folder.mkdir()
-        return folder
-
-    def record(self, row: Row, subject: str, sample: Sample) -> None:
-        self.results.record(row, subject, sample)
-        numbers = ", ".join(f"{quantity} {value:,.2f}" for quantity, value in sample.items())
-        self.say(f"{row}: {subject} {numbers}")
-
-    def say(self, what: str) -> None:
-        minutes, seconds = divmod(int(time.monotonic() - self._begin), 60)
-        print(
-            f"{minutes:2}:{seconds:02} round {self.round}/{self.plan.rounds}  {what}",
-            file=sys.stderr,
-            flush=True,
-        )
+    def new_folder(self) -> Iterator[Path]:
+        with _folder_in(self.folder) as folder:
+            yield folder
 
 
-def leader(cluster: Cluster) -> Node:
-    return leader_of(cluster.nodes)
+@contextmanager
+def new_session(parent: Path = ON_DISK) -> Iterator[Session]:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # or the processes would outlive this one
+    with _folder_in(parent.resolve()) as folder:
+        yield Session(folder)
 
 
-def node_memory_mib(node: Node) -> float:
-    assert node.process is not None
-    return memory_mib(node.process.pid)
-
-
-def memory_mib(pid: int) -> float:
-    """What the process has of its own: pages of files, which etcd maps and SQLite reads, are left out."""
-    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon:")) / 1024
-
-
-def nodes_processor_s(cluster: Cluster) -> float:
-    """How much processor time the nodes have taken since they began."""
-    return sum(processor_s(node.process.pid) for node in cluster.nodes if node.process)
-
-
-def processor_s(pid: int) -> float:
-    after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    ticks = int(after_name[11]) + int(after_name[12])  # in user mode and in the kernel
-    return ticks / os.sysconf("SC_CLK_TCK")
-
-
-# --- child processes ------------------------------------------------------------------------------
+@contextmanager
+def _folder_in(parent: Path) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="jobguard-bench-", dir=parent) as folder:
+        os.chmod(folder, 0o711)  # PostgreSQL may run as another user
+        yield Path(folder)
 
 
 @contextmanager
 def child(
-    command: Sequence[str],
-    *,
-    output: IO[bytes] | None = None,
-    environment: Mapping[str, str] | None = None,
-) -> Iterator[subprocess.Popen[str]]:
-    """A process of ours, gone by the end with all it started. A terminal's Ctrl-C is for us, not for it.
-
-    Without a file for all it says, what it prints is a pipe.
-    """
-    process = subprocess.Popen(
-        command,
-        cwd=ROOT,
-        env=environment,
-        stdout=output or subprocess.PIPE,
-        stderr=output,
-        text=True,
-        process_group=0,
-    )
+    command: Sequence[str | Path], log: Path, end_with: signal.Signals = signal.SIGKILL, **options: Any
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a command in a process group of its own, and end the whole group afterwards."""
+    with log.open("ab") as output:
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0, **options
+        )
     try:
         yield process
     finally:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.communicate()
+        if process.returncode is None:  # otherwise its id may be another process's by now
+            os.killpg(process.pid, end_with)
+            process.wait()
 
 
-def output_of(command: Sequence[str], seconds: float | None = None) -> str:
-    """What it printed; with `seconds` it is told to stop (SIGINT) after that time."""
-    with child(command) as process:
-        if seconds is not None:
-            eventually(lambda: catches(process, signal.SIGINT), PATIENCE_S, f"the begin of {command[0]}")
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(seconds)
-            process.send_signal(signal.SIGINT)
-        output, _ = process.communicate(timeout=PATIENCE_S)
-        if process.returncode:
-            raise SystemExit(f"{' '.join(command)} ended with {process.returncode}:\n{output}")
-    return output
+def output_of(command: Sequence[str | Path], **options: Any) -> str:
+    """Run a command to its end. If it fails, the benchmark ends with its output."""
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False, **options)
+    if ended.returncode:
+        raise SystemExit(f"{' '.join(map(str, command))} failed:\n{ended.stdout}{ended.stderr}")
+    return str(ended.stdout)
 
 
-def catches(process: subprocess.Popen[str], number: signal.Signals) -> bool:
-    """Whether that signal is no longer the end of it; or the process is over."""
-    if process.poll() is not None:
-        return True
-    lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()
-    caught = next(int(line.split()[1], 16) for line in lines if line.startswith("SigCgt:"))
-    return bool(caught >> number - 1 & 1)
+def own_cpu_s(pid: int) -> float:
+    return sum(_ticks(pid)[:2]) / os.sysconf("SC_CLK_TCK")
 
 
-def module(name: str, *arguments: object) -> list[str]:
-    """The command that runs a module of ours."""
-    return [sys.executable, "-m", f"benchmarks.{name}", *map(str, arguments)]
+def cpu_s(pid: int) -> float:
+    """Return the CPU time of a process and all its descendants, including those that have ended."""
+    total = sum(_ticks(pid)) / os.sysconf("SC_CLK_TCK")
+    for children in Path(f"/proc/{pid}/task").glob("*/children"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
+            total += sum(cpu_s(int(each)) for each in children.read_text().split())
+    return total
+
+
+def _ticks(pid: int) -> list[int]:
+    """Return the user and system time of a process, and then of the children that it has reaped."""
+    try:
+        after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
+    except (FileNotFoundError, ProcessLookupError):  # it has ended, and now counts for its parent
+        return []
+    return [int(each) for each in after_name.split()[11:15]]
+
+
+def memory_mib(pid: int) -> float:
+    """Return the memory that a process has of its own, without pages of files."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon:")) / 1024

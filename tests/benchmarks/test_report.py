@@ -1,78 +1,71 @@
-"""The table and the plot of a run."""
+"""The tables and the picture of the results."""
 
 import xml.etree.ElementTree as ET
 
 import pytest
 
-from benchmarks.midnight import FLOOR, OURS, WORK
-from benchmarks.plan import FULL
-from benchmarks.plot import LABEL_WIDTH, svg
-from benchmarks.report import markdown
-from benchmarks.results import Results, Row
+from benchmarks import burst, requests, tasks
+from benchmarks.report import svg
+from benchmarks.turns import Turns
 
 SVG = "{http://www.w3.org/2000/svg}"
 
 
-@pytest.fixture
-def results() -> Results:
-    results = Results()
-    for ours, etcds in ((12_000.0, 10_000.0), (9_000.0, 10_001.0), (12_001.0, 9_000.0)):
-        results.record(Row("put", 64), "jobguard", {"rate": ours, "p50": 5.0, "p99": 12.34})
-        results.record(Row("put", 64), "etcd", {"rate": etcds, "p50": 5.0, "p99": 20.0})
-    for keys, rate in ((1_000, 12_000.0), (1_000_000, 11_000.0)):
-        sample = {"rate": rate, "p50": 5.0, "p99": 12.0, "memory": 400.4}
-        results.record(Row("put with live keys", keys), "jobguard", sample)
-    results.record(Row("lock + unlock", 1), "PySyncObj", {"rate": 4.9, "p50": 203.0, "p99": 240.0})
-    results.record(Row("Celery task", 2), "plain Celery", {"rate": 1000.0, "p50": 2.0, "p99": 5.0})
-    results.record(Row("takeover after kill -9", 2), "redbeat", {"seconds": 1499.9})
-    return results
+def bursts(last: dict[str, tuple[float, ...]]) -> list[str]:
+    samples = {
+        name: [{"last": each, "first": 0.1, "all": 12.34, "store": 5.0} for each in turns]
+        for name, turns in last.items()
+    }
+    return burst.report({1_000: Turns(samples)}, ["Oban is left out."]).splitlines()
 
 
-def test_the_report_has_the_medians_and_what_they_are_worth(results: Results) -> None:
-    lines = markdown(FULL, results, [("Python", "3.11")]).splitlines()
-    assert "| put | 64 | 10,000 | 12,000 | 1.20 × | 5.00 / 20.0 | 5.00 / 12.3 |" in lines
-    assert "| put with live keys | 1,000,000 | – | 11,000 | – | – / – | 5.00 / 12.0 | – | 400 |" in lines
-    assert "| PySyncObj | 4.90 | 203 / 240 |" in lines
-    assert "| plain Celery | 1,000 | 2.00 / 5.00 |" in lines
-    assert "| takeover after kill -9 | redbeat | 1,500 |" in lines
-    assert "| Python | 3.11 |" in lines
+def test_a_peer_is_compared_with_the_jobguard_that_has_as_many_servers() -> None:
+    lines = bursts(
+        {
+            burst.FLOOR: (2.0, 4.0),
+            burst.THREE_NODES: (8.0, 18.0),
+            "three servers": (10.0, 20.0),
+            burst.ONE_NODE: (6.0, 12.0),
+            burst.ONE_SERVER: (4.0, 8.0),
+        }
+    )
+    assert "| 1,000 | a bare loop (the floor) | 3.00 s | – | – | 0.10 s |" in lines
+    assert "| 1,000 | jobguard, three nodes | 13.0 s | 4.25 (4.00 to 4.50) | – | 0.10 s |" in lines
+    assert "| 1,000 | three servers | 15.0 s | 5.00 (5.00 to 5.00) | 0.85 (0.80 to 0.90) | 0.10 s |" in lines
+    one_server = next(line for line in lines if burst.ONE_SERVER in line)
+    assert one_server.endswith("| 1.50 (1.50 to 1.50) | 0.10 s |")
 
 
-def test_the_report_opens_with_the_jobs_and_shows_a_peer_that_did_not_finish(results: Results) -> None:
-    row = Row(WORK, 10_000)
-    results.record(row, FLOOR, {"begun": 10_000, "seconds": 10.0})
-    results.record(row, OURS, {"begun": 10_000, "seconds": 25.0, "first": 0.2, "store": 3.0, "memory": 150})
-    results.record(row, "redbeat", {"begun": 5_525, "first": 1.0, "beat": 7.0})
-    lines = markdown(FULL, results, []).splitlines()
-    assert next(line for line in lines if line.startswith("## ")) == "## Many jobs that are due at once"
-    assert "| 10,000 | jobguard | 25.0 s | 2.50 × | 0.20 | – | – | 3.00 |" in lines
-    assert "| 10,000 | redbeat | 5,525 had begun after 120 s | – | 1.00 | 7.00 | – | – |" in lines
-    assert "5,525 had begun after 120 s" in svg(results)
+def test_the_burst_has_the_cost_of_each_part_and_says_what_was_left_out() -> None:
+    lines = bursts({burst.THREE_NODES: (8.0,)})
+    assert "| 1,000 | jobguard, three nodes | 12.3 | – | – | – | 5.00 | – |" in lines
+    assert "Oban is left out." in lines
 
 
-def test_another_build_has_its_own_table(results: Results) -> None:
-    results.record(Row("put", 64), "jobguard on Python 3.14", {"rate": 15_000.0, "p50": 4.0, "p99": 11.0})
-    lines = markdown(FULL, results, []).splitlines()
-    title = lines.index("## Requests to jobguard on Python 3.14")
-    assert "| put | 64 | 10,000 | 15,000 | 1.50 × | 5.00 / 20.0 | 4.00 / 11.0 |" in lines[title:]
+def test_tasks_are_compared_with_plain_celery() -> None:
+    plain, guarded = {"rate": 600.0, "ms": 3.0}, {"rate": 150.0, "ms": 12.0, "pool": 2.0}
+    lines = tasks.report(Turns({tasks.PLAIN: [plain] * 2, tasks.GUARDED: [guarded] * 2})).splitlines()
+    ratios = "0.25 (0.25 to 0.25) | 4.00 (4.00 to 4.00)"
+    assert f"| jobguard, guarded | 150 | 12.0 | {ratios} | – | 2.00 | – |" in lines
 
 
-def test_what_was_not_measured_has_no_table(results: Results) -> None:
-    assert "## Watch" not in markdown(FULL, results, [])
-    assert "## Requests" not in markdown(FULL, Results(), [])
+def test_noise_is_not_published_as_a_ratio() -> None:
+    rates = {"etcd": (440.0, 440.0), "jobguard": (220.0, 880.0)}
+    turns = Turns({kind: [{"rate": each} for each in turns] for kind, turns in rates.items()})
+    lines = requests.report({("put", 1): turns}).splitlines()
+    assert "| put | 1 | 550 | 440 | too noisy (0.50 to 2.00) | – | – |" in lines
 
 
-def test_the_plot_draws_bars_to_scale(results: Results) -> None:
-    root = ET.fromstring(svg(results))
-    bars = [float(bar.get("width", "")) for bar in root.iter(f"{SVG}rect")]
-    ratio, few, many = bars
-    (equal,) = (line for line in root.iter(f"{SVG}line") if line.get("class") == "equal")
-    assert float(equal.get("x1", "")) == pytest.approx(LABEL_WIDTH + ratio / 1.2, abs=0.2)
-    assert many / few == pytest.approx(11 / 12, abs=0.01)
-    words = [text.text for text in root.iter(f"{SVG}text")]
-    assert "put, 64" in words
-    assert "1.20 ×  (12,000 /s)" in words
-
-
-def test_the_plot_of_nothing_is_a_picture_too() -> None:
-    assert ET.fromstring(svg(Results())).tag == f"{SVG}svg"
+def test_the_picture_draws_medians_and_ranges_to_scale() -> None:
+    root = ET.fromstring(svg("a & b", {"jobguard": (3.0, 4.0, 8.0), "<peer>": (1.0,)}))
+    ours, peer = (float(bar.attrib["width"]) for bar in root.iter(f"{SVG}rect"))
+    line = next(root.iter(f"{SVG}line")).attrib
+    assert ours == pytest.approx(4 * peer)
+    assert float(line["x2"]) - float(line["x1"]) == pytest.approx(5 * peer)
+    assert [text.text for text in root.iter(f"{SVG}text")] == [
+        "a & b",
+        "jobguard",
+        "4.00 s",
+        "<peer>",
+        "1.00 s",
+    ]

@@ -1,4 +1,7 @@
-"""The benchmark itself: it still runs, and it leaves nothing behind."""
+"""The benchmark itself: it still runs, and it leaves nothing behind.
+
+The crash has to keep to a timetable, so it cannot be tested on a busy machine.
+"""
 
 import os
 import re
@@ -12,27 +15,26 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.__main__ import FAMILIES
-from benchmarks.midnight import MODES
-from tests.harness import debian, releases
+from benchmarks import burst
+from tests.harness import debian
 
 ROOT = Path(__file__).resolve().parents[2]
-PATIENCE_S = 400.0
+PATIENCE_S = 900.0
 
 # Dozens of processes start, one after the other.
-pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * PATIENCE_S + 60)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(PATIENCE_S + 60)]
 
 
 @contextmanager
-def benchmark(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+def benchmark(folder: Path, *arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """The process, and a word that it and all it starts have in their environment."""
-    releases.build(releases.RELEASES[0])  # so that the test is skipped if the benchmark could not build it
+    debian.program(*debian.WRK)  # so that the test is skipped if the benchmark could not fetch it
     mark = f"JOBGUARD_TEST_MARK={uuid.uuid4()}"
     name, _, value = mark.partition("=")
     process = subprocess.Popen(
-        [sys.executable, "-m", "benchmarks", *arguments],
+        [sys.executable, "-m", "benchmarks", "--quick", "--no-peers", f"--folder={folder}", *arguments],
         cwd=ROOT,
-        env={**os.environ, **with_wrk(), name: value},
+        env={**os.environ, name: value},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -46,11 +48,6 @@ def benchmark(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         process.communicate()
-
-
-def with_wrk() -> dict[str, str]:
-    path = f"{debian.program(*debian.WRK) / 'bin'}:{os.environ['PATH']}"
-    return {"PATH": path, **debian.environment("wrk")}
 
 
 def marked(mark: str) -> list[int]:
@@ -72,39 +69,23 @@ def is_killed(process: Path) -> bool:
     return any(int(signals, 16) >> signal.SIGKILL - 1 & 1 for signals in pending)
 
 
-def folders() -> list[Path]:
-    return list(ROOT.glob(".bench-*"))
-
-
-def test_a_quick_run_measures_everything() -> None:
-    """In two halves at once: most of it is waiting for processes to come up."""
-    celery = ["--only", "midnight", "--only", "task", "--only", "takeover"]
-    others = [word for name in FAMILIES if name not in celery for word in ("--only", name)]
-    with benchmark("--quick", *celery) as (one, one_mark), benchmark("--quick", *others) as (other, mark):
-        output, progress = other.communicate(timeout=PATIENCE_S)
-        celery_output, celery_progress = one.communicate(timeout=PATIENCE_S)
-        assert other.returncode == 0, progress
-        assert one.returncode == 0, celery_progress
+def test_a_quick_run_measures_each_system(tmp_path: Path) -> None:
+    with benchmark(tmp_path, "--only=burst", "--only=tasks", "--only=requests") as (process, mark):
+        output, progress = process.communicate(timeout=PATIENCE_S)
+        assert process.returncode == 0, progress
         assert not marked(mark)
-        assert not marked(one_mark)
-    for words in ("| put | 64 |", "| put to a follower |", "| lease keepalive |", "| watch | 10 |"):
-        assert words in output
-    for words in ("| put with live keys | 1,000 |", "| keepalive of leases |", "| put on nodes | 3 |"):
-        assert words in output
-    assert "| etcd3gw on etcd |" in output
-    assert "| jobguard, guarded |" in celery_output
-    for scheduler in MODES:
-        assert re.search(rf"^\| 20 \| {re.escape(scheduler)} \| [\d.]+ s \|", celery_output, re.MULTILINE)
-    assert "| takeover after SIGTERM | jobguard |" in celery_output
+    for name in (each.name for each in burst.SYSTEMS if not each.kind.peer):
+        assert re.search(rf"^\| 50 \| {re.escape(name)} \| [\d.]+ s \|", output, re.MULTILINE)
+    assert re.search(r"^\| jobguard, guarded \| \d", output, re.MULTILINE)
+    assert re.search(r"^\| range \| 64 \| \d", output, re.MULTILINE)
 
 
-def test_a_run_that_is_interrupted_leaves_nothing_behind() -> None:
-    before = folders()
-    with benchmark("--quick", "--only", "put") as (process, mark):
+def test_a_run_that_is_interrupted_leaves_nothing_behind(tmp_path: Path) -> None:
+    with benchmark(tmp_path, "--only=tasks", "--rounds=1000") as (process, mark):
         assert process.stderr is not None
-        process.stderr.readline()  # of the first measurement; the next one goes on
+        assert process.stderr.readline().startswith("round 1 ")  # and the next turn is running
         process.send_signal(signal.SIGINT)
         process.communicate(timeout=PATIENCE_S)
         assert process.returncode == 130
         assert not marked(mark)
-    assert folders() == before
+    assert not list(tmp_path.iterdir())

@@ -1,0 +1,89 @@
+"""The jobs for Celery, with its own beat, redbeat or jobguard.
+
+Run as a module, it is the floor: a bare loop that sends the messages when they are due.
+"""
+
+import os
+import signal
+import sys
+import time
+from datetime import timedelta, timezone
+from pathlib import Path
+from typing import Any
+
+from celery import Celery, signals
+from celery.schedules import crontab
+from redis import Redis
+
+from benchmarks.apps.scenario import Scenario
+
+scenario = Scenario.of_this_process()
+app = Celery("benchmark", broker=f"{scenario.server}/0")
+app.conf.broker_connection_retry_on_startup = True
+app.conf.timezone = timezone(scenario.shift)
+if scenario.results:
+    app.conf.result_backend = f"{scenario.server}/1"
+if scenario.scheduler:
+    app.conf.beat_scheduler = scenario.scheduler
+if "beat" in sys.argv:
+    app.conf.beat_schedule = {
+        f"job {job}": {
+            "task": "benchmark.body",
+            "args": [job],
+            "schedule": crontab(due.minute, due.hour),
+            "last_run_at": due - timedelta(hours=1),
+        }
+        for job, due in scenario.schedule().items()
+    }
+if scenario.store:
+    import jobguard
+
+    app.conf.jobguard_endpoints = scenario.store
+    app.conf.jobguard_jobs = {"*": {"on_lost": "rerun"}} if scenario.reruns else {}
+    jobguard.install(app)
+
+
+@signals.beat_init.connect  # type: ignore[untyped-decorator]
+@signals.worker_ready.connect  # type: ignore[untyped-decorator]
+def say_ready(**_: Any) -> None:
+    Path(scenario.folder, f"ready-{os.getpid()}").touch()
+
+
+@app.task(name="benchmark.body")  # type: ignore[untyped-decorator]
+def body(job: int) -> None:
+    if seconds := scenario.begin(job):
+        time.sleep(seconds)
+    scenario.end(job)
+
+
+@app.task(name="benchmark.nothing")  # type: ignore[untyped-decorator]
+def nothing() -> None:
+    """Do nothing, so that only the work around a task is measured."""
+
+
+@app.task(name="benchmark.fan_out", ignore_result=True)  # type: ignore[untyped-decorator]
+def fan_out(count: int, once: bool) -> None:
+    for left in reversed(range(count)):
+        (part_once if once else part).delay(left)
+
+
+@app.task(ignore_result=True)  # type: ignore[untyped-decorator]
+def part(left: int) -> None:
+    if not left:
+        with Redis.from_url(scenario.server) as ends:
+            ends.rpush(fan_out.name, "ended")
+
+
+@app.task(ignore_result=True, jobguard={"once": ["left"], "window": "run"})  # type: ignore[untyped-decorator]
+def part_once(left: int) -> None:
+    part.run(left)
+
+
+if __name__ == "__main__":
+    with app.producer_or_acquire() as producer:
+        producer.connection.connect()
+        say_ready()
+        time.sleep(max(scenario.due - time.time(), 0))
+        for job in scenario.first_wave:
+            body.apply_async([job], producer=producer)
+    signal.pause()  # so that this process's CPU time can be read
