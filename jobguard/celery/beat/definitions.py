@@ -40,16 +40,16 @@ from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Wr
 
 logger = get_logger("jobguard.beat")
 
+StoredRecords = tuple[KeyValue | None, ...]  # of a job: definition, cursor, control
 
+READ_TOGETHER = 32  # jobs, because etcd allows 128 operations in a transaction
 OTHER_CALL = (
     "the job's task or arguments have changed since this run began, and the store has no copy of the "
     "original message: start the run again with --start-over"
 )
 _ROUTE = ("queue", "exchange", "exchange_type", "routing_key", "priority")
-_TIDY = timedelta(minutes=1)
-StoredRecords = tuple[KeyValue | None, ...]  # of a job: definition, cursor, control
+_TIDY = timedelta(minutes=1)  # between two searches for copies of definitions that no run needs
 _SHADOWED = "a schedule that was created at run time has the same name: rename or remove one of the two"
-READ_TOGETHER = 32  # jobs, because etcd allows 128 operations in a transaction
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class Installation:
     job: Job
     cursor: Cursor
     step: Transaction[Led]
-    what: str
+    what: str  # for the log
 
 
 @dataclass

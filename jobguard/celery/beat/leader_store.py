@@ -26,7 +26,7 @@ from jobguard.watch import Watch
 logger = get_logger("jobguard.beat")
 T = TypeVar("T")
 
-AFTER_FAILURE = timedelta(seconds=30)
+AFTER_FAILURE = timedelta(seconds=30)  # for so long, one job or run is postponed after an error of its own
 LONG_AGO = datetime.min.replace(tzinfo=UTC)
 _POLL_S = 30.0
 _AGAIN_S = 1.0

@@ -190,6 +190,7 @@ class Loop:
             return _STALE_S
 
     def _follow(self) -> float:
+        """Wait for the leadership. After an error, find out first whether the store is back."""
         if self._offline is None and not self._error:
             self._election.wait_for_lead(_FOLLOW_S)
             return 0.0

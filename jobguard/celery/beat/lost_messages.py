@@ -82,14 +82,14 @@ class LostMessages:
         self._keys = keys
         self._asking: Thread | None = None
         self._answer = _Answer()
-        self._trails: dict[MessageKey, Trail] = {}
+        self._trails: dict[MessageKey, Trail] = {}  # where each message has been seen
         self._unanswered_since = float("inf")  # the first question since the last answer
-        self._refused_since: float | None = None
-        self._routes: dict[str, tuple[Job, TaskRoute]] = {}
+        self._refused_since: float | None = None  # since when the broker refuses remote control
+        self._routes: dict[str, tuple[Job, TaskRoute]] = {}  # by job
         self._listed: dict[str, Worker | None] = {}  # all workers that the store has listed so far
         self._nodes: dict[str, WorkerNode] = {}  # what each guarded worker answered last
         self._unguarded = _UnguardedNodes(app, client, keys)
-        self._said: set[str] = set()
+        self._said: set[str] = set()  # in the log
         self._fence: Fence | None = None  # of the present term
 
     def begin_term(self, fence: Fence) -> None:
@@ -342,7 +342,7 @@ class _UnguardedNodes:
         self._met: dict[str, tuple[float, WorkerNode]] = {}  # when each unguarded worker answered last
         self._unclear: dict[str, tuple[float, WorkerNode]] = {}  # when each unclear worker was first asked
         self._in_touch_since = float("inf")  # the first question since the broker last failed
-        self._named: frozenset[str] = frozenset()
+        self._named: frozenset[str] = frozenset()  # those that a warning has named
         self._recorded: tuple[Fence | None, UnguardedWorkers] | None = None  # in which term, and what
 
     @property

@@ -34,7 +34,6 @@ from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Wr
 
 logger = get_logger("jobguard.beat")
 
-
 _TICK = 1000
 """Jobs planned in one tick. Ten thousand may be due after a downtime, and a leader whose tick takes too long
 resigns."""

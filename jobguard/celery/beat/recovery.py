@@ -112,12 +112,12 @@ class Recovery:
     pace: ResendPace = PACE
     cut_off: CutOffWorkers | None = None
     open_runs: Collection[Occurrence] = ()  # in the last round
-    _resume_from: Occurrence | None = None
+    _resume_from: Occurrence | None = None  # where a round ran out of time
     _warned: set[str] = field(default_factory=set)
-    _set_aside: dict[Occurrence, datetime] = field(default_factory=dict)
+    _set_aside: dict[Occurrence, datetime] = field(default_factory=dict)  # until when, after an error
     _received_at: dict[Occurrence, datetime] = field(default_factory=dict)  # a worker had the message then
     _unclear: list[Seen[Open]] = field(default_factory=list)  # to ask the workers whether they have these
-    _reran: bool = False
+    _reran: bool = False  # this round has opened a rerun that is due at once
     _after_outage: bool = False
 
     @property
@@ -167,6 +167,7 @@ class Recovery:
         return known[start:] + known[:start]
 
     def _advance(self, occurrence: Occurrence, runs: OpenRuns) -> None:
+        """Gather the facts about one run, let `decide` choose its next step, and carry that out."""
         opened, state = runs.opened[occurrence], runs.states[occurrence]
         keys, job, checkpoint, tally = self.store.keys, self._job(opened), None, None
         if key := state.missing_attempt(keys):
