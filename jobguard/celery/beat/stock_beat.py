@@ -160,13 +160,13 @@ class StockBeat:
         found = None
         try:
             leading = leading_schedule(self._client)
-            if leading is not None and self._reaches_our_workers(leading):
+            if leading is not None and self._reaches_our_workers(self._client, leading):
                 found = leading
         finally:
             self._leading = found
             self._looked.set()
 
-    def _reaches_our_workers(self, leading: LeadingSchedule) -> bool:
+    def _reaches_our_workers(self, client: Client, leading: LeadingSchedule) -> bool:
         """Return whether the messages of the leading jobguard beat reach the workers of this beat.
 
         They do not if staging and production share a namespace by mistake, but no broker. Then staging's beat
@@ -176,7 +176,7 @@ class StockBeat:
             if time.monotonic() < self._ask_again_at:
                 return False
             elsewhere = leading.broker not in ("", self._owner.project.broker)
-            objection = self._owner.objection(self._client, ask_workers=elsewhere)
+            objection = self._owner.objection(client, ask_workers=elsewhere)
             if objection:
                 logger.debug("jobguard: the leading beat belongs to another project: %s", objection)
                 self._ask_again_at = time.monotonic() + _ASK_AGAIN_S
