@@ -74,7 +74,11 @@ def part(left: int) -> None:
             ends.rpush(fan_out.name, "ended")
 
 
-@app.task(ignore_result=True, jobguard={"once": ["left"], "window": "run"})  # type: ignore[untyped-decorator]
+# A worker of an older build would refuse to start with this option, and a burst does not need it.
+ONCE_IN_A_RUN = {} if scenario.jobs else {"jobguard": {"once": ["left"], "window": "run"}}
+
+
+@app.task(ignore_result=True, **ONCE_IN_A_RUN)  # type: ignore[untyped-decorator]
 def part_once(left: int) -> None:
     part.run(left)
 
