@@ -20,7 +20,7 @@ from jobguard.jobs.policy import STORED_POLICIES, as_chosen
 from jobguard.jobs.times import At, Cron, Every, FromMidnight, times_of, upcoming
 from jobguard.jobs.window import split_window, utc_text
 from jobguard.observe.facts.schedules import defined
-from jobguard.observe.reader import Reader
+from jobguard.observe.reader import Reader, under
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.operate.definition import Definition
 from jobguard.runs.beat_transactions import keep_for_open_runs
@@ -320,7 +320,7 @@ def definition_at(client: Client, job: str, revision: int) -> Definition:
 
     Raises NotFound if the audit log has no change of the job after that.
     """
-    if before := _before_next_change(Reader(client), job, revision):
+    if before := _before_next_change(Reader(client), Keys(client.namespace), job, revision):
         return _definition_of(decode(before[0], StoredSchedule))
     raise observe.NotFound(f"the audit log has no change of {job} after revision {revision}")
 
@@ -328,20 +328,19 @@ def definition_at(client: Client, job: str, revision: int) -> Definition:
 def record_at(client: Client, keys: Keys, job: str, revision: int) -> StoredSchedule | None:
     """Return the schedule that was active for a job at `revision`; None if the store no longer knows it."""
     reader = Reader(client)
-    present, former, removed = reader.read(
-        keys.schedule(job), reader.part("former", job), keys.removed(job)
-    ).ranges
+    copies = under(keys.prefix("former", job))
+    present, former, removed = reader.read(keys.schedule(job), copies, keys.removed(job)).ranges
     found = [kv.value for kv in present if kv.mod_revision <= revision]
     found += [kv.value for kv in former if int(revision) in keys.when_active(kv)[1]]
     # No copy is kept for runs that have ended, or by releases before 0.3.0.
-    found = found or _before_next_change(reader, job, revision)
+    found = found or _before_next_change(reader, keys, job, revision)
     found = found or [kv.value for kv in removed if kv.mod_revision > revision]
     return next(filter(None, (decode_if_readable(each, StoredSchedule) for each in found)), None)
 
 
-def _before_next_change(reader: Reader, job: str, revision: int) -> list[bytes]:
+def _before_next_change(reader: Reader, keys: Keys, job: str, revision: int) -> list[bytes]:
     """Return the job's record before its first change after `revision`, if the audit log has that change."""
-    later = reader.part("audit", min_mod_revision=revision + 1)
+    later = under(keys.prefix("audit"), min_mod_revision=revision + 1)
     in_order = sorted(reader.read_one(later), key=lambda kv: kv.mod_revision)
     for entry in readable(in_order, Audit):
         if entry.action in _CHANGES and entry.target == f"schedule {job}":

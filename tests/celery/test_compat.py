@@ -19,7 +19,7 @@ from jobguard.celery.worker.boot import GuardTasks
 from jobguard.errors import ConfigurationError
 
 PACKAGE = Path(jobguard.__file__).parent
-OF_OTHERS = {"_default_manager", "_meta", "_getframe", "_value_"}  # documented by Django and by Python
+OF_OTHERS = {"_default_manager", "_meta", "_getframe", "_current_frames", "_value_"}  # of Django and Python
 OF_OUR_BASES = {*vars(Scheduler), *vars(AnyScheduler)} - set(dir(celery.beat.Scheduler))
 EXTENDED = (Request, Task, celery.beat.Scheduler, bootsteps.StartStopStep)
 
@@ -68,7 +68,9 @@ def test_no_other_module_uses_a_private_name_of_celery() -> None:
     found = {
         str(path.relative_to(PACKAGE)): private_names(path.read_text()) for path in modules_that_meet_celery()
     }
-    assert found.pop("celery/compat.py") >= {"_context", "_tls", "_orig_run", "__trace__"}
+    assert found.pop("celery/compat.py") >= {"_context", "_orig_run", "__trace__"}
+    # Settings are also read without Celery, so they cannot import compat. It checks these names, too.
+    assert found.pop("settings.py") == {"_state", "_tls"}
     assert {module: names for module, names in found.items() if names} == {}
 
 
