@@ -84,7 +84,15 @@ def _has_ended(request: Request) -> bool:
     # A request that waits is not acknowledged yet. One that runs is in Celery's list of requests.
     # A request and its timer refer to each other. If the worker drops it with the connection to the broker,
     # it stays in memory until Python looks for such circles, which may take hours in a quiet worker.
-    return (request.acknowledged or compat.has_timer(request)) and request.id not in worker_state.requests
+    return (request.acknowledged or compat.has_timer(request)) and not _is_listed(request)
+
+
+def _is_listed(request: Request) -> bool:
+    # Not by its id: a retry has the same one, and may arrive before the delivery that asked for it has ended.
+    scheduled = getattr(worker_state, "scheduled_requests", ())  # since Celery 5.7
+    # In the order in which a request passes through them, because another thread may move it meanwhile.
+    lists = scheduled, worker_state.reserved_requests, worker_state.active_requests
+    return any(request in each for each in lists)
 
 
 # --- which store this worker uses ---

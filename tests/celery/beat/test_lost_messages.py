@@ -318,21 +318,31 @@ def test_a_worker_says_which_runs_it_has_received(bench: Bench, app: Celery) -> 
     second.stop()
 
 
-def test_a_worker_does_not_have_a_retry_that_it_dropped_with_its_connection(
-    app: Celery, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It and its timer refer to each other, so they may stay in memory for hours."""
-
+def delivery_with_timer() -> Any:
     class Retry:
         id, acknowledged, request_dict, time_start = "1", False, {HEADER: {}}, None
 
-    retry, timer = guarded_request(Retry, Any)(), Timer()
-    retry._eta_timer_entry = timer.call_after(600, print, (retry,))
-    monkeypatch.setitem(worker_state.requests, "1", retry)
+    retry = guarded_request(Retry, Any)()
+    retry._eta_timer_entry = Timer().call_after(600, print, (retry,))
+    worker_state.task_reserved(retry)
+    return retry
+
+
+def test_a_worker_does_not_have_a_retry_that_it_dropped_with_its_connection(app: Celery) -> None:
+    """It and its timer refer to each other, so they may stay in memory for hours."""
+    retry = delivery_with_timer()
     state = SimpleNamespace(app=app, consumer=SimpleNamespace(disable_rate_limits=True))
     assert remote_control.received(state, ["1"], [])["received"] == ["1"]
-    del worker_state.requests["1"]  # its timer was cancelled, or has gone off without a connection
+    worker_state.task_ready(retry)  # Celery forgets it, as it does with the connection
     assert remote_control.received(state, ["1"], [])["received"] == []
+
+
+def test_a_worker_has_a_retry_that_came_before_the_delivery_with_the_same_id_had_ended() -> None:
+    earlier, retry = delivery_with_timer(), delivery_with_timer()
+    worker_state.task_ready(earlier)
+    held = remote_control.held_requests()
+    worker_state.task_ready(retry)
+    assert held == [retry]
 
 
 def test_a_worker_does_not_have_a_message_whose_process_hangs(
