@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 from celery import Celery
 
-from jobguard.celery.beat.entries import Job
+from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.any_scheduler import name_of
 from jobguard.celery.kept_scheduler.choose import is_kept, scheduler_class

@@ -10,7 +10,7 @@ import msgspec
 
 from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.dispatcher import Dispatcher, OwnMessage, Sent
-from jobguard.celery.beat.entries import Job
+from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.namespace import NAMELESS, Project
 from jobguard.celery.beat.planner import Planner

@@ -8,7 +8,8 @@ from celery import Celery
 from celery.beat import ScheduleEntry
 from celery.schedules import crontab, schedule
 
-from jobguard.celery.beat.entries import Job, jobs
+from jobguard.celery.beat.entries import jobs
+from jobguard.celery.beat.job import Job
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import Policy, policies
 from jobguard.jobs.times import upcoming

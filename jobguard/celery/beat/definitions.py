@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.entries import Job, planned_times, stored_job
+from jobguard.celery.beat.job import Job, planned_times, stored_job
 from jobguard.celery.beat.leader_store import LONG_AGO, LeaderStore, NamespaceTaken, Stale
 from jobguard.celery.beat.namespace import NAMELESS, Project, replaces_all
 from jobguard.errors import ConfigurationError, ServerError

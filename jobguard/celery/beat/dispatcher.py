@@ -18,7 +18,7 @@ import msgspec
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.definitions import Definitions
-from jobguard.celery.beat.entries import Job, occurrence_text
+from jobguard.celery.beat.job import Job, occurrence_text
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LONG_AGO, LeaderStore, isolated
 from jobguard.runs import beat_transactions
 from jobguard.runs.records.run import Open, Verdict

@@ -7,7 +7,8 @@ from typing import Any, Protocol
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.dispatcher import OwnMessage, Sent, has_left
-from jobguard.celery.beat.entries import Job, check, jobs, without_effect
+from jobguard.celery.beat.entries import check, jobs, without_effect
+from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.publisher import Publisher
 from jobguard.celery.beat.term import Term
 from jobguard.errors import ConfigurationError

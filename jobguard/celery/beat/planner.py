@@ -20,7 +20,7 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.beat.definitions import READ_TOGETHER, Definitions, Installation
 from jobguard.celery.beat.dispatcher import Dispatcher
-from jobguard.celery.beat.entries import Job, occurrence_text
+from jobguard.celery.beat.job import Job, occurrence_text
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, Stale, isolated
 from jobguard.errors import ServerError
 from jobguard.jobs.polled import Polled

@@ -27,7 +27,8 @@ from jobguard.celery import compat
 from jobguard.celery.ask_workers import connection_error
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.dispatcher import OwnMessage, Sent
-from jobguard.celery.beat.entries import Job, stored_entry
+from jobguard.celery.beat.entries import stored_entry
+from jobguard.celery.beat.job import Job
 from jobguard.celery.message_header import header_kept
 from jobguard.inputs.masking import error_text
 from jobguard.runs.keys import Occurrence, task_id

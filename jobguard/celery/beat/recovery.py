@@ -20,7 +20,7 @@ from celery import Celery
 from celery.app.task import Context
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.entries import Job, occurrence_text
+from jobguard.celery.beat.job import Job, occurrence_text
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, isolated
 from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.beat.planner import Planner, starving

@@ -23,7 +23,7 @@ from celery.utils.log import get_logger
 from jobguard.celery.ask_workers import ANSWER_S, ask, can_be_asked
 from jobguard.celery.beat.dispatcher import Sent
 from jobguard.celery.beat.election import beat_name
-from jobguard.celery.beat.entries import Job, occurrence_text
+from jobguard.celery.beat.job import Job, occurrence_text
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeadershipEnded, LeaderStore
 from jobguard.celery.beat.planner import Planner
 from jobguard.celery.worker.lease_keeper import CLOCK, PROMISE, SPARED

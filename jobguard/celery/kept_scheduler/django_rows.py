@@ -12,7 +12,7 @@ from datetime import UTC, datetime, tzinfo
 from importlib import import_module
 from typing import Any
 
-from jobguard.celery.beat.entries import Job
+from jobguard.celery.beat.job import Job
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, Reading, is_outage, overrides
 from jobguard.jobs.rows import Row
 from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT

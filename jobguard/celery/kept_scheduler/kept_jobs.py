@@ -23,7 +23,7 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.beat.definitions import OTHER_CALL, Definitions
 from jobguard.celery.beat.dispatcher import OwnMessage, Sent, has_left
-from jobguard.celery.beat.entries import Job
+from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.job_source import JobSource
 from jobguard.celery.beat.leader_store import LeaderStore, Stale
 from jobguard.celery.beat.publisher import Publisher, timed_options, unguarded_if_broadcast

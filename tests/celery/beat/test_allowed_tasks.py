@@ -12,7 +12,7 @@ from celery import chain, signature
 
 from jobguard import schedules
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
-from jobguard.celery.beat.entries import Job, PlainMessage, stored_job
+from jobguard.celery.beat.job import Job, PlainMessage, stored_job
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.observe.views.overview import status

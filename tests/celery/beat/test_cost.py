@@ -14,7 +14,7 @@ from celery import Celery
 
 from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.dispatcher import Dispatcher, Sent
-from jobguard.celery.beat.entries import Job
+from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.planner import Planner
 from jobguard.celery.beat.recovery import OpenRuns

@@ -12,8 +12,9 @@ from celery.beat import ScheduleEntry
 from celery.schedules import crontab, schedule
 from celery.utils.time import LocalTimezone
 
-from jobguard.celery.beat import crontab_zones
-from jobguard.celery.beat.entries import Job, jobs
+from jobguard.celery.beat import schedule_times
+from jobguard.celery.beat.entries import jobs
+from jobguard.celery.beat.job import Job
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.times import Cron, times_of, upcoming
 from jobguard.settings import Settings
@@ -33,11 +34,11 @@ def in_berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Set this host's time zone to Berlin's."""
     monkeypatch.setenv("TZ", "Europe/Berlin")
     time.tzset()
-    crontab_zones.process_zone.cache_clear()
+    schedule_times.process_zone.cache_clear()
     yield
     monkeypatch.undo()
     time.tzset()
-    crontab_zones.process_zone.cache_clear()
+    schedule_times.process_zone.cache_clear()
 
 
 def planned(app: Celery, times: Any) -> Job:
@@ -47,7 +48,7 @@ def planned(app: Celery, times: Any) -> Job:
 
 def stock(app: Celery, times: crontab) -> datetime:
     """Return when Celery's own beat would start it next after noon."""
-    now, shown = NOON, crontab_zones.clock_of(times)
+    now, shown = NOON, schedule_times.clock_of(times)
     before, times.nowfun = times.nowfun, lambda: shown(now)
     last = times.now()
     while not (asked := times.is_due(last))[0]:
@@ -112,8 +113,8 @@ def test_the_hosts_own_zone_keeps_its_summer_time(app: Celery) -> None:
 @pytest.mark.usefixtures("in_berlin")
 def test_the_hosts_own_zone_is_found_by_its_rules(monkeypatch: pytest.MonkeyPatch) -> None:
     """A container may have its host's /etc/localtime without the zone's name."""
-    monkeypatch.setattr(crontab_zones, "_likely_names", lambda zone: iter(()))
-    found = crontab_zones.process_zone()
+    monkeypatch.setattr(schedule_times, "_likely_names", lambda zone: iter(()))
+    found = schedule_times.process_zone()
     assert [datetime(2026, 3, 29, hour, 59, tzinfo=UTC).astimezone(found).hour for hour in (0, 1)] == [1, 3]
 
 

@@ -10,7 +10,7 @@ from celery import Celery
 from celery.schedules import crontab
 
 from jobguard import schedules
-from jobguard.celery.beat.entries import PlainMessage
+from jobguard.celery.beat.job import PlainMessage
 from jobguard.celery.beat.leader_store import Stale
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client

@@ -16,7 +16,8 @@ from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 
 import jobguard
 from jobguard import observe
-from jobguard.celery.beat.entries import Job, jobs
+from jobguard.celery.beat.entries import jobs
+from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.planner import Planner
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.polled import PollAnswer, Polled

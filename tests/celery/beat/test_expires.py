@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from jobguard import schedules
-from jobguard.celery.beat.entries import Job, PlainMessage
+from jobguard.celery.beat.job import Job, PlainMessage
 from jobguard.celery.beat.planner import Planner
 from jobguard.jobs.message_times import timing_of
 from jobguard.runs import claims

@@ -28,7 +28,7 @@ from jobguard.celery.ask_workers import (
     urgency,
 )
 from jobguard.celery.beat import lost_messages
-from jobguard.celery.beat.entries import Job
+from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request

@@ -11,8 +11,8 @@ import pytest
 from jobguard import observe, schedules
 from jobguard.celery.beat import definitions
 from jobguard.celery.beat.dispatcher import Sent
-from jobguard.celery.beat.entries import Job, PlainMessage
 from jobguard.celery.beat.history import HistoryLimits, HistoryTrimmer, Summaries
+from jobguard.celery.beat.job import Job, PlainMessage
 from jobguard.celery.beat.leader_store import LeadershipEnded, Stale
 from jobguard.celery.beat.recovery import Recovery
 from jobguard.celery.worker.reaper import lose_unstarted

@@ -7,8 +7,8 @@ import pytest
 
 from jobguard import schedules
 from jobguard.body.checkpoints import StoredProgress, last_success
-from jobguard.celery.beat.entries import stored_job
 from jobguard.celery.beat.history import HistoryTrimmer
+from jobguard.celery.beat.job import stored_job
 from jobguard.celery.beat.planner import Planner
 from jobguard.observe import run_id
 from jobguard.operate.audited import Actor

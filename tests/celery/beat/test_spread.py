@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from jobguard import observe, schedules
-from jobguard.celery.beat.entries import Job, PlainMessage
+from jobguard.celery.beat.job import Job, PlainMessage
 from jobguard.celery.beat.without_store import OfflineSender
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import policy_of

@@ -113,7 +113,7 @@ _BUGS = [
         "The start deadline ignores the countdown of the entry, so each run ends as late before a worker "
         "may start it.",
         "076892d Start a run as long after it was due as its entry's countdown says",
-        "jobguard.celery.beat.entries",
+        "jobguard.celery.beat.job",
         "Job.opened",
         r"""
 -        deadline += self.timing.delay(released)

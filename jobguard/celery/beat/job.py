@@ -1,0 +1,235 @@
+"""A job as the beat knows it: when it is due, under which policy, and the records of its runs.
+
+A job comes from a beat entry (entries.py), or from the store, without the code that defined it.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from typing import Any
+
+import msgspec
+
+from jobguard.jobs.message_times import AT_ONCE, Timing, timing_of
+from jobguard.jobs.policy import About, Policy, from_stored
+from jobguard.jobs.polled import Polled
+from jobguard.jobs.rows import Past, Row, settle
+from jobguard.jobs.time_zones import zone_name
+from jobguard.jobs.times import (
+    DAY,
+    GRACE,
+    Cron,
+    Due,
+    Missed,
+    Times,
+    delay_of,
+    due,
+    start_deadline,
+    times_of,
+)
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Done, Open, Verdict
+from jobguard.runs.records.schedule import CODE, StoredSchedule
+
+_MOVED = "its crontab was moved to a time that had passed, and the job does not catch up so far"
+
+
+@dataclass(frozen=True, slots=True)
+class PlainMessage:
+    """The arguments and options of a message that can be stored as JSON, so that any beat can send it."""
+
+    args: list[Any] = field(default_factory=list)
+    kwargs: dict[str, Any] = field(default_factory=dict)
+    options: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Job:
+    """A scheduled job, from a beat entry of this app or, if `stored` is set, from a stored definition."""
+
+    name: str
+    task: str
+    times: Times
+    policy: Policy
+    reruns: int
+    plain: PlainMessage | None = None
+    stored: StoredSchedule | None = None
+    timing: Timing = AT_ONCE
+    options: Mapping[str, Any] = field(default_factory=dict)  # of apply_async
+    former_fingerprint: str = ""  # of the same times, as written by versions that kept zones without a name
+    catch_up_within: timedelta = DAY  # how long after it was due the last missed run is caught up
+    source: str = CODE
+    owed: datetime | None = None  # its crontab was moved to this time, which had passed by then
+    digest: str = ""  # of its arguments
+    refusal: str = ""  # why the run for which this job was chosen must not be sent
+    # If a project's own scheduler is the source:
+    row: Row | None = None
+    entry: Any = None  # a plain beat entry with the job's message
+    since: datetime | None = None  # the runs after this time are owed
+
+    @property
+    def delay(self) -> timedelta:
+        """How long `spread` holds back each run. A schedule that is polled about the present has no delay."""
+        return timedelta() if isinstance(self.times, Polled) else delay_of(self.name, self.policy.spread)
+
+    def settled(self, stored: StoredSchedule | None, now: datetime, past: Past) -> "Job":
+        """Return the job of a row with its planned times, which may depend on its `stored` definition."""
+        assert self.row is not None
+        before = planned_times(stored) if stored and not (stored.finished or stored.disabled) else None
+        found = settle(self.times, self.row, before, now, past)
+        return replace(self, times=found.times, since=found.since, former_fingerprint="")
+
+    def is_planned_as(self, record: StoredSchedule) -> bool:
+        """Return whether a stored definition has the same planned times as this job."""
+        return record.fingerprint in (self.times.fingerprint, self.former_fingerprint)
+
+    def due(self, cursor: datetime, now: datetime) -> Due:
+        """Return the runs due after `cursor` whose delay is over by `now`, and which of them start."""
+        is_owed = self.owed is not None and cursor < self.owed and self.catch_up_within == DAY
+        limit = timedelta.max if is_owed else self.catch_up_within  # Celery's beat has none by default
+        return due(self.times, cursor, now - self.delay, catch_up=self.policy.catch_up, within=limit)
+
+    def definition(self, since: datetime, version: int, by: str = "") -> StoredSchedule:
+        """Return the record that stores this job. `since` is when its planned times became active."""
+        plain = self.plain or PlainMessage()
+        return StoredSchedule(
+            job=self.name,
+            task=self.task,
+            text=self.times.text,
+            fingerprint=self.times.fingerprint,
+            version=version,
+            zone=zone_name(self.times.zone) if isinstance(self.times, Cron) else "UTC",
+            since=since,
+            policy=self.policy.stored(self.reruns),
+            fail_chosen=self.policy.on_lost == 0,
+            spread=self.policy.spread,
+            source=self.source,
+            by=by,
+            args=plain.args,
+            kwargs=plain.kwargs,
+            options=plain.options,
+            portable=self.plain is not None,
+            digest="" if self.plain else self.digest,
+            row=self.row.id if self.row else "",
+            about=About.of(self.policy),
+        )
+
+    def opened(
+        self,
+        nominal: datetime,
+        now: datetime,
+        *,
+        several: bool,
+        planner: str,
+        behind: bool = False,
+        starves: bool = False,
+    ) -> Open:
+        """Return the record of a new run, planned for `nominal`.
+
+        `planner` identifies the leading beat if it publishes the message at once, and is empty otherwise.
+        `several` says that more than one missed run is started now. `behind` makes the run wait for earlier
+        runs, which are waiting for a worker. `starves` is explained in planner.py.
+        """
+        overlap, released = self.policy.overlap, nominal + self.delay
+        # Several missed runs run one after the other. The policy `skip` would drop all but the first.
+        if overlap == "queue-one" or (overlap == "skip" and several):
+            overlap = "wait"
+        deadline = self._deadline(nominal, now, waits=overlap == "wait", starves=starves)
+        deadline += self.timing.delay(released)
+        expires = self.timing.planned_expiry(nominal, deadline)
+        if self._extension:
+            deadline = max(deadline, expires or now + self._extension)
+        if behind:  # only now, because a run in a backlog keeps its deadline
+            overlap = "wait"
+        return Open(
+            n=1,
+            r=0,
+            job=self.name,
+            nominal=nominal,
+            task=self.task,
+            trigger="catch-up" if several or now - released > GRACE else "schedule",
+            overlap=overlap,
+            reruns=self.reruns,
+            deadline=deadline,
+            planner="" if overlap == "wait" else planner,
+            eta=self.timing.start(released) or (released if self.delay else None),
+            expires=expires,
+        )
+
+    def _deadline(self, nominal: datetime, now: datetime, *, waits: bool, starves: bool) -> datetime:
+        """Return a new run's start deadline, before its message's `countdown` and `expires` extend it."""
+        usual = start_deadline(self.times, nominal, now, self.policy.start_deadline)
+        if self.policy.start_deadline is not None:
+            return usual + self.delay  # the user's choice holds, counted from the end of the `spread`
+        if waits:
+            return now + DAY  # it can start only when another run ends, however long that takes
+        if starves and self.timing.expires is None:
+            return now + DAY  # plain Celery would run it late, too
+        return usual
+
+    @property
+    def _extension(self) -> timedelta | None:
+        """The relative `expires` of the messages, if it may extend the default start deadline."""
+        expires = self.timing.expires
+        return expires if isinstance(expires, timedelta) and self.policy.start_deadline is None else None
+
+    def outwaits_period(self, nominal: datetime) -> bool:
+        """Return whether its `expires` lets a run wait for a worker beyond the default start deadline."""
+        return self._extension is not None and nominal + self._extension > self.latest_start(nominal, nominal)
+
+    def latest_start(self, nominal: datetime, now: datetime) -> datetime:
+        """Return until when a run may start if it is sent now, whenever it was due."""
+        if self.policy.start_deadline is not None:
+            return now + timedelta(seconds=self.policy.start_deadline)
+        return start_deadline(self.times, nominal, now, None)
+
+    def opened_offline(self, nominal: datetime, now: datetime, planner: str) -> Open:
+        """Return the record of a run whose message was sent while the store was unreachable."""
+        record = self.opened(nominal, now, several=False, planner=planner)
+        return msgspec.structs.replace(record, published=1, published_at=now)
+
+    def missed(self, missed: Missed, now: datetime, nonce: str) -> Done:
+        return Done(
+            job=self.name,
+            nominal=missed.nominal,
+            verdict=Verdict.MISSED,
+            nonce=nonce,
+            finished=now,
+            reason=_MOVED if missed.nominal == self.owed else missed.reason,
+            task=self.task,
+            count=missed.count,
+            until=missed.until if missed.until != missed.nominal else None,
+        )
+
+
+def occurrence_text(occurrence: Occurrence) -> str:
+    return f"{occurrence.job} of {occurrence.stamp}"
+
+
+def stored_job(record: StoredSchedule) -> Job:
+    """Return the job that a stored definition describes, without the app's code.
+
+    Raises ValueError or ConfigurationError if this version cannot read what a later one wrote.
+    """
+    policy = replace(from_stored(record.policy, fail_chosen=record.fail_chosen), spread=record.spread)
+    times = times_of(record.fingerprint)
+    return Job(
+        record.job,
+        record.task,
+        times,
+        policy,
+        policy.on_lost or 0,
+        stored=record,
+        timing=timing_of(record.options),
+        options=record.options,
+        source=record.source,
+        digest=record.call_digest,
+    )
+
+
+def planned_times(record: StoredSchedule) -> Times | None:
+    """Return the times of a stored definition; None if only the app's code knows them."""
+    try:
+        return times_of(record.fingerprint)
+    except ValueError:
+        return None
