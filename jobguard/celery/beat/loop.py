@@ -16,7 +16,8 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.alarms.sender import BEAT, senders
-from jobguard.celery.beat import election, monitoring, recovery
+from jobguard.celery.beat import election, monitoring
+from jobguard.celery.beat.callers import CALLERS_S, CallerNotifier
 from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.dispatcher import Dispatcher
 from jobguard.celery.beat.history import BudgetKeeper, HistoryLimits, HistoryTrimmer
@@ -24,10 +25,11 @@ from jobguard.celery.beat.job_source import JobSource
 from jobguard.celery.beat.leader_store import LeadershipEnded, LeaderStore, NamespaceTaken, Stale
 from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.beat.namespace import NamespaceOwner
+from jobguard.celery.beat.outages import FAILOVER_S, BrokerFailover, CutOffWorkers, OfflineSender, Promises
 from jobguard.celery.beat.planner import Planner
 from jobguard.celery.beat.publisher import Publisher
+from jobguard.celery.beat.recovery import Recovery
 from jobguard.celery.beat.term import Term
-from jobguard.celery.beat.without_store import CutOffWorkers, OfflineSender, Promises
 from jobguard.client import Client
 from jobguard.errors import OutcomeUnknown, Unavailable, WrongCluster
 from jobguard.etcd.txn import get_op
@@ -74,7 +76,7 @@ class Loop:
         self._owner = owner = NamespaceOwner(app, settings, source.jobs)
         kept = "" if source.name == CODE else source.name
         self._election = election.BeatElection(settings, owner.before_leading, owner.is_unsure, kept)
-        self._failover = election.BrokerFailover(app, self._client, self._election, self._dispatcher)
+        self._failover = BrokerFailover(app, self._client, self._election, self._dispatcher)
         # What outlasts a term, because it knows of messages that may still be out:
         all_guarded = settings.all_workers_guarded
         self._lost_messages = LostMessages(app, self._client, self._keys, all_guarded=all_guarded)
@@ -96,13 +98,13 @@ class Loop:
         """Work gets a thread of its own if it waits for something else than the store."""
         settings, leads = self._settings, self._leader_store
         overdue = monitoring.OverdueLog(settings, leads, self._steps_down)
-        budget, callers = BudgetKeeper(settings, leads), recovery.CallerNotifier(app, leads)
+        budget, callers = BudgetKeeper(settings, leads), CallerNotifier(app, leads)
         store = BackgroundWork("store").every(monitoring.OVERDUE_S, overdue.look)
         services: list[BeatService] = [
             self._election,
             store.every(1.0, budget.round).every(1.0, self._trim),
-            BackgroundWork("callers").every(recovery.CALLERS_S, callers.round),
-            BackgroundWork("broker").every(election.FAILOVER_S, self._failover.look),
+            BackgroundWork("callers").every(CALLERS_S, callers.round),
+            BackgroundWork("broker").every(FAILOVER_S, self._failover.look),
             self._cut_off_work,
             *senders(settings, BEAT, may_send=lambda: not self._election.refuses_to_lead),
         ]
@@ -281,7 +283,7 @@ class Loop:
         self._lost_messages.begin_term(fence)
         trimmer = HistoryTrimmer(planner, HistoryLimits.of(settings))
         cut_off = CutOffWorkers(self._app, store, self._promises.quiet_s, self._cut_off_work.add)
-        term = Term(planner, recovery.Recovery(planner, self._lost_messages, self.pace, cut_off), trimmer)
+        term = Term(planner, Recovery(planner, self._lost_messages, self.pace, cut_off), trimmer)
         unsent = monitoring.UnsentReport(definitions, source, publisher.allowed, self._leftovers)
         term.duties["the report of entries that are not sent"] = unsent.round
         source.begin_term(term)

@@ -10,29 +10,24 @@ import secrets
 import time
 from bisect import bisect_left
 from collections import ChainMap, Counter
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
 
 import msgspec
-from celery import Celery
-from celery.app.task import Context
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.job import Job, occurrence_text
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, isolated
 from jobguard.celery.beat.lost_messages import LostMessages
+from jobguard.celery.beat.outages import CutOffWorkers
 from jobguard.celery.beat.planner import Planner, starving
-from jobguard.celery.beat.without_store import CutOffWorkers
-from jobguard.celery.task.saved_results import store_revoked
 from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.jobs.times import DAY
 from jobguard.runs import beat_transactions, checkpoints
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Attempt, Open, Outcome, Unanswered, Verdict
+from jobguard.runs.records.run import Attempt, Open, Outcome, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     PACE,
@@ -60,8 +55,6 @@ logger = get_logger("jobguard.beat")
 _ROUND_S = 5.0
 """After so long, a round takes up no further run, because nothing is planned meanwhile. Thousands of runs may
 have waited for the broker."""
-CALLERS_S = 4.0  # between two rounds of `CallerNotifier`
-_CALLERS_AFTER_FAILURE_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -311,45 +304,3 @@ class Recovery:
             log = logger.info if verdict is Verdict.RAN else logger.warning
             why = reason or end.error or "its subtasks have ended"
             log("jobguard: %s: %s, %s", occurrence_text(opened.record.occurrence), verdict, why)
-
-
-class CallerNotifier:
-    """Notifies the callers of a task that it gives no result, because a beat has given up its attempt.
-
-    A worker notifies them, too, if it gets the message after the run has ended. But the message may be gone,
-    for example with its worker. So the transaction that gives up an attempt also writes a key for its
-    callers. The key stays until a leading beat has notified them, even if that is another beat.
-
-    Invariant: the loop never waits for the result backend. A thread does.
-    """
-
-    def __init__(self, app: Celery, store: Callable[[], LeaderStore | None]) -> None:
-        self._app, self._store = app, store
-        self._seen: set[bytes] = set()
-        self._error = ""
-
-    def round(self) -> float:
-        """Notify the waiting callers, and return the seconds until the next round."""
-        if (store := self._store()) is None:
-            return CALLERS_S
-        found = store.client.prefix(store.keys.prefix("unanswered")).kvs
-        # The worker may be about to store an error that says more. So each key waits for one more round.
-        due = [kv for kv in found if kv.key in self._seen]
-        self._seen, error = {kv.key for kv in found}, ""
-        for kv in due:
-            try:
-                given_up = decode(kv.value, Unanswered)
-                if store.clock() - given_up.at <= DAY:  # after that, no caller waits any more
-                    self._notify(store.keys.parts(kv.key)[1], given_up)
-                store.client.delete(kv.key)
-            except Exception as failure:  # noqa: BLE001 - each result backend has errors of its own
-                error = str(failure)
-        if error and not self._error:
-            logger.warning("jobguard: callers of runs without a result cannot be notified yet: %s", error)
-        self._error = error
-        return _CALLERS_AFTER_FAILURE_S if error else CALLERS_S
-
-    def _notify(self, task_id: str, given_up: Unanswered) -> None:
-        # A beat can also send tasks that only the workers know.
-        task = self._app.tasks.get(given_up.task) or self._app.Task()
-        store_revoked(task, Context(id=task_id, task=given_up.task), given_up.reason)

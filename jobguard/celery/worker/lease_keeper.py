@@ -5,7 +5,7 @@ the lease lives, and kills those whose tasks would outlive it. Background work g
 
 A *spared* body outlives the lease for as long as nothing starts in its place. A worker without the store does
 not know whether the store is down for all, or whether a beat has seen its lease expire. So the two talk
-through the broker. The beat's part is in beat/without_store.py.
+through the broker. The beat's part is in beat/outages.py.
 
     if the body is lost   it gets another TTL whenever           because
     no rerun follows      remote control reaches this worker     a beat asks before it gives the body up

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from jobguard.celery.beat import without_store
+from jobguard.celery.beat import outages
+from jobguard.celery.beat.outages import CutOffWorkers
 from jobguard.celery.beat.recovery import Recovery
-from jobguard.celery.beat.without_store import CutOffWorkers
 from jobguard.etcd import wire
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.runs import claim_endings, claims
@@ -36,8 +36,8 @@ class Lapsed:
         )
         claims.claim(stage.keys, self.run, self.attempt, lease=0).send(stage.client)
         stage.lapse(1)
-        monkeypatch.setattr(without_store, "time", SimpleNamespace(monotonic=itertools.count().__next__))
-        monkeypatch.setattr(without_store, "ask", lambda *_, **__: self.answer())
+        monkeypatch.setattr(outages, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+        monkeypatch.setattr(outages, "ask", lambda *_, **__: self.answer())
         self.quiet_s = math.inf
         self.asking = CutOffWorkers(None, self.leader.store, lambda: self.quiet_s, self._at_once)
         self.upkeep = Recovery(self.leader, stage.fleet, cut_off=self.asking)  # type: ignore[arg-type]

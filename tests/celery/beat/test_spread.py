@@ -10,7 +10,7 @@ import pytest
 
 from jobguard import observe, schedules
 from jobguard.celery.beat.job import Job, PlainMessage
-from jobguard.celery.beat.without_store import OfflineSender
+from jobguard.celery.beat.outages import OfflineSender
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import policy_of
 from jobguard.jobs.times import At, delay_of, within

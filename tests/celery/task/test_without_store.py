@@ -16,8 +16,8 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry
 
 from jobguard import schedules
+from jobguard.celery.beat.outages import OfflineSender
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.beat.without_store import OfflineSender
 from jobguard.celery.task import body_end, claiming, resend
 from jobguard.celery.task.claiming import Claim
 from jobguard.celery.task.delivery import NAME, Delivery, Notes, notes_of

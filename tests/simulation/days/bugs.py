@@ -49,7 +49,7 @@ _REGRESSIONS = [
             "stops_a_body_that_no_beat_would_replace",
             "The store restarts. A task with acks_late is stopped, although no beat could start a rerun.",
             "",
-            "jobguard.celery.beat.without_store",
+            "jobguard.celery.beat.outages",
             "Promises.renew",
             r"""
 -                self._promise()

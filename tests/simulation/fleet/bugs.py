@@ -430,7 +430,7 @@ _BUGS = [
         "leaves_callers_waiting",
         "A worker and its host die, or a message is lost, and the run ends. `get()` waits forever.",
         "c9db958 Tell the callers of a run that is late or lost, although its message is gone",
-        "jobguard.celery.beat.recovery",
+        "jobguard.celery.beat.callers",
         "CallerNotifier.round",
         r"""
 -        for kv in due:
@@ -539,7 +539,7 @@ _BUGS = [
         "gives_up_a_cut_off_worker",
         "A beat calls a run lost whose worker has only lost the store. The next run starts alongside it.",
         "",
-        "jobguard.celery.beat.without_store",
+        "jobguard.celery.beat.outages",
         "CutOffWorkers.may_still_run",
         r"""
 -        return question.silent_s < claim.spared_s
