@@ -12,7 +12,8 @@ from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.dispatcher import Dispatcher, OwnMessage, Sent
 from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.leader_store import LeaderStore
-from jobguard.celery.beat.namespace import NAMELESS, Project
+from jobguard.celery.beat.namespace import NAMELESS, Project, Registration
+from jobguard.celery.beat.outages import OfflineSender
 from jobguard.celery.beat.planner import Planner
 from jobguard.celery.beat.recovery import Recovery
 from jobguard.celery.beat.scheduler import Scheduler
@@ -89,14 +90,14 @@ class Stage:
         self.client.delete(self.keys.prefix("elections"), self.keys.prefix("elections")[:-1] + b"0")
         fence = Fence(key, self.client.put(key, b"x").revision)
         known = {each.name: each for each in jobs or (job(),)}
-        definitions = Definitions(
+        registration = Registration(
             LeaderStore(self.client, self.keys, fence, lambda: self.now),
-            known,
             version=version,
             registered=registered or START,
             project=project,
             source=source,
         )
+        definitions = Definitions(registration, known)
         leader = Planner(definitions, Dispatcher(definitions, self._publish))
         leader.begin()
         return leader
@@ -106,6 +107,10 @@ class Stage:
         if self.broker not in (Sent.NO, Sent.REJECTED):
             self.sent.append((f"{record.nominal:%H:%M:%S}", record.n, record.r))
         return self.broker
+
+    def offline(self, leader: Planner, sent: dict[str, set[datetime]]) -> OfflineSender:
+        """The leader loses the store."""
+        return OfflineSender(leader, leader.dispatcher.publish, sent)
 
     def upkeep(self, leader: Planner, *, after_outage: bool = False) -> None:
         Recovery(leader, self.fleet).round(after_outage=after_outage)  # type: ignore[arg-type]

@@ -5,13 +5,11 @@ The stored definition may come from another version of the code, or from an oper
 Invariant: a definition that newer code installed, or that an operator made at run time, is not overwritten.
 """
 
-import logging
 import secrets
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import cached_property
 from itertools import islice
 from typing import Any
 
@@ -19,22 +17,20 @@ import msgspec
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.job import Job, planned_times, stored_job
-from jobguard.celery.beat.leader_store import LONG_AGO, LeaderStore, NamespaceTaken, Stale
-from jobguard.celery.beat.namespace import NAMELESS, Project, replaces_all
+from jobguard.celery.beat.leader_store import LONG_AGO, LeaderStore, Stale
+from jobguard.celery.beat.namespace import Registration, replaces_all
 from jobguard.errors import ConfigurationError, ServerError
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.rows import Past, Row
 from jobguard.jobs.times import DAY, RUNS_COMPARED, At, Cron, next_look, owed_run, within
 from jobguard.observe.reader import Reader, under
-from jobguard.operate.audited import store_time
 from jobguard.operate.schedules import record_at
 from jobguard.runs import beat_transactions, trimming
-from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Open
-from jobguard.runs.records.schedule import CODE, Control, Cursor, Deploy, Identity, StoredSchedule
+from jobguard.runs.records.schedule import CODE, Control, Cursor, StoredSchedule
 from jobguard.runs.restore import first_cursor, is_from_backup, start_of_new_times
 from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Written, first, see
 
@@ -66,42 +62,26 @@ class Installation:
 class Definitions:
     """Holds the definition of each job that the leading beat plans, and the time up to which it is planned.
 
-    `code` has this beat's own jobs. They replace the stored schedule if their `version` is higher or, with
-    the same version, if they were `registered` later. If their `source` is a project's own scheduler, they
-    always replace it, as long as `is_code_current`.
+    `code` has this beat's own jobs. They replace the stored ones if the `registration` activates them. Jobs
+    from a project's own scheduler always do, as long as `is_code_current`.
     """
 
-    store: LeaderStore
+    registration: Registration
     code: Mapping[str, Job]
-    version: int = 0
-    registered: datetime = LONG_AGO
-    host: str = ""
-    project: Project = NAMELESS
-    source: str = CODE
     is_code_current: bool = True
     left_out: dict[str, str] = field(default_factory=dict)  # why a job in `code` is not installed, by name
-    disabled: frozenset[str] = frozenset()  # the names of such entries in `source`
     jobs: dict[str, Job] = field(default_factory=dict)
     cursors: dict[str, Seen[Cursor]] = field(default_factory=dict)
     controls: dict[str, Seen[Control] | None] = field(default_factory=dict)
     revisions: dict[str, int] = field(default_factory=dict)  # of each job's definition
     revision: int = 0  # of the store, when the schedule was read
-    identity: str = ""  # of the namespace; empty if only versions without identities have led there
-    _owner: Identity | None = None
-    _deploy: Seen[Deploy] | None = None
     _is_code_active: bool = False
-    _has_planned_rows: bool = False  # whether a beat has installed jobs from `source` before
-    _stored: dict[str, StoredRecords] = field(default_factory=dict)
-    _row_names: dict[str, str] = field(default_factory=dict)  # under which each row is stored, by its id
-    _finished: dict[str, datetime] = field(default_factory=dict)  # until when each stays in the schedule
+    _stored: dict[str, StoredRecords] = field(default_factory=dict)  # as last read, for `reconcile`
 
-    @property
-    def cluster(self) -> str:
-        return cluster_name(self.store.client.cluster_id())
-
-    @cached_property
-    def originals(self) -> "OriginalJobs":
-        return OriginalJobs(self.store, self.source)
+    def __post_init__(self) -> None:
+        self.store, self.source = self.registration.store, self.registration.source
+        self.rows = SchedulerRows(self.store, self.source)
+        self.originals = OriginalJobs(self.store, self.source)
 
     def job_of(self, opened: Seen[Open]) -> Job | None:
         """Return a run's job as it was when the run was opened; None if this beat cannot send the run."""
@@ -116,8 +96,8 @@ class Definitions:
         """Activate this beat's schedule if it is newer than the stored one. Return all jobs' names."""
         schedules, cursors, controls = map(self._read, ("schedules", "cursors", "controls"))
         self.jobs, self.cursors, self.controls, self.revisions = {}, {}, {}, {}
-        self.left_out, self._finished = {}, {}
-        self._is_code_active = self._register(schedules)
+        self.left_out = {}
+        self._is_code_active = self.registration.register(self.code, schedules.values())
         if self.source != CODE:
             self._is_code_active = self.is_code_current
         elif self._is_code_active and replaces_all(self.code, schedules.values()):
@@ -126,11 +106,7 @@ class Definitions:
                 "another project's, set jobguard_namespace in one of the two"
             )
         names = [*self.code, *sorted(schedules.keys() - self.code.keys())]
-        if self.source != CODE:
-            planned = (kv for name, kv in schedules.items() if name in cursors)
-            rows = [each for each in readable(planned, StoredSchedule) if each.source == self.source]
-            self._has_planned_rows = bool(rows)
-            self._row_names = {each.row: each.job for each in rows if each.row and not each.finished}
+        self.rows.begin(kv for name, kv in schedules.items() if name in cursors)
         self._stored = {name: (schedules.get(name), cursors.get(name), controls.get(name)) for name in names}
         return names
 
@@ -140,76 +116,14 @@ class Definitions:
             self.revision = answer.revision
         return {self.store.keys.parts(kv.key)[1]: kv for kv in answer.kvs}
 
-    def _register(self, schedules: Mapping[str, KeyValue]) -> bool:
-        """Activate this beat's schedule if it is newer than the stored one.
-
-        Returns whether it is active. Raises NamespaceTaken if the stored schedule belongs to another
-        project.
-        """
-        keys = self.store.keys
-        answer = self.store.client.txn(success=[get_op(keys.deploy()), get_op(keys.identity())])
-        self._deploy = found = see(first(answer, 0), Deploy)
-        owner = see(first(answer, 1), Identity)
-        if owner and self.project.would_replace(owner.record, self.code, schedules.values()):
-            raise NamespaceTaken(f"the namespace belongs to the app {owner.record.app!r}")
-        self.identity, self._owner = (owner.record.id, owner.record) if owner else ("", None)
-        if found and found.record.is_of(self.version, self.registered):
-            self._identify(owner)
-            return True
-        handed_over = owner is not None and owner.record.handed_over and owner.record.app == self.project.app
-        if found and not handed_over and not found.record.gives_way_to(self.version, self.registered):
-            if self.source == CODE:
-                self._log_active_schedule(found.record)
-            return False
-        over = found.record.over if found and found.record.version == self.version else 0
-        ours = Deploy(version=self.version, registered=self.registered, by=self.host, over=over)
-        identity = self._identity(owner)
-        deploy_mod, owner_mod = (each.mod_revision if each else 0 for each in (found, owner))
-        step = beat_transactions.register(keys, self.store.fence, ours, deploy_mod, identity, owner_mod)
-        outcome = self.store.send(step)
-        if not isinstance(outcome, Written):
-            raise Stale("deploy")
-        self._deploy, self.identity, self._owner = Seen(ours, outcome.revision), identity.id, identity
-        return True
-
-    def _identify(self, owner: Seen[Identity] | None) -> None:
-        """Write which app, broker and store own the namespace, unless the record `owner` says the same."""
-        identity = self._identity(owner)
-        if owner and owner.record == identity:
-            return
-        owner_mod = owner.mod_revision if owner else 0
-        step = beat_transactions.identify(self.store.keys, self.store.fence, identity, owner_mod)
-        if not isinstance(self.store.send(step), Written):
-            raise Stale("identity")
-        self.identity, self._owner = identity.id, identity
-
-    def _identity(self, owner: Seen[Identity] | None) -> Identity:
-        app, broker = self.project.app, self.project.broker
-        known = owner.record if owner else None
-        if known is None or is_from_backup(known, self.cluster):
-            # The store that the backup came from may still be in use. It must differ from this one.
-            former = known.cluster if known else ""
-            known = Identity(id=secrets.token_hex(8), since=store_time(self.store.client), former=former)
-        return msgspec.structs.replace(known, app=app, broker=broker, cluster=self.cluster, handed_over=False)
-
-    def _log_active_schedule(self, deploy: Deploy) -> None:
-        older = deploy.version != self.version
-        enough = max(deploy.version, deploy.over) + 1
-        logger.log(
-            logging.WARNING if older else logging.INFO,
-            "jobguard: the active schedule is version %d, registered by %s at %s; this beat's, version %d, "
-            "is not installed%s",
-            *(deploy.version, deploy.by or "an operator", deploy.registered.isoformat(), self.version),
-            f". If it is newer, set jobguard_schedule_version to {enough} or more" if older else "",
-        )
-
     # --- following the store ---
 
     def read_again(self, names: Sequence[str]) -> None:
-        """Read the records of up to READ_TOGETHER jobs from the store again, before `choose` gets each."""
+        """Read the records of up to READ_TOGETHER jobs from the store again, for `reconcile`."""
         parts = (self.store.keys.schedule, self.store.keys.cursor, self.store.keys.control)
         answer = self.store.client.txn(success=[get_op(key(name)) for name in names for key in parts])
-        self._has_planned_rows |= self._is_code_active  # at the latest in `begin`
+        if self._is_code_active:
+            self.rows.note_planned()  # at the latest in `begin`
         found = (first(answer, position) for position in range(len(answer.responses)))
         for name in names:
             self._stored[name] = tuple(islice(found, len(parts)))
@@ -217,36 +131,47 @@ class Definitions:
     def reload(self, name: str, now: datetime) -> None:
         """Read a job's records from the store again, and choose by which definition to plan it."""
         self.read_again([name])
-        if installation := self.choose(name, now):
+        if installation := self.reconcile(name, now):
             self.install([installation])
 
     def has_seen(self, kv: KeyValue) -> bool:
         """Return whether this beat has already read the changed record `kv`, or has written it itself."""
         if kv.key == self.store.keys.deploy():
-            return self._deploy is not None and kv.mod_revision <= self._deploy.mod_revision
+            deploy = self.registration.deploy
+            return deploy is not None and kv.mod_revision <= deploy.mod_revision
         return kv.mod_revision <= max(self.revisions.get(self.store.keys.parts(kv.key)[1], 0), self.revision)
 
     def note_control(self, kv: KeyValue) -> None:
         """Take over a pause from its changed record `kv`, which has no value if the record was deleted."""
         self.controls[self.store.keys.parts(kv.key)[1]] = see(kv, Control) if kv.value else None
 
+    def note_cursor(self, name: str, cursor: Seen[Cursor]) -> None:
+        """Take over the cursor that the planner has written."""
+        self.cursors[name] = cursor
+
+    def replace_code(self, code: Mapping[str, Job], disabled: Set[str], *, is_current: bool) -> list[str]:
+        """Take over a new reading of a project's own scheduler. Return the names of the changed jobs."""
+        old, self.code, self.is_code_current = self.code, code, is_current
+        changed = [name for name in old.keys() | code.keys() if old.get(name) is not code.get(name)]
+        return [*changed, *self.rows.replace_disabled(disabled)]
+
     # --- choosing a job's definition ---
 
-    def choose(self, name: str, now: datetime) -> Installation | None:
-        """Choose whether to plan a job by its stored definition, or by the one in this beat's code.
+    def reconcile(self, name: str, now: datetime) -> Installation | None:
+        """Bring a job's stored definition and the one in this beat's code into line.
 
-        If the code's definition is newer, return it. The caller must `install` it before it plans the job.
-        Otherwise, put the job into `jobs` if this beat can plan it.
+        If the code's is newer, return it, so that the caller can `install` many in one transaction. If the
+        code no longer has the job, end it in the store at once. Otherwise, put it into `jobs` if possible.
         """
         schedule_kv, cursor_kv, control_kv = self._stored[name]
-        for known in (self.cursors, self.jobs, self.revisions, self.left_out, self._finished):
+        for known in (self.cursors, self.jobs, self.revisions, self.left_out):
             known.pop(name, None)
+        self.rows.forget_finished(name)
         old, cursor = see(schedule_kv, StoredSchedule), see(cursor_kv, Cursor)
         self.controls[name] = see(control_kv, Control)
         own = self.code.get(name)
         if own and own.row:
-            past = self._past(name, own.row, old, cursor)
-            own = self._renamed(own, now) or own.settled(old.record if old else None, now, past)
+            own = self.rows.settled(own, old, cursor, now)
         if old and old.record.made_at_run_time:
             if own:
                 self.left_out[name] = _SHADOWED
@@ -261,9 +186,9 @@ class Definitions:
                 self._adopt(self._job_of_other_code(own, old.record), old, cursor)
         elif own:
             return self._installation(own, old, cursor, now)
-        elif old and cursor and self._has_just_ended(old.record, cursor.record, now):
+        elif old and cursor and self.rows.has_just_ended(old.record, cursor.record, now):
             self._finish(old, cursor)
-        elif old and cursor and self._is_disabled(old.record):
+        elif old and cursor and self.rows.is_disabled(old.record):
             return self._disabling(old, cursor, now)
         elif old:
             self._withdraw(name, old, now)
@@ -273,7 +198,7 @@ class Definitions:
         """Plan a job by its stored definition `old`, from the time when that became active."""
         if job is None:
             return
-        start = cursor.record if cursor else first_cursor(old.record, self._owner)
+        start = cursor.record if cursor else first_cursor(old.record, self.registration.owner)
         start = msgspec.structs.replace(start, nominal=max(start.nominal, old.record.since))
         self.jobs[job.name], self.revisions[job.name] = job, old.mod_revision
         self.cursors[job.name] = Seen(start, cursor.mod_revision if cursor else 0)
@@ -292,45 +217,11 @@ class Definitions:
             return own
         logger.warning(
             "jobguard: %s was installed by other code (version %d, this beat has %d) and is left to it",
-            *(record.job, record.version, self.version),
+            *(record.job, record.version, self.registration.version),
         )
         return None
 
-    # --- rows of a project's own scheduler ---
-
-    def _past(
-        self, name: str, row: Row, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None
-    ) -> Past:
-        if cursor is None:  # without an id, a row that has run may be a renamed one
-            return Past(is_new=bool(row.id) or not (self._has_planned_rows and row.last_run))
-        if row.last_run or (old and not old.record.disabled):
-            return Past(planned_until=cursor.record.nominal)
-        opened = self.store.client.prefix(self.store.keys.prefix("open", name), keys_only=True).kvs
-        open_run = max((self.store.keys.occurrence(kv.key).nominal for kv in opened), default=None)
-        return Past(is_new=open_run is None, planned_until=cursor.record.nominal, open_run=open_run)
-
-    def _renamed(self, own: Job, now: datetime) -> Job | None:
-        """If a row is still stored under another name, return its job, to be planned from where that ends.
-
-        The caller chooses the names in `code` first, so the former name has not been withdrawn yet.
-        """
-        name = self._row_names.get(own.row.id) if own.row else None
-        if name is None or name == own.name:
-            return None
-        keys = self.store.keys
-        answer = self.store.client.txn(success=[get_op(keys.schedule(name)), get_op(keys.cursor(name))])
-        old, cursor = see(first(answer, 0), StoredSchedule), see(first(answer, 1), Cursor)
-        if old is None or cursor is None:
-            return None
-        job, planned = own.settled(old.record, now, Past()), cursor.record.nominal
-        due = next_look(job.times, planned) if job.is_planned_as(old.record) else None
-        is_owed = due is not None and due <= now and not is_from_backup(cursor.record, self.cluster)
-        return replace(job, since=planned if is_owed else max(planned, job.since or now))
-
-    def _has_just_ended(self, record: StoredSchedule, cursor: Cursor, now: datetime) -> bool:
-        """Return whether a row has had its last run within a day, such as a one-off that is disabled now."""
-        times = record.times if record.source == self.source != CODE and not record.disabled else None
-        return times is not None and next_look(times, cursor.nominal) is None and now < cursor.nominal + DAY
+    # --- ending the job of a row ---
 
     def _finish(self, old: Seen[StoredSchedule], cursor: Seen[Cursor]) -> None:
         """Keep a job in the schedule after its last run, which may yet need a rerun, or may have failed."""
@@ -342,12 +233,8 @@ class Definitions:
             if not isinstance(outcome, Written):
                 raise Stale(record.job)
             old = Seen(record, outcome.revision)
-        self._finished[old.record.job] = cursor.record.nominal + DAY
+        self.rows.note_finished(old.record.job, cursor.record)
         self._adopt(stored_job(old.record), old, cursor)
-
-    def _is_disabled(self, record: StoredSchedule) -> bool:
-        is_row = record.source == self.source and not record.finished and record.times is not None
-        return is_row and record.job in self.disabled
 
     def _disabling(
         self, old: Seen[StoredSchedule], cursor: Seen[Cursor], now: datetime
@@ -357,14 +244,11 @@ class Definitions:
             self._adopt(stored_job(old.record), old, cursor)
             return None
         ended = within(old.record.times, None, cursor.record.nominal)
-        new = msgspec.structs.replace(old.record, fingerprint=ended.fingerprint, disabled=True, by=self.host)
+        host = self.registration.host
+        new = msgspec.structs.replace(old.record, fingerprint=ended.fingerprint, disabled=True, by=host)
         following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
         step = self._installing(new, old, following, cursor, now)
         return Installation(stored_job(new), following, step, "because it was disabled")
-
-    def finished_long_ago(self, now: datetime) -> list[str]:
-        """Return the finished jobs that `reload` would now withdraw."""
-        return [name for name, until in self._finished.items() if until <= now]
 
     # --- writing the code's definition ---
 
@@ -372,25 +256,26 @@ class Definitions:
         self, job: Job, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
     ) -> Installation | None:
         """Prepare to replace a job's stored definition `old` by this code's; None if both say the same."""
+        version, host, owner = self.registration.version, self.registration.host, self.registration.owner
         if old and cursor and job.is_planned_as(old.record):
             job = replace(job, since=old.record.since)
-            new = job.definition(old.record.since, self.version, self.host)
+            new = job.definition(old.record.since, version, host)
             if old.record.says_the_same(new):
                 self.jobs[job.name], self.cursors[job.name] = job, cursor
                 self.revisions[job.name] = old.mod_revision
                 return None
             following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
         else:
-            since = job.since if job.since and job.since < now else start_of_new_times(self._owner, now)
+            since = job.since if job.since and job.since < now else start_of_new_times(owner, now)
             # The old store may have had another delay, and so may have started a run that looks held back.
-            if old and cursor and not is_from_backup(cursor.record, self.cluster):
+            if old and cursor and not is_from_backup(cursor.record, self.store.cluster):
                 since = self._keeping_held_runs(old.record, since, now)
                 job = replace(job, owed=self._owed_run(job, old.record, cursor.record, now))
             start = max(cursor.record.nominal, since) if cursor else since
             if job.owed:  # the job has no run from then on, so the cursor may go back
                 since = start = min(start, job.owed - timedelta(microseconds=1))
-            new = job.definition(since, self.version, self.host)
-            following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=self.cluster)
+            new = job.definition(since, version, host)
+            following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=self.store.cluster)
         step = self._installing(new, old, following, cursor, now)
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
         return Installation(job, following, step, f"task {job.task}{changes}")
@@ -423,7 +308,7 @@ class Definitions:
 
     def _keeping_held_runs(self, old: StoredSchedule, since: datetime, now: datetime) -> datetime:
         """Return an earlier time than `since`, if `spread` is holding a run of the job back."""
-        change = start_of_new_times(self._owner, now)
+        change = start_of_new_times(self.registration.owner, now)
         kept = old.since_of_new_times(change)
         return min(since, kept) if kept < change else since
 
@@ -441,13 +326,11 @@ class Definitions:
                 raise Stale(name)
             self.jobs[name], self.cursors[name] = each.job, Seen(each.cursor, outcome.revision)
             self.revisions[name] = outcome.revision
-            if each.job.row and each.job.row.id:
-                self._row_names[each.job.row.id] = name
+            self.rows.note_installed(each.job)
             logger.info("jobguard: %s is planned %s, %s", name, each.job.times.text, each.what)
 
     def _withdraw(self, name: str, old: Seen[StoredSchedule], now: datetime) -> None:
-        if self._row_names.get(old.record.row) == name:
-            del self._row_names[old.record.row]
+        self.rows.note_withdrawn(name, old.record.row)
         audited = self._audited(name, now, old.record, None)
         self.store.send(beat_transactions.withdraw(self.store.keys, self.store.fence, old, **audited))
         logger.info("jobguard: %s is no longer in the schedule, and is no longer planned", name)
@@ -456,19 +339,115 @@ class Definitions:
         self, name: str, now: datetime, before: StoredSchedule | None, after: StoredSchedule | None
     ) -> dict[str, Any]:
         """Return the audit entry for a change of a job's definition, as arguments for the transaction."""
-        assert self._deploy is not None
+        deploy, version = self.registration.deploy, self.registration.version
+        assert deploy is not None
         audit = Audit(
             at=now,
-            by=self.host,
+            by=self.registration.host,
             via="beat",
             action="install" if after else "withdraw",
             target=f"schedule {name}",
-            reason=f"version {self.version}" if self.source == CODE else f"as in {self.source}",
+            reason=f"version {version}" if self.source == CODE else f"as in {self.source}",
             before=encode(before).decode() if before else "",
             after=encode(after).decode() if after else "",
         )
         # If another version of the code became active, this revision is old, and the transaction fails.
-        return {"deploy_mod": self._deploy.mod_revision, "audit": audit, "nonce": secrets.token_hex(8)}
+        return {"deploy_mod": deploy.mod_revision, "audit": audit, "nonce": secrets.token_hex(8)}
+
+
+# --- the rows of a project's own scheduler ---
+
+
+@dataclass
+class SchedulerRows:
+    """Knows which rows of the scheduler `source` are new, renamed, disabled or finished. It never writes."""
+
+    store: LeaderStore
+    source: str
+    _disabled: Set[str] = frozenset()
+    _has_planned: bool = False  # whether a beat has installed jobs from `source` before
+    _names: dict[str, str] = field(default_factory=dict)  # under which each row is stored, by its id
+    _finished: dict[str, datetime] = field(default_factory=dict)  # until when each stays in the schedule
+
+    def begin(self, planned: Iterable[KeyValue]) -> None:
+        """Start from the stored definitions that have a cursor."""
+        self._finished = {}
+        if self.source != CODE:
+            rows = [each for each in readable(planned, StoredSchedule) if each.source == self.source]
+            self._has_planned = bool(rows)
+            self._names = {each.row: each.job for each in rows if each.row and not each.finished}
+
+    def note_planned(self) -> None:
+        self._has_planned = True
+
+    def note_installed(self, job: Job) -> None:
+        if job.row and job.row.id:
+            self._names[job.row.id] = job.name
+
+    def note_withdrawn(self, name: str, row_id: str) -> None:
+        if self._names.get(row_id) == name:
+            del self._names[row_id]
+
+    def settled(
+        self, own: Job, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
+    ) -> Job:
+        """Return the job of a row with its planned times, which depend on what was planned before."""
+        assert own.row is not None
+        past = self._past(own.name, own.row, old, cursor)
+        return self._renamed(own, now) or own.settled(old.record if old else None, now, past)
+
+    def _past(
+        self, name: str, row: Row, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None
+    ) -> Past:
+        if cursor is None:  # without an id, a row that has run may be a renamed one
+            return Past(is_new=bool(row.id) or not (self._has_planned and row.last_run))
+        if row.last_run or (old and not old.record.disabled):
+            return Past(planned_until=cursor.record.nominal)
+        opened = self.store.client.prefix(self.store.keys.prefix("open", name), keys_only=True).kvs
+        open_run = max((self.store.keys.occurrence(kv.key).nominal for kv in opened), default=None)
+        return Past(is_new=open_run is None, planned_until=cursor.record.nominal, open_run=open_run)
+
+    def _renamed(self, own: Job, now: datetime) -> Job | None:
+        """If a row is still stored under another name, return its job, to be planned from where that ends.
+
+        The planner reconciles the names in `code` first, so the former name has not been withdrawn yet.
+        """
+        name = self._names.get(own.row.id) if own.row else None
+        if name is None or name == own.name:
+            return None
+        keys = self.store.keys
+        answer = self.store.client.txn(success=[get_op(keys.schedule(name)), get_op(keys.cursor(name))])
+        old, cursor = see(first(answer, 0), StoredSchedule), see(first(answer, 1), Cursor)
+        if old is None or cursor is None:
+            return None
+        job, planned = own.settled(old.record, now, Past()), cursor.record.nominal
+        due = next_look(job.times, planned) if job.is_planned_as(old.record) else None
+        is_owed = due is not None and due <= now and not is_from_backup(cursor.record, self.store.cluster)
+        return replace(job, since=planned if is_owed else max(planned, job.since or now))
+
+    def has_just_ended(self, record: StoredSchedule, cursor: Cursor, now: datetime) -> bool:
+        """Return whether a row has had its last run within a day, such as a one-off that is disabled now."""
+        times = record.times if record.source == self.source != CODE and not record.disabled else None
+        return times is not None and next_look(times, cursor.nominal) is None and now < cursor.nominal + DAY
+
+    def note_finished(self, name: str, cursor: Cursor) -> None:
+        self._finished[name] = cursor.nominal + DAY
+
+    def forget_finished(self, name: str) -> None:
+        self._finished.pop(name, None)
+
+    def finished_long_ago(self, now: datetime) -> list[str]:
+        """Return the finished jobs that `Definitions.reconcile` would now withdraw."""
+        return [name for name, until in self._finished.items() if until <= now]
+
+    def is_disabled(self, record: StoredSchedule) -> bool:
+        is_row = record.source == self.source and not record.finished and record.times is not None
+        return is_row and record.job in self._disabled
+
+    def replace_disabled(self, names: Set[str]) -> Set[str]:
+        """Note which rows are disabled now. Return the names for which that has changed."""
+        changed, self._disabled = self._disabled ^ names, names
+        return changed
 
 
 # --- the definitions with which open runs began ---

@@ -61,12 +61,15 @@ def has_left(sent: Sent | OwnMessage) -> bool:
     return not sent.refused if isinstance(sent, OwnMessage) else sent is Sent.YES
 
 
+Publish = Callable[[Open, Job], Sent | OwnMessage]
+
+
 @dataclass
 class Dispatcher:
     """Sends runs through `publish` during one term of leadership, and pauses after a failure."""
 
     definitions: Definitions
-    publish: Callable[[Open, Job], Sent | OwnMessage]
+    publish: Publish
     queues: Mapping[str, str] = field(default_factory=dict)  # by job, where its last message went
     errors: Mapping[str, str] = field(default_factory=dict)  # by job, why its last message failed
     nonce: str = field(default_factory=lambda: secrets.token_hex(8))

@@ -19,7 +19,7 @@ from jobguard.client import Client
 from jobguard.errors import MAKE_ROOM, JobguardError, OutcomeUnknown, Unavailable
 from jobguard.etcd.space import is_full
 from jobguard.etcd.wire import KeyValue
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.transaction_parts import Deposed, Fence, Transaction, together
 from jobguard.watch import Watch
 
@@ -55,6 +55,10 @@ class LeaderStore:
     keys: Keys
     fence: Fence
     clock: Callable[[], datetime]  # raises LeadershipEnded if it disagrees with the store's
+
+    @property
+    def cluster(self) -> str:
+        return cluster_name(self.client.cluster_id())
 
     def send(self, step: Transaction[T]) -> T:
         """Return the outcome of a transaction. Raises LeadershipEnded, Unavailable or OutcomeUnknown."""

@@ -24,7 +24,7 @@ from jobguard.celery.beat.history import BudgetKeeper, HistoryLimits, HistoryTri
 from jobguard.celery.beat.job_source import JobSource
 from jobguard.celery.beat.leader_store import LeadershipEnded, LeaderStore, NamespaceTaken, Stale
 from jobguard.celery.beat.lost_messages import LostMessages
-from jobguard.celery.beat.namespace import NamespaceOwner
+from jobguard.celery.beat.namespace import NamespaceOwner, Registration
 from jobguard.celery.beat.outages import FAILOVER_S, BrokerFailover, CutOffWorkers, OfflineSender, Promises
 from jobguard.celery.beat.planner import Planner
 from jobguard.celery.beat.publisher import Publisher
@@ -172,7 +172,7 @@ class Loop:
             # An exception would end beat, and with it every job. The next tick starts from the store.
             logger.exception("jobguard: this tick of the scheduler failed; the next one starts over")
         if self.term is not None:
-            self.term.begun = False
+            self.term.start_over()
         return _AFTER_ERROR_S
 
     def _lead_or_follow(self) -> float:
@@ -188,7 +188,7 @@ class Loop:
             return _FOLLOW_S
         except Stale as error:
             logger.warning("jobguard: %s was changed meanwhile; reading the store again", error)
-            term.begun = False
+            term.start_over()
             return _STALE_S
 
     def _follow(self) -> float:
@@ -208,7 +208,8 @@ class Loop:
         self.source.follow(term)
         if not term.begun:
             term.begin()
-            self._offline, self.publisher.identity = None, term.definitions.identity
+            self._offline = None
+            self.publisher.begin_term(term.definitions.registration.identity)
         lately = time.monotonic() - _WORKERS_REPORT_S
         pause = term.plan_and_recover(
             after_outage=self._unreachable_at > lately, just_joined=self._election.campaigning_since > lately
@@ -221,11 +222,10 @@ class Loop:
     def _send_offline(self) -> None:
         """Send the due jobs with `no_quorum: run-unguarded`, if this beat led when the store went down."""
         if self._offline is None and self.term is not None and self.term.begun:
-            self._offline = OfflineSender(self.term.planner, self._sent_offline)
+            publish = partial(self.publisher.publish, self.source.send, without_store=True)
+            self._offline = OfflineSender(self.term.planner, publish, self._sent_offline)
         if self._offline is not None:
-            self.publisher.without_store = True
             self._offline.send_due()
-            self.publisher.without_store = False
 
     def _store_answers(self, timeout: float = _ANSWER_S) -> bool:
         try:
@@ -268,15 +268,15 @@ class Loop:
     def _new_term(self, fence: Fence) -> Term:
         settings, source, publisher = self._settings, self.source, self.publisher
         store = LeaderStore(self._client, self._keys, fence, self._election.clock)
-        definitions = Definitions(
+        registration = Registration(
             store,
-            source.jobs(),
             version=settings.schedule_version,
-            registered=self._registration(),
+            registered=self._registered_at(),
             host=election.beat_name(),
             project=self._owner.project,
             source=source.name,
         )
+        definitions = Definitions(registration, source.jobs())
         publish = partial(publisher.publish, source.send)
         dispatcher = Dispatcher(definitions, publish, publisher.queues, publisher.errors)
         planner = Planner(definitions, dispatcher, self._sent_offline)
@@ -289,7 +289,7 @@ class Loop:
         source.begin_term(term)
         return term
 
-    def _registration(self) -> datetime:
+    def _registered_at(self) -> datetime:
         """Return when this beat loaded its jobs, by the store's clock."""
         loaded_at = self.source.loaded_at
         if loaded_at not in self._registered:

@@ -1,5 +1,7 @@
 """Find out whether the namespace belongs to this beat's project, or to another project or store.
 
+`NamespaceOwner` says whether this beat may lead. As the leader, it then writes its `Registration`.
+
 Two projects in one namespace would remove each other's schedules. One project with two stores, or with two
 namespaces, would start every run twice. A beat that finds this out does not lead, and says what to change.
 
@@ -10,29 +12,34 @@ Of two stores or namespaces, the one with the older `Identity` stays in use. If 
 each beat first writes its own, and then looks at the other. So at least one of them sees the other.
 """
 
+import logging
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from threading import Thread
 from typing import Any
 
+import msgspec
 from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.celery.ask_workers import ask, can_be_asked, route_of
 from jobguard.celery.beat.job import Job
+from jobguard.celery.beat.leader_store import LONG_AGO, LeaderStore, NamespaceTaken, Stale
 from jobguard.celery.worker.remote_control import SERVES, Serves, broker_address, read_serves
 from jobguard.client import Client
 from jobguard.etcd.txn import compare_absent, get_op, put_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.urls import without_login
+from jobguard.operate.audited import store_time
+from jobguard.runs import beat_transactions
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import encode, readable
-from jobguard.runs.records.schedule import CLEAN_UP, Identity, StoredSchedule
+from jobguard.runs.records.schedule import CLEAN_UP, CODE, Deploy, Identity, StoredSchedule
 from jobguard.runs.restore import is_from_backup
-from jobguard.runs.transaction_parts import first, see
+from jobguard.runs.transaction_parts import Seen, Written, first, see
 from jobguard.settings import Settings, quoted_namespace
 
 logger = get_logger("jobguard.beat")
@@ -84,6 +91,94 @@ def replaces_all(job_names: Collection[str], schedules: Iterable[KeyValue]) -> b
 
 def _is_older(theirs: Identity, ours: Identity | None) -> bool:
     return ours is None or (theirs.since, theirs.id) < (ours.since, ours.id)
+
+
+@dataclass
+class Registration:
+    """Records in the store whose schedule is active, and which project owns the namespace.
+
+    This beat's schedule replaces the stored one if its `version` is higher or, with the same version, if it
+    was `registered` later.
+    """
+
+    store: LeaderStore
+    version: int = 0
+    registered: datetime = LONG_AGO
+    host: str = ""
+    project: Project = NAMELESS
+    source: str = CODE
+    # The store's records, as of the last `register`:
+    deploy: Seen[Deploy] | None = None
+    owner: Identity | None = None  # None if only versions without identities have led there
+
+    @property
+    def identity(self) -> str:
+        return self.owner.id if self.owner else ""
+
+    def register(self, job_names: Collection[str], schedules: Iterable[KeyValue]) -> bool:
+        """Activate this beat's schedule if it is newer than the stored one.
+
+        Returns whether it is active. Raises NamespaceTaken if the stored schedule belongs to another
+        project.
+        """
+        keys = self.store.keys
+        answer = self.store.client.txn(success=[get_op(keys.deploy()), get_op(keys.identity())])
+        self.deploy = found = see(first(answer, 0), Deploy)
+        owner = see(first(answer, 1), Identity)
+        if owner and self.project.would_replace(owner.record, job_names, schedules):
+            raise NamespaceTaken(f"the namespace belongs to the app {owner.record.app!r}")
+        self.owner = owner.record if owner else None
+        if found and found.record.is_of(self.version, self.registered):
+            self._identify(owner)
+            return True
+        handed_over = owner is not None and owner.record.handed_over and owner.record.app == self.project.app
+        if found and not handed_over and not found.record.gives_way_to(self.version, self.registered):
+            if self.source == CODE:
+                self._log_active_schedule(found.record)
+            return False
+        over = found.record.over if found and found.record.version == self.version else 0
+        ours = Deploy(version=self.version, registered=self.registered, by=self.host, over=over)
+        identity = self._our_identity(owner)
+        deploy_mod, owner_mod = (each.mod_revision if each else 0 for each in (found, owner))
+        step = beat_transactions.register(keys, self.store.fence, ours, deploy_mod, identity, owner_mod)
+        outcome = self.store.send(step)
+        if not isinstance(outcome, Written):
+            raise Stale("deploy")
+        self.deploy, self.owner = Seen(ours, outcome.revision), identity
+        return True
+
+    def _identify(self, owner: Seen[Identity] | None) -> None:
+        """Write which app, broker and store own the namespace, unless the record `owner` says the same."""
+        identity = self._our_identity(owner)
+        if owner and owner.record == identity:
+            return
+        owner_mod = owner.mod_revision if owner else 0
+        step = beat_transactions.identify(self.store.keys, self.store.fence, identity, owner_mod)
+        if not isinstance(self.store.send(step), Written):
+            raise Stale("identity")
+        self.owner = identity
+
+    def _our_identity(self, owner: Seen[Identity] | None) -> Identity:
+        app, broker = self.project.app, self.project.broker
+        known = owner.record if owner else None
+        if known is None or is_from_backup(known, self.store.cluster):
+            # The store that the backup came from may still be in use. It must differ from this one.
+            former = known.cluster if known else ""
+            known = Identity(id=secrets.token_hex(8), since=store_time(self.store.client), former=former)
+        return msgspec.structs.replace(
+            known, app=app, broker=broker, cluster=self.store.cluster, handed_over=False
+        )
+
+    def _log_active_schedule(self, deploy: Deploy) -> None:
+        older = deploy.version != self.version
+        enough = max(deploy.version, deploy.over) + 1
+        logger.log(
+            logging.WARNING if older else logging.INFO,
+            "jobguard: the active schedule is version %d, registered by %s at %s; this beat's, version %d, "
+            "is not installed%s",
+            *(deploy.version, deploy.by or "an operator", deploy.registered.isoformat(), self.version),
+            f". If it is newer, set jobguard_schedule_version to {enough} or more" if older else "",
+        )
 
 
 class NamespaceOwner:

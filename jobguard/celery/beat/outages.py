@@ -23,7 +23,7 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.celery.ask_workers import ANSWER_S, ask, can_be_asked, connection_error
-from jobguard.celery.beat.dispatcher import Dispatcher, Sent
+from jobguard.celery.beat.dispatcher import Dispatcher, Publish, Sent
 from jobguard.celery.beat.election import BeatElection, beat_name
 from jobguard.celery.beat.job import Job, occurrence_text
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeadershipEnded, LeaderStore
@@ -194,8 +194,9 @@ class OfflineSender:
     that reaches the store starts each run once. A worker that does not reach it runs every message it gets.
     """
 
-    def __init__(self, planner: Planner, sent: dict[str, set[datetime]]) -> None:
-        self._dispatcher, self._clock, self._sent = planner.dispatcher, planner.store.clock, sent
+    def __init__(self, planner: Planner, publish: Publish, sent: dict[str, set[datetime]]) -> None:
+        self._publish, self._sent = publish, sent
+        self._nonce, self._clock = planner.dispatcher.nonce, planner.store.clock
         cursors, controls = planner.definitions.cursors, planner.definitions.controls
         self._jobs = {
             name: job
@@ -226,7 +227,7 @@ class OfflineSender:
         for nominal in found.starts:
             control = self._controls.get(name)
             if control is None or not control.skips(nominal + job.delay):
-                self._send(job, job.opened(nominal, now, several=False, planner=self._dispatcher.nonce))
+                self._send(job, job.opened(nominal, now, several=False, planner=self._nonce))
         if found.upto is not None:
             self._after[name] = found.upto
 
@@ -234,7 +235,7 @@ class OfflineSender:
         logger.warning(
             "jobguard: %s is sent without the store, unguarded", occurrence_text(record.occurrence)
         )
-        if self._dispatcher.publish(record, job) not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED):
+        if self._publish(record, job) not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED):
             self._sent.setdefault(job.name, set()).add(record.nominal)
 
 

@@ -92,7 +92,7 @@ class Planner:
     dispatcher: Dispatcher
     # By job, the planned times of the runs that were sent while the store was unreachable.
     sent_offline: Mapping[str, Collection[datetime]] = field(default_factory=dict)
-    starving: set[str] = field(default_factory=set)  # jobs whose next run may wait for a day
+    _starving: set[str] = field(default_factory=set)  # jobs whose next run may wait for a day
     _agenda: _Agenda = field(default_factory=_Agenda)
 
     @property
@@ -108,16 +108,16 @@ class Planner:
     def begin(self) -> None:
         """Continue where the last leader stopped, and install this beat's definitions if they are newer."""
         now, self._agenda = self.store.clock(), _Agenda()
-        self._choose_definitions(self.definitions.begin(), now)
+        self._reconcile(self.definitions.begin(), now)
 
     def reload_jobs(self, *names: str) -> None:
         """Plan these jobs by their new definitions. Thousands may have changed, for example in an import."""
         for position in range(0, len(names), READ_TOGETHER):
             part = names[position : position + READ_TOGETHER]
             self.definitions.read_again(part)
-            self._choose_definitions(part, self.store.clock())
+            self._reconcile(part, self.store.clock())
 
-    def _choose_definitions(self, names: Iterable[str], now: datetime) -> None:
+    def _reconcile(self, names: Iterable[str], now: datetime) -> None:
         waiting: list[Installation] = []
         for name in names:
             # Install a renamed row before its old name is withdrawn, or it would look new to the next leader.
@@ -125,7 +125,7 @@ class Planner:
                 self._install(waiting)
                 waiting = []
             with self._isolated(name):
-                if installation := self.definitions.choose(name, now):
+                if installation := self.definitions.reconcile(name, now):
                     waiting.append(installation)
                 else:
                     self._put_on_agenda(name)
@@ -168,7 +168,7 @@ class Planner:
         cursor = self.definitions.cursors.get(name)
         if cursor is None:
             return None
-        if is_from_backup(cursor.record, self.definitions.cluster):
+        if is_from_backup(cursor.record, self.store.cluster):
             # The first planning after a restore starts no run that is due by then, because it may have run
             # before. So plan at once. At the next due time, that run would be left out, too.
             return self.store.clock()
@@ -197,6 +197,12 @@ class Planner:
         for name in due:
             self._agenda.put(name, now)
         return self._agenda.next()
+
+    def note_open_runs(
+        self, runs: Iterable[RunState], is_held_up: Callable[[Open], bool], now: datetime
+    ) -> None:
+        """Find out from all open runs which jobs starve."""
+        self._starving = _starving(runs, is_held_up, now)
 
     def _jobs_with_claims(self) -> set[str]:
         claims = self.store.client.prefix(self.store.keys.prefix("active"), keys_only=True).kvs
@@ -228,7 +234,7 @@ class Planner:
             return None
         # Ask only once. If the client finds a restored store before this plan is written, the runs in it must
         # still count as from the old one, because they may have happened there.
-        cluster = definitions.cluster
+        cluster = self.store.cluster
         seen, ahead = self.store.client.store_replaced_at, self.store.client.clock_offset()
         older = is_from_backup(cursor.record, cluster)
         elsewhere = may_have_run_until(cursor.record, cluster, replaced_at=seen, clock_offset=ahead, now=now)
@@ -286,9 +292,9 @@ class Planner:
         for nominal in found.starts:
             several = len(found.starts) > 1
             behind = not several and self._is_behind(job, nominal, now)
-            starves = job.name in self.starving
+            starves = job.name in self._starving
             record = job.opened(nominal, now, several=several, planner=intent, behind=behind, starves=starves)
-            self.starving.discard(job.name)
+            self._starving.discard(job.name)
             if nominal in sent:
                 opens.append(job.opened_offline(nominal, now, nonce))
             elif control.skips(nominal + job.delay):
@@ -338,7 +344,7 @@ class Planner:
 
     def _written(self, plan: Plan, revision: int) -> list[Seen[Open]]:
         """Note that a plan is in the store. Return its runs that need not wait for another run."""
-        self.definitions.cursors[plan.job] = Seen(plan.cursor, revision)
+        self.definitions.note_cursor(plan.job, Seen(plan.cursor, revision))
         self._put_on_agenda(plan.job)
         for done in plan.dones:
             run = occurrence_text(done.occurrence)
@@ -398,7 +404,7 @@ def _joins_backlog(job: Job, nominal: datetime, now: datetime, others: Collectio
     return behind
 
 
-def starving(runs: Iterable[RunState], is_held_up: Callable[[Open], bool], now: datetime) -> set[str]:
+def _starving(runs: Iterable[RunState], is_held_up: Callable[[Open], bool], now: datetime) -> set[str]:
     """Return the jobs with a run that busy workers have held up for half its time, and none with a day."""
     found: set[str] = set()
     served: set[str] = set()

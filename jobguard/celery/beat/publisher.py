@@ -82,20 +82,27 @@ class Publisher:
     def __init__(self, scheduler: Any, settings: Settings, own_jobs: Callable[[], Mapping[str, Job]]) -> None:
         self._scheduler, self._namespace, self._own_jobs = scheduler, settings.namespace, own_jobs
         self.allowed = AllowedTasks(settings.allowed_tasks)
-        self.identity = ""  # of the namespace, when this beat last led
-        self.without_store = False
+        self._identity = ""  # of the namespace, when this beat last led
         self._secret = secrets.token_bytes(32)  # from which all copies of a message get the same `result_key`
         self.errors: dict[str, str] = {}  # by job, why its last message failed
         self._sent_queues = _SentQueues()
         self.queues = self._sent_queues.by_job
         self._sending: _Sending | None = None
         self._broker_failed = False  # at the last message
+        self._without_store = False  # for this message
         self._sent_before = 0  # the count of `_sent_queues` before this message
         # Runs that had unguarded messages, with `_Sending.broadcast`. The store may not know of them.
         self._sent_unguarded: dict[Occurrence, str] = {}
 
-    def publish(self, send: Send, record: Open, job: Job) -> Sent | OwnMessage:
+    def begin_term(self, identity: str) -> None:
+        """Name this `identity` of the namespace in the header of each further message."""
+        self._identity = identity
+
+    def publish(
+        self, send: Send, record: Open, job: Job, *, without_store: bool = False
+    ) -> Sent | OwnMessage:
         """Connect to the broker, let the source `send` a run's message, and return what became of it."""
+        self._without_store = without_store
         self.errors.pop(record.job, None)
         if record.eta is None:  # an operator started it, and the store does not have the message's options
             record = msgspec.structs.replace(record, eta=job.timing.start(record.nominal))
@@ -203,18 +210,18 @@ class Publisher:
         return changed
 
     def header(self, record: Open) -> dict[str, Any]:
-        is_first = not (record.claimed or record.published or self.without_store)
+        is_first = not (record.claimed or record.published or self._without_store)
         attempt = task_id(self._namespace, record.occurrence, record.n).encode()
         return header(
             self._namespace,
             record.occurrence,
             record.n,
             record.overlap,
-            identity=self.identity,
+            identity=self._identity,
             asks=True,
             deadline=record.deadline.timestamp() if record.deadline and is_first else 0.0,
             published=record.published,
-            without_store=self.without_store,
+            without_store=self._without_store,
             result_key=hmac.digest(self._secret, attempt, "sha256")[:16].hex(),
         )
 

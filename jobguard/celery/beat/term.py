@@ -29,7 +29,7 @@ class Term:
     def __init__(self, planner: Planner, recovery: Recovery, trimmer: HistoryTrimmer) -> None:
         self.planner, self.recovery, self.trimmer = planner, recovery, trimmer
         self.definitions, self.store = planner.definitions, planner.store
-        self.begun = False  # False: read the store before the next step
+        self.begun = False  # False: the loop calls `begin` before the next step
         self._summaries = Summaries(self.store)
         # Short steps that follow each round of the recovery, by what they keep up to date.
         self.duties: dict[str, Callable[[], None]] = {"the summaries of the jobs": self._summaries.round}
@@ -57,6 +57,10 @@ class Term:
                 "jobguard: the schedule has no jobs; is this the right app, and the right scheduler?"
             )
 
+    def start_over(self) -> None:
+        """Distrust what was read from the store, so that the term begins again before its next step."""
+        self.begun = False
+
     def end(self) -> None:
         self._summaries.close()
         self._changes.close()
@@ -72,7 +76,7 @@ class Term:
             elif not definitions.has_seen(kv):
                 new.append(kv)
         if self._changes.missed_some() or any(kv.key == keys.deploy() for kv in new):
-            self.begun = False
+            self.start_over()
         else:
             self.planner.reload_jobs(*dict.fromkeys(keys.parts(kv.key)[1] for kv in new))
 

@@ -96,19 +96,17 @@ class KeptJobs(JobSource):
         snapshot, definitions = self._main.snapshot, term.definitions
         changed: list[str] = []
         if snapshot is not self._snapshot:
-            old, new, is_current = definitions.code, snapshot.reading.jobs, snapshot.term == self._term_number
-            changed = [name for name in old.keys() | new.keys() if old.get(name) is not new.get(name)]
-            changed += definitions.disabled ^ snapshot.reading.disabled
-            definitions.disabled = snapshot.reading.disabled
-            if is_current != definitions.is_code_current or len(changed) > _RELOADED_MAX:
-                term.begun = False
-            self._snapshot, definitions.code, definitions.is_code_current = snapshot, new, is_current
+            self._snapshot, reading = snapshot, snapshot.reading
+            was_current, is_current = definitions.is_code_current, snapshot.term == self._term_number
+            changed = definitions.replace_code(reading.jobs, reading.disabled, is_current=is_current)
+            if is_current != was_current or len(changed) > _RELOADED_MAX:
+                term.start_over()
         if definitions.is_code_current and not self._has_taken_copies:
             _take_over_copies(term.store, self.name)
             self._has_taken_copies = True
         if time.monotonic() >= self._tidy_at:
             self._tidy_at = time.monotonic() + _TIDY_S
-            changed += definitions.finished_long_ago(term.store.clock())
+            changed += definitions.rows.finished_long_ago(term.store.clock())
         if term.begun:  # a renamed row's new name comes first, because it takes over from the old one
             in_order = sorted(set(changed), key=lambda name: (name not in definitions.code, name))
             term.planner.reload_jobs(*in_order)

@@ -16,6 +16,7 @@ from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.dispatcher import Dispatcher, Sent
 from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.leader_store import LeaderStore
+from jobguard.celery.beat.namespace import Registration
 from jobguard.celery.beat.planner import Planner
 from jobguard.celery.beat.recovery import OpenRuns
 from jobguard.celery.beat.scheduler import Scheduler
@@ -92,7 +93,7 @@ class Stage:
 
     def leader(self) -> Planner:
         store = LeaderStore(self.store, KEYS, Fence(b"lead", 1), lambda: self.now)  # type: ignore[arg-type]
-        definitions = Definitions(store, self.store.jobs, registered=START)
+        definitions = Definitions(Registration(store, registered=START), self.store.jobs)
         leader = Planner(definitions, Dispatcher(definitions, self.publish))
         leader.begin()
         return leader
@@ -239,7 +240,7 @@ def test_a_thousand_that_are_due_at_once_are_planned_in_few_requests(
         lead = client.get(b"lead")
         assert lead
         definitions = Definitions(
-            LeaderStore(client, KEYS, Fence(b"lead", lead.create_revision), lambda: now), jobs
+            Registration(LeaderStore(client, KEYS, Fence(b"lead", lead.create_revision), lambda: now)), jobs
         )
         leader = Planner(definitions, Dispatcher(definitions, publish))
         leader.begin()

@@ -289,7 +289,7 @@ def text_after_lead(
 def registered_in_term(scheduler: Scheduler) -> datetime | None:
     scheduler.tick()
     term = scheduler._loop.term
-    return term.definitions.registered if term and term.begun else None
+    return term.definitions.registration.registered if term and term.begun else None
 
 
 @pytest.mark.covers("B9")

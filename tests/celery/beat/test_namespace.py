@@ -351,7 +351,7 @@ def test_a_beat_marks_its_new_store_and_waits_for_the_beat_of_another_new_one(
 
     monkeypatch.setattr(namespace, "time", SimpleNamespace(sleep=meanwhile))
     assert (namespace_owner(stage, "shop", A, workers, "orders").before_leading(stage.client) == "") is may
-    assert stage.term().definitions.identity == marks[0].id
+    assert stage.term().definitions.registration.identity == marks[0].id
 
 
 def test_only_a_beat_that_meets_another_new_store_marks_its_own(stage: Stage) -> None:
@@ -439,19 +439,19 @@ def test_tasks_of_unguarded_workers_name_no_store() -> None:
 
 
 def test_a_namespace_keeps_its_identity_or_gets_one(stage: Stage) -> None:
-    first = stage.term().definitions.identity
+    first = stage.term().definitions.registration.identity
     assert first
-    assert stage.term().definitions.identity == first
+    assert stage.term().definitions.registration.identity == first
     stage.client.delete(stage.keys.identity())  # as a beat of the first release has left it
-    assert stage.term().definitions.identity not in ("", first)
+    assert stage.term().definitions.registration.identity not in ("", first)
     assert Keys("x").identity() == b"/jobguard/x/identity"
 
 
 def test_a_restored_store_gets_an_identity_of_its_own(stage: Stage) -> None:
     """The original store may still be in use, and each run would start once in either."""
-    first = stage.term().definitions.identity
+    first = stage.term().definitions.registration.identity
     backed_up = Identity(id=first, since=START, cluster="the other")
     stage.client.put(stage.keys.identity(), encode(backed_up))
-    second = stage.term().definitions.identity
+    second = stage.term().definitions.registration.identity
     assert second not in ("", first)
-    assert stage.term().definitions.identity == second
+    assert stage.term().definitions.registration.identity == second

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from jobguard import observe, schedules
-from jobguard.celery.beat import definitions
+from jobguard.celery.beat import namespace
 from jobguard.celery.beat.dispatcher import Sent
 from jobguard.celery.beat.history import HistoryLimits, HistoryTrimmer, Summaries
 from jobguard.celery.beat.job import Job, PlainMessage
@@ -239,7 +239,7 @@ def test_nor_does_it_repeat_a_run_of_a_job_that_is_newer_than_the_backup(
 ) -> None:
     stage.term(job("older", every_s=3600))
     monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
-    monkeypatch.setattr(definitions, "store_time", lambda _: stage.now + timedelta(seconds=9))
+    monkeypatch.setattr(namespace, "store_time", lambda _: stage.now + timedelta(seconds=9))
     stage.at(55)
     leader = stage.term(job("older", every_s=3600), job("work"), version=2)
     for minute in (1, 2):
@@ -254,7 +254,7 @@ def test_a_wrong_clock_at_a_restore_does_not_silence_a_job_that_is_added_later(
     older = job("older", every_s=86_400)
     stage.term(older)
     monkeypatch.setattr(Client, "cluster_id", lambda _: 7)
-    monkeypatch.setattr(definitions, "store_time", lambda _: stage.now + timedelta(hours=2))
+    monkeypatch.setattr(namespace, "store_time", lambda _: stage.now + timedelta(hours=2))
     stage.term(older)
     stage.at(55)
     leader = stage.term(older, job("work"), version=2)

@@ -358,10 +358,15 @@ def test_a_message_carries_our_header_though_its_task_replaces_the_headers(app: 
 
 
 def test_a_message_says_whether_it_was_sent_without_the_store(
-    app: Celery, published: list[dict[str, Any]]
+    app: Celery, published: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scheduler = Scheduler(app)
-    scheduler._loop._offline = SimpleNamespace(send_due=lambda: publish(scheduler, record()))  # type: ignore[assignment]
+
+    def sender(_planner: Any, send: Any, _sent: Any) -> Any:
+        return SimpleNamespace(send_due=lambda: send(record(), scheduler._loop.source.jobs()["work"]))
+
+    monkeypatch.setattr("jobguard.celery.beat.loop.OfflineSender", sender)
+    monkeypatch.setattr(scheduler._loop, "term", SimpleNamespace(begun=True, planner=None))
     scheduler._loop._send_offline()
     publish(scheduler, record())
     headers = [read_header(message["headers"]["jobguard"]) for message in published]

@@ -10,7 +10,6 @@ import pytest
 
 from jobguard import observe, schedules
 from jobguard.celery.beat.job import Job, PlainMessage
-from jobguard.celery.beat.outages import OfflineSender
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.policy import policy_of
 from jobguard.jobs.times import At, delay_of, within
@@ -78,7 +77,7 @@ def test_a_run_is_late_only_after_its_delay(stage: Stage, monkeypatch: pytest.Mo
 def test_a_run_that_was_sent_without_the_store_is_held_back_and_not_sent_again(stage: Stage) -> None:
     leader = stage.term(digest(no_quorum="run-unguarded"))
     leader.sent_offline = sent = {}
-    offline = OfflineSender(leader, sent)
+    offline = stage.offline(leader, sent)
     for seconds, count in ((HOUR_S, 0), (HOUR_S + DELAY_S, 1)):
         stage.at(seconds)
         offline.send_due()

@@ -17,6 +17,7 @@ from celery import Celery
 from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.dispatcher import Dispatcher, Sent
 from jobguard.celery.beat.leader_store import LeaderStore
+from jobguard.celery.beat.namespace import Registration
 from jobguard.celery.beat.planner import Planner
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler
 from jobguard.celery.kept_scheduler.django_rows import DjangoRows, has_django_rows, with_all_rows
@@ -225,13 +226,13 @@ def jobguard_beat(kind, send):
     keys, sent = Keys(client.namespace), []
     fence = Fence(keys.key("fence"), client.put(keys.key("fence"), b"").revision)
     store = LeaderStore(client, keys, fence, lambda: datetime.now(UTC))
-    definitions = Definitions(store, {}, source=source.name)
+    definitions = Definitions(Registration(store, source=source.name), {})
     leader = Planner(definitions, Dispatcher(definitions, lambda record, _: sent.append(record) or Sent.YES))
     leader.begin()
 
     def tick():
         old, reading = definitions.code, source.read()
-        definitions.code, definitions.disabled = reading.jobs, reading.disabled
+        definitions.replace_code(reading.jobs, reading.disabled, is_current=True)
         names = old.keys() | definitions.code.keys()
         leader.reload_jobs(*(name for name in names if old.get(name) is not definitions.code.get(name)))
         leader.plan_due()

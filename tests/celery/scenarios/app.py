@@ -54,9 +54,9 @@ def hold_at_moments(folder: Path) -> None:
     """Put a possible halt beside the steps of beats and pool processes."""
     publish, claim, finish = Publisher.publish, guard.claim, guard.ClaimedRun._finish
 
-    def publishing(self: Any, send: Any, record: Any, job: Any) -> Any:
+    def publishing(self: Any, send: Any, record: Any, job: Any, **how: Any) -> Any:
         hold(folder, PLANNED, record.job)
-        sent = publish(self, send, record, job)
+        sent = publish(self, send, record, job, **how)
         hold(folder, SENT, record.job)
         return sent
 

@@ -16,7 +16,6 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry
 
 from jobguard import schedules
-from jobguard.celery.beat.outages import OfflineSender
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.task import body_end, claiming, resend
 from jobguard.celery.task.claiming import Claim
@@ -265,7 +264,7 @@ def test_only_what_says_so_is_sent_and_each_once(stage: Stage) -> None:
     stage.term(*known)
     with operators(stage) as client:
         schedules.pause(client, "paused", actor=schedules.Actor(by="ann", via="test", reason="mail moves"))
-    offline = OfflineSender(stage.term(*known), {})
+    offline = stage.offline(stage.term(*known), {})
     for seconds in (59, 60, 61, 125):
         stage.at(seconds)
         offline.send_due()
@@ -313,7 +312,7 @@ def test_a_schedule_that_cannot_be_asked_holds_up_no_other(
         return False, 60.0
 
     odd = replace(job("odd", **DARING), times=Polled("as the database says", "it", ask))
-    offline = OfflineSender(stage.term(odd, job(**DARING)), {})
+    offline = stage.offline(stage.term(odd, job(**DARING)), {})
     for seconds in (60, 61):
         stage.at(seconds)
         offline.send_due()
@@ -323,7 +322,7 @@ def test_a_schedule_that_cannot_be_asked_holds_up_no_other(
 
 def test_what_was_sent_counts_as_published_unless_it_has_its_verdict_already(stage: Stage) -> None:
     sent: dict[str, set[datetime]] = {}
-    offline = OfflineSender(stage.term(job(**DARING)), sent)
+    offline = stage.offline(stage.term(job(**DARING)), sent)
     for seconds in (60, 120):
         stage.at(seconds)
         offline.send_due()
@@ -346,7 +345,7 @@ def test_what_was_sent_counts_as_published_unless_it_has_its_verdict_already(sta
 def test_each_of_many_that_were_sent_has_a_record(stage: Stage) -> None:
     """Missed runs share one record. These were sent and may have run, so each needs its own."""
     sent: dict[str, set[datetime]] = {}
-    offline = OfflineSender(stage.term(job(**DARING)), sent)
+    offline = stage.offline(stage.term(job(**DARING)), sent)
     for minutes in range(1, 151):
         stage.at(60 * minutes)
         offline.send_due()
