@@ -3,14 +3,14 @@
 The broker says how long a queue is. Remote control says which workers there are, whether they guard their
 tasks, and which messages they hold. A worker that cannot be asked writes the last into the store instead.
 
-Invariant: the loop never waits for the workers, which take a second to answer. A thread asks them, and the
-loop sees the last answer.
+Invariant: the loop never waits for the workers, which take a second to answer. The loop uses `LostMessages`,
+and a thread uses `_Asker`. They share only the thread's last `_Answer`, which is frozen, and `_Routes`.
 """
 
 import logging
 import time
 from collections.abc import Collection, Mapping, Sequence, Set
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from threading import Thread
 
@@ -56,7 +56,7 @@ _TRAIL_S = 120.0  # for how long the beat remembers a message that it no longer 
 SQS_LAG_S = 60.0
 """A new message may be missing from the length of an SQS queue for so long."""
 
-MessageKey = tuple[Occurrence, int, int, datetime | None]  # run, attempt, retry, and when a beat last sent it
+_CopyKey = tuple[Occurrence, int, int, datetime | None]  # run, attempt, retry, and when a beat last sent it
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,121 +70,149 @@ class _Answer:
     unguarded: tuple[WorkerNode, ...] = ()  # with those that stopped answering a moment ago
     unclear: tuple[WorkerNode, ...] = ()  # have yet to say whether they guard their tasks
     failed: bool = False  # at the broker
+    trails: Mapping[_CopyKey, Trail] = field(default_factory=dict)  # where each message has been seen
+    fence: Fence | None = None  # of the term in which the workers were asked
+
+
+def _workers_for(
+    record: Open, answer: _Answer, now: float, *, has_unguarded: bool, has_unclear: bool
+) -> Workers:
+    """Return what an answer says of a run's message. The flags say whether such workers could run it."""
+    if now - answer.at >= _FRESH_S or answer.state is Workers.UNKNOWN:
+        return Workers.UNKNOWN
+    state: Workers = answer.state
+    if state is Workers.UNASKED:
+        trail = answer.trails.get(_copy_key(record))
+        found = whereabouts(trail) if trail and now - trail.last.at < _FRESH_S else None
+        # Without remote control, only the message's trail shows whether an unguarded worker may have it.
+        state = found or (Workers.UNKNOWN if answer.blind else Workers.UNASKED)
+    if state is Workers.RECEIVED:
+        return state
+    if has_unguarded:
+        # Once the run has a note about them, only the question to the guarded workers is open.
+        return state if record.unguarded and state is Workers.UNASKED else Workers.MIXED
+    return Workers.UNKNOWN if has_unclear else state
 
 
 class LostMessages:
-    """Asks the workers on the broker which messages they have, and keeps their answers for ten seconds."""
+    """Has the workers asked which messages they have, and keeps their answers for ten seconds."""
 
     def __init__(self, app: Celery, client: Client, keys: Keys, *, all_guarded: bool = False) -> None:
-        self._app = app
-        self._all_guarded = all_guarded
-        self._client = client
-        self._keys = keys
+        self._routes = _Routes(app)
+        self._asker = _Asker(app, client, keys, self._routes, all_guarded=all_guarded)
         self._asking: Thread | None = None
-        self._answer = _Answer()
-        self._trails: dict[MessageKey, Trail] = {}  # where each message has been seen
+        self._answer = self._collected = self._asker.answer  # the one that counts, and the last one seen
         self._unanswered_since = float("inf")  # the first question since the last answer
-        self._refused_since: float | None = None  # since when the broker refuses remote control
-        self._routes: dict[str, tuple[Job, TaskRoute]] = {}  # by job
-        self._listed: dict[str, Worker | None] = {}  # all workers that the store has listed so far
-        self._nodes: dict[str, WorkerNode] = {}  # what each guarded worker answered last
-        self._unguarded = _UnguardedNodes(app, client, keys)
-        self._said: set[str] = set()  # in the log
         self._fence: Fence | None = None  # of the present term
 
     def begin_term(self, fence: Fence) -> None:
         """Forget the last answer, because another beat may have led since, and has met other workers."""
-        self._fence, self._answer, self._unanswered_since = fence, _Answer(), float("inf")
+        self._answer = _Answer(trails=self._latest().trails)
+        self._fence, self._unanswered_since = fence, float("inf")
 
     @property
     def a_worker_stops(self) -> bool:
-        return self._answer.a_worker_stops
+        return self._latest().a_worker_stops
 
     def state_for(self, record: Open, job: Job | None) -> Workers:
         """Return what is known of the workers that may have the message of the run's present attempt."""
-        answer, now = self._answer, time.monotonic()
+        answer, now = self._latest(), time.monotonic()
+        has_unguarded = bool(self._may_run(answer.unguarded, record, job))
         if now - self._unanswered_since >= _LASTING_S and (self._is_asking() or now - answer.at < _LASTING_S):
-            return Workers.MIXED if self.who_may_have_run(record, job) else Workers.NONE
-        if now - answer.at >= _FRESH_S or answer.state is Workers.UNKNOWN:
-            return Workers.UNKNOWN
-        state: Workers = answer.state
-        if state is Workers.UNASKED:
-            trail = self._trails.get(_message_key(record))
-            found = whereabouts(trail) if trail and now - trail.last.at < _FRESH_S else None
-            # Without remote control, only the message's trail shows whether an unguarded worker may have it.
-            state = found or (Workers.UNKNOWN if answer.blind else Workers.UNASKED)
-        if state is Workers.RECEIVED:
-            return state
-        if self.who_may_have_run(record, job):
-            # Once the run has a note about them, only the question to the guarded workers is open.
-            return state if record.unguarded and state is Workers.UNASKED else Workers.MIXED
-        if answer.unclear and any(node.may_run(self._route_of(record, job)) for node in answer.unclear):
-            return Workers.UNKNOWN
-        return state
+            return Workers.MIXED if has_unguarded else Workers.NONE  # the run waits no longer for an answer
+        has_unclear = bool(self._may_run(answer.unclear, record, job))
+        return _workers_for(record, answer, now, has_unguarded=has_unguarded, has_unclear=has_unclear)
 
     def is_held_up(self, record: Open) -> bool:
         """Return whether a run's message was last seen in a worker, or in a queue that workers have read."""
-        trail = self._trails.get(_message_key(record))
+        trail = self._latest().trails.get(_copy_key(record))
         return bool(trail and (trail.last.held or (trail.last.length and any(trail.last.taken.values()))))
 
     def who_may_have_run(self, record: Open, job: Job | None) -> tuple[str, ...]:
         """Return the names of unguarded workers that know the run's task and take messages from its queue."""
-        unguarded = self._answer.unguarded
-        if not unguarded:
-            return ()
-        route = self._route_of(record, job)
-        return tuple(node.name for node in unguarded if node.may_run(route))
+        return self._may_run(self._latest().unguarded, record, job)
 
     def ask_about(self, jobs: Mapping[str, Job], due: Sequence[Open]) -> None:
         """Start a thread that asks the workers whether they have the messages of the runs in `due`."""
-        answer, age = self._answer, time.monotonic() - self._answer.at
-        if age < (_GAP_S if due else _FRESH_S) or self._is_asking():
+        if self._is_asking():
+            return
+        answer = self._latest()
+        if (age := time.monotonic() - answer.at) < (_GAP_S if due else _FRESH_S):
             return
         # Without `due`, the thread asks only which workers there are. A worker without jobguard may have
         # taken a message that seems lost, so the beat must know when that worker has stopped.
         if due or answer.state is Workers.UNKNOWN or answer.unguarded or answer.unclear:
-            asked = dict(jobs), list(due), self._fence
+            asked = dict(jobs), list(due), self._fence, answer
             if not answer.failed or age >= _LASTING_S:
                 self._unanswered_since = time.monotonic()
-            self._asking = Thread(target=self._ask, args=asked, name="jobguard-workers", daemon=True)
+            self._asking = Thread(target=self._asker.ask, args=asked, name="jobguard-workers", daemon=True)
             self._asking.start()
 
     def _is_asking(self) -> bool:
         return self._asking is not None and self._asking.is_alive()
 
-    def _route_of(self, record: Open, job: Job | None) -> TaskRoute:
+    def _latest(self) -> _Answer:
+        """Collect the thread's answer if it is new, and return the one that counts."""
+        if (new := self._asker.answer) is not self._collected:
+            self._collected, is_of_this_term = new, new.fence == self._fence
+            self._answer = new if is_of_this_term else replace(self._answer, trails=new.trails)
+            if is_of_this_term and not new.failed:
+                self._unanswered_since = float("inf")
+        return self._answer
+
+    def _may_run(self, nodes: Sequence[WorkerNode], record: Open, job: Job | None) -> tuple[str, ...]:
+        return tuple(node.name for node in nodes if node.may_run(self._routes.of_run(record, job)))
+
+
+class _Routes:
+    """Caches the route of each job. Both threads may write, because each entry names the job it is for."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._known: dict[str, tuple[Job, TaskRoute]] = {}
+
+    def of_job(self, job: Job) -> TaskRoute:
+        known = self._known.get(job.name)
+        if known is None or known[0] is not job:
+            known = self._known[job.name] = job, route_of(self._app, job.task, job.options)
+        return known[1]
+
+    def of_run(self, record: Open, job: Job | None) -> TaskRoute:
         """Return where a run's message went. A router, a retry or a replacement may choose another queue."""
-        route = self._route(record.task, job)
+        route = self.of_job(job) if job else TaskRoute(record.task, None)
         is_elsewhere = record.queue not in ("", route.queue)
         return replace(route, queue=record.queue, key=record.queue) if is_elsewhere else route
 
-    def _route(self, task: str, job: Job | None) -> TaskRoute:
-        if job is None:
-            return TaskRoute(task, None)
-        known = self._routes.get(job.name)
-        if known is None or known[0] is not job:
-            known = self._routes[job.name] = job, route_of(self._app, job.task, job.options)
-        return known[1]
 
-    # --- in the thread ---
+class _Asker:
+    """Asks the broker and the workers, in one thread at a time. The loop reads only `answer`."""
 
-    def _ask(self, jobs: Mapping[str, Job], due: Sequence[Open], fence: Fence | None) -> None:
-        before = self._answer
+    def __init__(
+        self, app: Celery, client: Client, keys: Keys, routes: _Routes, *, all_guarded: bool
+    ) -> None:
+        self._app, self._client, self._keys = app, client, keys
+        self._routes, self._all_guarded = routes, all_guarded
+        self.answer = _Answer()
+        self._trails: Mapping[_CopyKey, Trail] = {}  # replaced as a whole, because answers refer to it
+        self._refused_since: float | None = None  # since when the broker refuses remote control
+        self._listed: dict[str, Worker | None] = {}  # all workers that the store has listed so far
+        self._nodes: dict[str, WorkerNode] = {}  # what each guarded worker answered last
+        self._unguarded = _UnguardedNodes(app, client, keys)
+        self._said: set[str] = set()  # in the log
+
+    def ask(self, jobs: Mapping[str, Job], due: Sequence[Open], fence: Fence | None, before: _Answer) -> None:
+        """Look for the messages of the runs in `due`, and replace `answer`, even after an error."""
         try:
-            routes = {self._route(job.task, job) for job in jobs.values()}
-            messages = [(each, self._route_of(each, jobs.get(each.job))) for each in due]
+            routes = {self._routes.of_job(job) for job in jobs.values()}
+            messages = [(each, self._routes.of_run(each, jobs.get(each.job))) for each in due]
             answer = self._ask_everyone(routes | {route for _, route in messages}, messages, fence)
         except Exception as error:  # noqa: BLE001 - each transport has errors of its own
             if not before.failed and self._refused_since is None:
                 logger.warning("jobguard: the workers could not be asked: %s", error)
             self._unguarded.lose_touch()
-            answer = _Answer(
-                time.monotonic(), unguarded=before.unguarded, failed=not isinstance(error, JobguardError)
-            )
-        if fence == self._fence:  # or else another term has begun since
-            self._answer = answer
-            if not answer.failed:
-                self._unanswered_since = float("inf")
+            failed = not isinstance(error, JobguardError)
+            answer = _Answer(time.monotonic(), unguarded=before.unguarded, failed=failed)
+        self.answer = replace(answer, trails=self._trails, fence=fence)
 
     def _ask_everyone(
         self, routes: Collection[TaskRoute], messages: Sequence[tuple[Open, TaskRoute]], fence: Fence | None
@@ -285,7 +313,7 @@ class LostMessages:
         held = b"".join(each.held for each in deliveries.values())
         trails = {key: trail for key, trail in self._trails.items() if now - trail.last.at < _TRAIL_S}
         for (record, route), id in zip(messages, ids, strict=True):
-            key = _message_key(record)
+            key = _copy_key(record)
             trails[key] = follow(trails.get(key), replace(looks[route], held=has_digest(held, id)))
         self._trails = trails
 
@@ -440,5 +468,5 @@ class _UnguardedNodes:
         self._named = named
 
 
-def _message_key(record: Open) -> MessageKey:
+def _copy_key(record: Open) -> _CopyKey:
     return record.occurrence, record.n, record.r, record.published_at

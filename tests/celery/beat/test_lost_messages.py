@@ -166,13 +166,13 @@ def test_a_worker_that_never_names_its_tasks_counts_as_unguarded(
     assert answered(gone) is answered(replaced) is Workers.UNKNOWN
     nodes = []
     assert answered(gone) is Workers.UNKNOWN
-    gone._unguarded._unclear["w1@test"] = time.monotonic() - 30, silent
+    gone._asker._unguarded._unclear["w1@test"] = time.monotonic() - 30, silent
     assert answered(gone) is Workers.MIXED
 
     def ask(_app: Celery, command: str, *_: Any, **__: Any) -> dict[str, Any]:
         return {"w1@test": {"uptime": 0}} if command == "stats" else {}
 
-    replaced._unguarded._unclear["w1@test"] = time.monotonic() - 5, silent
+    replaced._asker._unguarded._unclear["w1@test"] = time.monotonic() - 5, silent
     nodes = [upgraded]
     monkeypatch.setattr(lost_messages, "ask", ask)
     assert answered(replaced) is Workers.MIXED
@@ -210,7 +210,7 @@ def test_an_unguarded_worker_is_remembered_while_the_broker_is_away(
     assert answered(fleet) is Workers.MIXED
     nodes = None
     assert answered(fleet) is Workers.UNKNOWN
-    fleet._unguarded._met["w1@test"] = time.monotonic() - 40, old
+    fleet._asker._unguarded._met["w1@test"] = time.monotonic() - 40, old
     nodes = []
     assert answered(fleet) is Workers.MIXED, "it may have a message, and has yet to answer"
 
@@ -245,8 +245,8 @@ def test_a_beat_that_leads_again_remembers_an_unguarded_worker_that_has_stopped(
     fleet = LostMessages(app, bench.client, bench.keys)
     fleet.begin_term(Fence(b"first", bench.client.put(b"first", b"").revision))
     assert answered(fleet) is Workers.MIXED
-    nodes, fleet._unguarded._in_touch_since = [], time.monotonic() - 100
-    fleet._unguarded._met["w1@test"] = time.monotonic() - 40, old
+    nodes, fleet._asker._unguarded._in_touch_since = [], time.monotonic() - 100
+    fleet._asker._unguarded._met["w1@test"] = time.monotonic() - 40, old
     fleet.begin_term(Fence(b"second", bench.client.put(b"second", b"").revision))
     assert answered(fleet) is Workers.MIXED
 
@@ -311,7 +311,7 @@ def test_a_worker_says_which_runs_it_has_received(bench: Bench, app: Celery) -> 
     assert fleet.state_for(run(), planned()) is Workers.RECEIVED
     assert fleet.state_for(run(2), planned()) is Workers.UNASKED
     second = bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
-    until(lambda: "w2@test" in fleet._nodes or not answered(fleet, minute=1), "they both answer")
+    until(lambda: "w2@test" in fleet._asker._nodes or not answered(fleet, minute=1), "they both answer")
     worker.process.send_signal(signal.SIGSTOP)
     assert answered(fleet, minute=1) is Workers.PERHAPS
     assert answered(fleet, planned(queue="mail"), minute=1) is Workers.GUARDED
@@ -432,7 +432,7 @@ def test_messages_that_overtake_ours_do_not_count(bench: Bench, app: Celery) -> 
     """On Redis, 0 is the highest priority, and 3 to 5 share a list."""
     fleet, route = LostMessages(app, bench.client, bench.keys), route_of(app, WORK, {"priority": 5})
     taken = ("celery", 0, 1000), ("celery", 3, 1), ("celery", 9, 10), ("mail", 5, 100)
-    assert fleet._taken(route, {"w1": Deliveries(taken=taken)}) == {"w1": 11}
+    assert fleet._asker._taken(route, {"w1": Deliveries(taken=taken)}) == {"w1": 11}
     with Celery("ranked", broker="amqp://", set_as_current=False) as rabbit:
         rabbit.conf.task_queues = [Queue("plain"), Queue("ranked", max_priority=5)]
         assert [urgency(rabbit, "plain")(each) for each in (0, 9)] == [0, 0]
