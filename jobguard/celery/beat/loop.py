@@ -17,7 +17,6 @@ from celery.utils.log import get_logger
 
 from jobguard.alarms.sender import BEAT, senders
 from jobguard.celery.beat import election, monitoring
-from jobguard.celery.beat.callers import CALLERS_S, CallerNotifier
 from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.dispatcher import Dispatcher
 from jobguard.celery.beat.history import BudgetKeeper, HistoryLimits, HistoryTrimmer
@@ -98,12 +97,12 @@ class Loop:
         """Work gets a thread of its own if it waits for something else than the store."""
         settings, leads = self._settings, self._leader_store
         overdue = monitoring.OverdueLog(settings, leads, self._steps_down)
-        budget, callers = BudgetKeeper(settings, leads), CallerNotifier(app, leads)
+        budget, callers = BudgetKeeper(settings, leads), monitoring.CallerNotifier(app, leads)
         store = BackgroundWork("store").every(monitoring.OVERDUE_S, overdue.look)
         services: list[BeatService] = [
             self._election,
             store.every(1.0, budget.round).every(1.0, self._trim),
-            BackgroundWork("callers").every(CALLERS_S, callers.round),
+            BackgroundWork("callers").every(monitoring.CALLERS_S, callers.round),
             BackgroundWork("broker").every(FAILOVER_S, self._failover.look),
             self._cut_off_work,
             *senders(settings, BEAT, may_send=lambda: not self._election.refuses_to_lead),

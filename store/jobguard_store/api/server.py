@@ -11,22 +11,19 @@ import logging
 import re
 import resource
 import socket
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
-from email.utils import formatdate
-from functools import lru_cache
 from http import HTTPStatus
 from posixpath import normpath
 from typing import Any, NamedTuple, NoReturn
 from urllib.parse import quote, urlsplit
 
 import uvicorn
-from uvicorn.server import ServerState
 
 from jobguard.etcd.tls import Certificates
 from jobguard_store.addresses import address, cannot_listen
 from jobguard_store.api import health, metrics
+from jobguard_store.api.date_header import DatedState
 from jobguard_store.api.grpc_clients import GrpcProcess
 from jobguard_store.api.health import Page
 from jobguard_store.api.http_exchange import (
@@ -519,22 +516,3 @@ class MetricsPorts:
         if method != b"GET":
             return HTTPStatus.METHOD_NOT_ALLOWED, TEXT, b"Method Not Allowed\n"
         return await page(self._node, target[3])
-
-
-class DatedState(ServerState):
-    """Gives each answer the present date, because clients compare their clocks to it.
-
-    Uvicorn renews the date with a timer. After a pause of the process, it would first send an old one.
-    """
-
-    @property
-    def default_headers(self) -> list[tuple[bytes, bytes]]:
-        return _date_header(int(time.time()))
-
-    @default_headers.setter
-    def default_headers(self, _: object) -> None: ...
-
-
-@lru_cache(maxsize=1)
-def _date_header(second: int) -> list[tuple[bytes, bytes]]:
-    return [(b"date", formatdate(second, usegmt=True).encode())]

@@ -8,7 +8,7 @@ from celery.exceptions import TaskRevokedError
 from celery.result import AsyncResult
 
 from jobguard import observe
-from jobguard.celery.beat.callers import CallerNotifier
+from jobguard.celery.beat.monitoring import CallerNotifier
 from jobguard.celery.beat.planner import Planner
 from jobguard.operate.audited import Actor
 from jobguard.operate.release_holders import release

@@ -430,7 +430,7 @@ _BUGS = [
         "leaves_callers_waiting",
         "A worker and its host die, or a message is lost, and the run ends. `get()` waits forever.",
         "c9db958 Tell the callers of a run that is late or lost, although its message is gone",
-        "jobguard.celery.beat.callers",
+        "jobguard.celery.beat.monitoring",
         "CallerNotifier.round",
         r"""
 -        for kv in due:
