@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.job import Job, planned_times, stored_job
+from jobguard.celery.beat.job import Job, stored_job
 from jobguard.celery.beat.leader_store import LONG_AGO, LeaderStore, Stale
 from jobguard.celery.beat.namespace import Registration, replaces_all
 from jobguard.errors import ConfigurationError, ServerError
@@ -90,13 +90,12 @@ class Definitions:
             return present
         return self.originals.job_of(opened, present)
 
-    # --- whose schedule is active ---
+    # --- reading and following the store ---
 
     def begin(self) -> list[str]:
         """Activate this beat's schedule if it is newer than the stored one. Return all jobs' names."""
         schedules, cursors, controls = map(self._read, ("schedules", "cursors", "controls"))
-        self.jobs, self.cursors, self.controls, self.revisions = {}, {}, {}, {}
-        self.left_out = {}
+        self.jobs, self.cursors, self.controls, self.revisions, self.left_out = {}, {}, {}, {}, {}
         self._is_code_active = self.registration.register(self.code, schedules.values())
         if self.source != CODE:
             self._is_code_active = self.is_code_current
@@ -116,8 +115,6 @@ class Definitions:
             self.revision = answer.revision
         return {self.store.keys.parts(kv.key)[1]: kv for kv in answer.kvs}
 
-    # --- following the store ---
-
     def read_again(self, names: Sequence[str]) -> None:
         """Read the records of up to READ_TOGETHER jobs from the store again, for `reconcile`."""
         parts = (self.store.keys.schedule, self.store.keys.cursor, self.store.keys.control)
@@ -127,12 +124,6 @@ class Definitions:
         found = (first(answer, position) for position in range(len(answer.responses)))
         for name in names:
             self._stored[name] = tuple(islice(found, len(parts)))
-
-    def reload(self, name: str, now: datetime) -> None:
-        """Read a job's records from the store again, and choose by which definition to plan it."""
-        self.read_again([name])
-        if installation := self.reconcile(name, now):
-            self.install([installation])
 
     def has_seen(self, kv: KeyValue) -> bool:
         """Return whether this beat has already read the changed record `kv`, or has written it itself."""
@@ -171,7 +162,8 @@ class Definitions:
         self.controls[name] = see(control_kv, Control)
         own = self.code.get(name)
         if own and own.row:
-            own = self.rows.settled(own, old, cursor, now)
+            past = self.rows.past(name, own.row, old, cursor)
+            own = self.rows.renamed(own, now) or own.settled(old.record if old else None, now, past)
         if old and old.record.made_at_run_time:
             if own:
                 self.left_out[name] = _SHADOWED
@@ -227,10 +219,8 @@ class Definitions:
         """Keep a job in the schedule after its last run, which may yet need a rerun, or may have failed."""
         if not old.record.finished:
             record = msgspec.structs.replace(old.record, finished=True)
-            outcome = self.store.send(
-                beat_transactions.finish(self.store.keys, self.store.fence, record, old)
-            )
-            if not isinstance(outcome, Written):
+            step = beat_transactions.finish(self.store.keys, self.store.fence, record, old)
+            if not isinstance(outcome := self.store.send(step), Written):
                 raise Stale(record.job)
             old = Seen(record, outcome.revision)
         self.rows.note_finished(old.record.job, cursor.record)
@@ -247,7 +237,8 @@ class Definitions:
         host = self.registration.host
         new = msgspec.structs.replace(old.record, fingerprint=ended.fingerprint, disabled=True, by=host)
         following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
-        step = self._installing(new, old, following, cursor, now)
+        audited, keys, fence = self._audited(new.job, now, old.record, new), self.store.keys, self.store.fence
+        step = beat_transactions.install(keys, fence, new, old, following, cursor.mod_revision, **audited)
         return Installation(stored_job(new), following, step, "because it was disabled")
 
     # --- writing the code's definition ---
@@ -276,26 +267,15 @@ class Definitions:
                 since = start = min(start, job.owed - timedelta(microseconds=1))
             new = job.definition(since, version, host)
             following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=self.store.cluster)
-        step = self._installing(new, old, following, cursor, now)
+        keys, fence, cursor_mod = self.store.keys, self.store.fence, cursor.mod_revision if cursor else 0
+        audited = self._audited(new.job, now, old.record if old else None, new)
+        step = beat_transactions.install(keys, fence, new, old, following, cursor_mod, **audited)
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
         return Installation(job, following, step, f"task {job.task}{changes}")
 
-    def _installing(
-        self,
-        new: StoredSchedule,
-        old: Seen[StoredSchedule] | None,
-        following: Cursor,
-        cursor: Seen[Cursor] | None,
-        now: datetime,
-    ) -> Transaction[Led]:
-        """Return the transaction that replaces the definition `old` and its `cursor`."""
-        keys, fence, cursor_mod = self.store.keys, self.store.fence, cursor.mod_revision if cursor else 0
-        audited = self._audited(new.job, now, old.record if old else None, new)
-        return beat_transactions.install(keys, fence, new, old, following, cursor_mod, **audited)
-
     def _owed_run(self, job: Job, old: StoredSchedule, cursor: Cursor, now: datetime) -> datetime | None:
         """Return the time of a run that the job would lose because its crontab was moved."""
-        before = planned_times(old)
+        before = old.times
         if old.disabled or not isinstance(before, Cron) or not isinstance(job.times, Cron):
             return None
         asked = [under(self.store.keys.prefix(part, job.name)) for part in ("open", "done")]
@@ -388,15 +368,7 @@ class SchedulerRows:
         if self._names.get(row_id) == name:
             del self._names[row_id]
 
-    def settled(
-        self, own: Job, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
-    ) -> Job:
-        """Return the job of a row with its planned times, which depend on what was planned before."""
-        assert own.row is not None
-        past = self._past(own.name, own.row, old, cursor)
-        return self._renamed(own, now) or own.settled(old.record if old else None, now, past)
-
-    def _past(
+    def past(
         self, name: str, row: Row, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None
     ) -> Past:
         if cursor is None:  # without an id, a row that has run may be a renamed one
@@ -407,7 +379,7 @@ class SchedulerRows:
         open_run = max((self.store.keys.occurrence(kv.key).nominal for kv in opened), default=None)
         return Past(is_new=open_run is None, planned_until=cursor.record.nominal, open_run=open_run)
 
-    def _renamed(self, own: Job, now: datetime) -> Job | None:
+    def renamed(self, own: Job, now: datetime) -> Job | None:
         """If a row is still stored under another name, return its job, to be planned from where that ends.
 
         The planner reconciles the names in `code` first, so the former name has not been withdrawn yet.
@@ -521,7 +493,7 @@ def _sends_the_same(present: Job, record: StoredSchedule) -> bool:
 
 def _sendable(record: StoredSchedule, present: Job | None) -> StoredSchedule:
     """Return a former definition with today's route, and with times that need none of the former code."""
-    if planned_times(record) is None:
+    if record.times is None:
         record = msgspec.structs.replace(record, fingerprint=At(record.since).fingerprint)
     if present is None or present.task != record.task:
         return record

@@ -19,12 +19,7 @@ from jobguard.celery.beat.schedule_times import celery_schedule, former_fingerpr
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.message_times import Timing, timing_of
 from jobguard.jobs.policy import Policy, policies, suggest
-from jobguard.jobs.times import (
-    DAY,
-    Cron,
-    times_of,
-    within,
-)
+from jobguard.jobs.times import DAY, Cron, times_of, within
 from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, StoredSchedule, digest_of
 from jobguard.settings import Settings
 
@@ -114,15 +109,6 @@ def stored_entry(record: StoredSchedule) -> dict[str, Any]:
 # --- settings and keys that jobguard ignores or rejects ---
 
 # A test compares these lists with Celery's source, so that it notices new settings.
-HONOURED = frozenset(
-    (
-        *("beat_cron_starting_deadline", "beat_max_loop_interval", "beat_schedule", "beat_scheduler"),
-        *("beat_enable_remote_control", "beat_remote_control_max_tick_age"),
-        *("broker_connection_retry", "broker_connection_retry_on_startup"),  # of remote control
-        *("enable_utc", "timezone", "result_expires"),
-        *("worker_redirect_stdouts", "worker_redirect_stdouts_level"),
-    )
-)
 IGNORED = {
     "beat_schedule_filename": "the store keeps when each job was last due",
     "beat_sync_every": "each run is in the store before it is sent",

@@ -15,18 +15,7 @@ from jobguard.jobs.policy import About, Policy, from_stored
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.rows import Past, Row, settle
 from jobguard.jobs.time_zones import zone_name
-from jobguard.jobs.times import (
-    DAY,
-    GRACE,
-    Cron,
-    Due,
-    Missed,
-    Times,
-    delay_of,
-    due,
-    start_deadline,
-    times_of,
-)
+from jobguard.jobs.times import DAY, GRACE, Cron, Due, Missed, Times, delay_of, due, start_deadline, times_of
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.schedule import CODE, StoredSchedule
@@ -75,7 +64,7 @@ class Job:
     def settled(self, stored: StoredSchedule | None, now: datetime, past: Past) -> "Job":
         """Return the job of a row with its planned times, which may depend on its `stored` definition."""
         assert self.row is not None
-        before = planned_times(stored) if stored and not (stored.finished or stored.disabled) else None
+        before = stored.times if stored and not (stored.finished or stored.disabled) else None
         found = settle(self.times, self.row, before, now, past)
         return replace(self, times=found.times, since=found.since, former_fingerprint="")
 
@@ -225,11 +214,3 @@ def stored_job(record: StoredSchedule) -> Job:
         source=record.source,
         digest=record.call_digest,
     )
-
-
-def planned_times(record: StoredSchedule) -> Times | None:
-    """Return the times of a stored definition; None if only the app's code knows them."""
-    try:
-        return times_of(record.fingerprint)
-    except ValueError:
-        return None

@@ -31,7 +31,7 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.jobs.times import DAY
 from jobguard.observe.facts.beats import other_beats
-from jobguard.observe.health.lateness import Late, Lateness
+from jobguard.observe.health.lateness import Lateness
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Receipt
 from jobguard.runs.records.encoding import decode, encode
@@ -106,7 +106,8 @@ class OverdueLog:
             logger.info("jobguard: %s leads; this beat stands by", leader)
         new = [each for key, each in found.items() if key not in self._reported]
         for each in new[:_NAMED_MAX]:
-            logger.warning("jobguard: %s", _text(each))
+            run = f"{each.job} of {each.nominal_time:%Y-%m-%dT%H:%M:%SZ}"
+            logger.warning("jobguard: %s is %s, %s s behind: %s", run, each.state, each.seconds, each.why)
         if len(new) > _NAMED_MAX:
             logger.warning(
                 "jobguard: and %d more are overdue: jobguard schedules late", len(new) - _NAMED_MAX
@@ -114,11 +115,6 @@ class OverdueLog:
         if self._reported and not found:
             logger.info("jobguard: nothing is overdue any more")
         self._reported = set(found)
-
-
-def _text(late: Late) -> str:
-    run = f"{late.job} of {late.nominal_time:%Y-%m-%dT%H:%M:%SZ}"
-    return f"{run} is {late.state}, {late.seconds} s behind: {late.why}"
 
 
 class Heartbeat:

@@ -232,9 +232,8 @@ class OfflineSender:
             self._after[name] = found.upto
 
     def _send(self, job: Job, record: Open) -> None:
-        logger.warning(
-            "jobguard: %s is sent without the store, unguarded", occurrence_text(record.occurrence)
-        )
+        run = occurrence_text(record.occurrence)
+        logger.warning("jobguard: %s is sent without the store, unguarded", run)
         if self._publish(record, job) not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED):
             self._sent.setdefault(job.name, set()).add(record.nominal)
 

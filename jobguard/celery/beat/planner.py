@@ -228,7 +228,9 @@ class Planner:
         """Return the plan for a job's due runs; None if there is nothing to write."""
         definitions = self.definitions
         if name not in definitions.cursors:  # it was set aside before it was understood
-            definitions.reload(name, now)
+            definitions.read_again([name])
+            if installation := definitions.reconcile(name, now):
+                definitions.install([installation])
         job, cursor = self.jobs.get(name), definitions.cursors.get(name)
         if job is None or cursor is None:
             return None

@@ -234,7 +234,8 @@ class Recovery:
             case GiveWay():
                 self._give_way(opened)
             case Publish(first=True):
-                self._publish_first(opened)
+                if self._knows_job(opened):
+                    self.planner.dispatcher.dispatch_first(opened)
             case Publish():
                 self._resend(opened)
             case Rerun(not_before, reason):
@@ -268,10 +269,6 @@ class Recovery:
                 "start without waiting for it",
                 *(occurrence_text(opened.record.occurrence), attempt_text(opened.record)),
             )
-
-    def _publish_first(self, opened: Seen[Open]) -> None:
-        if self._knows_job(opened):
-            self.planner.dispatcher.dispatch_first(opened)
 
     def _resend(self, opened: Seen[Open]) -> None:
         if self._knows_job(opened) and self.planner.dispatcher.dispatch(opened):

@@ -16,7 +16,6 @@ from celery.beat import ScheduleEntry
 from jobguard.celery.beat.entries import (
     ENTRY_HONOURED,
     ENTRY_IGNORED,
-    HONOURED,
     IGNORED,
     check,
     without_effect,
@@ -27,6 +26,15 @@ from tests.harness.ports import REFUSING
 
 _READ = re.compile(r"""conf\.(?:get\(\s*['"])?([a-z]\w+)|either\(\s*['"](\w+)""")
 _METHODS = {"get", "update", "table"}
+HONOURED = frozenset(
+    (
+        *("beat_cron_starting_deadline", "beat_max_loop_interval", "beat_schedule", "beat_scheduler"),
+        *("beat_enable_remote_control", "beat_remote_control_max_tick_age"),
+        *("broker_connection_retry", "broker_connection_retry_on_startup"),  # of remote control
+        *("enable_utc", "timezone", "result_expires"),
+        *("worker_redirect_stdouts", "worker_redirect_stdouts_level"),
+    )
+)
 
 
 @pytest.fixture
