@@ -46,8 +46,7 @@ from jobguard.runs.transaction_parts import Fence
 logger = get_logger("jobguard.beat")
 
 _FRESH_S = 10.0
-_GAP_S = 2.0
-"""The shortest time between two questions."""
+_GAP_S = 2.0  # the shortest time between two questions
 _GONE_S = 30.0
 """A worker that stopped answering within this time may have taken a message along."""
 _LASTING_S = 30.0
@@ -74,9 +73,7 @@ class _Answer:
     fence: Fence | None = None  # of the term in which the workers were asked
 
 
-def _workers_for(
-    record: Open, answer: _Answer, now: float, *, has_unguarded: bool, has_unclear: bool
-) -> Workers:
+def _workers_for(record: Open, answer: _Answer, now: float, *, unguarded: bool, unclear: bool) -> Workers:
     """Return what an answer says of a run's message. The flags say whether such workers could run it."""
     if now - answer.at >= _FRESH_S or answer.state is Workers.UNKNOWN:
         return Workers.UNKNOWN
@@ -88,10 +85,10 @@ def _workers_for(
         state = found or (Workers.UNKNOWN if answer.blind else Workers.UNASKED)
     if state is Workers.RECEIVED:
         return state
-    if has_unguarded:
+    if unguarded:
         # Once the run has a note about them, only the question to the guarded workers is open.
         return state if record.unguarded and state is Workers.UNASKED else Workers.MIXED
-    return Workers.UNKNOWN if has_unclear else state
+    return Workers.UNKNOWN if unclear else state
 
 
 class LostMessages:
@@ -117,11 +114,11 @@ class LostMessages:
     def state_for(self, record: Open, job: Job | None) -> Workers:
         """Return what is known of the workers that may have the message of the run's present attempt."""
         answer, now = self._latest(), time.monotonic()
-        has_unguarded = bool(self._may_run(answer.unguarded, record, job))
+        unguarded = bool(self._may_run(answer.unguarded, record, job))
         if now - self._unanswered_since >= _LASTING_S and (self._is_asking() or now - answer.at < _LASTING_S):
-            return Workers.MIXED if has_unguarded else Workers.NONE  # the run waits no longer for an answer
-        has_unclear = bool(self._may_run(answer.unclear, record, job))
-        return _workers_for(record, answer, now, has_unguarded=has_unguarded, has_unclear=has_unclear)
+            return Workers.MIXED if unguarded else Workers.NONE  # the run waits no longer for an answer
+        unclear = bool(self._may_run(answer.unclear, record, job))
+        return _workers_for(record, answer, now, unguarded=unguarded, unclear=unclear)
 
     def is_held_up(self, record: Open) -> bool:
         """Return whether a run's message was last seen in a worker, or in a queue that workers have read."""
@@ -187,9 +184,7 @@ class _Routes:
 class _Asker:
     """Asks the broker and the workers, in one thread at a time. The loop reads only `answer`."""
 
-    def __init__(
-        self, app: Celery, client: Client, keys: Keys, routes: _Routes, *, all_guarded: bool
-    ) -> None:
+    def __init__(self, app: Celery, client: Client, keys: Keys, routes: _Routes, all_guarded: bool) -> None:
         self._app, self._client, self._keys = app, client, keys
         self._routes, self._all_guarded = routes, all_guarded
         self.answer = _Answer()

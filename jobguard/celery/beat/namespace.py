@@ -116,10 +116,9 @@ class Registration:
         return self.owner.id if self.owner else ""
 
     def register(self, job_names: Collection[str], schedules: Iterable[KeyValue]) -> bool:
-        """Activate this beat's schedule if it is newer than the stored one.
+        """Activate this beat's schedule if it is newer than the stored one. Return whether it is active.
 
-        Returns whether it is active. Raises NamespaceTaken if the stored schedule belongs to another
-        project.
+        Raises NamespaceTaken if the stored schedule belongs to another project.
         """
         keys = self.store.keys
         answer = self.store.client.txn(success=[get_op(keys.deploy()), get_op(keys.identity())])
@@ -141,8 +140,7 @@ class Registration:
         identity = self._our_identity(owner)
         deploy_mod, owner_mod = (each.mod_revision if each else 0 for each in (found, owner))
         step = beat_transactions.register(keys, self.store.fence, ours, deploy_mod, identity, owner_mod)
-        outcome = self.store.send(step)
-        if not isinstance(outcome, Written):
+        if not isinstance(outcome := self.store.send(step), Written):
             raise Stale("deploy")
         self.deploy, self.owner = Seen(ours, outcome.revision), identity
         return True
@@ -159,15 +157,13 @@ class Registration:
         self.owner = identity
 
     def _our_identity(self, owner: Seen[Identity] | None) -> Identity:
-        app, broker = self.project.app, self.project.broker
+        app, broker, cluster = self.project.app, self.project.broker, self.store.cluster
         known = owner.record if owner else None
-        if known is None or is_from_backup(known, self.store.cluster):
+        if known is None or is_from_backup(known, cluster):
             # The store that the backup came from may still be in use. It must differ from this one.
             former = known.cluster if known else ""
             known = Identity(id=secrets.token_hex(8), since=store_time(self.store.client), former=former)
-        return msgspec.structs.replace(
-            known, app=app, broker=broker, cluster=self.store.cluster, handed_over=False
-        )
+        return msgspec.structs.replace(known, app=app, broker=broker, cluster=cluster, handed_over=False)
 
     def _log_active_schedule(self, deploy: Deploy) -> None:
         older = deploy.version != self.version

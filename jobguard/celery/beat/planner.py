@@ -198,11 +198,8 @@ class Planner:
             self._agenda.put(name, now)
         return self._agenda.next()
 
-    def note_open_runs(
-        self, runs: Iterable[RunState], is_held_up: Callable[[Open], bool], now: datetime
-    ) -> None:
-        """Find out from all open runs which jobs starve."""
-        self._starving = _starving(runs, is_held_up, now)
+    def note_starving(self, jobs: Iterable[str]) -> None:
+        self._starving = set(jobs)
 
     def _jobs_with_claims(self) -> set[str]:
         claims = self.store.client.prefix(self.store.keys.prefix("active"), keys_only=True).kvs
@@ -406,7 +403,7 @@ def _joins_backlog(job: Job, nominal: datetime, now: datetime, others: Collectio
     return behind
 
 
-def _starving(runs: Iterable[RunState], is_held_up: Callable[[Open], bool], now: datetime) -> set[str]:
+def starving(runs: Iterable[RunState], is_held_up: Callable[[Open], bool], now: datetime) -> set[str]:
     """Return the jobs with a run that busy workers have held up for half its time, and none with a day."""
     found: set[str] = set()
     served: set[str] = set()

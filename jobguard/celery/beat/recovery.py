@@ -22,7 +22,7 @@ from jobguard.celery.beat.job import Job, occurrence_text
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, isolated
 from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.beat.outages import CutOffWorkers
-from jobguard.celery.beat.planner import Planner
+from jobguard.celery.beat.planner import Planner, starving
 from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.runs import beat_transactions, checkpoints
@@ -140,7 +140,7 @@ class Recovery:
         self.open_runs = runs.opened.keys()
         self.planner.definitions.originals.forget_closed(runs.opened.values())
         self.planner.dispatcher.forget_closed(runs.opened.values())
-        self.planner.note_open_runs(runs.states.values(), self.lost_messages.is_held_up, now)
+        self.planner.note_starving(starving(runs.states.values(), self.lost_messages.is_held_up, now))
         self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
         self._received_at = {each: at for each, at in self._received_at.items() if each in runs.opened}
         for position, occurrence in enumerate(self._in_order(runs)):

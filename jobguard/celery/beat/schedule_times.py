@@ -26,11 +26,9 @@ from jobguard.system.local_zone import host_zone, local_zone
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 _PLANNABLE = "use a crontab, an interval or a subclass of celery.schedules.BaseSchedule"
 _NOTHING, _MINUTE, _HOUR = timedelta(), timedelta(minutes=1), timedelta(hours=1)
-_POLL_S = 60.0
-"""How soon to poll a schedule again that does not say when."""
+_POLL_S = 60.0  # how soon to poll a schedule again that does not say when
 _SAMPLES = [datetime(2026, 1, 1, tzinfo=UTC) + hours * timedelta(hours=6) for hours in range(2 * 365 * 4)]
 """Every six hours of two years. Zones whose clocks agree at all of these have the same rules."""
-
 _TOLERATED = timedelta(minutes=1)
 
 
