@@ -54,7 +54,7 @@ def test_a_released_build_plans_such_a_job_and_shows_its_acknowledgement(desk: D
     acknowledge(desk.client, "digest", actor=ANN)
     program = f"""
 from jobguard import Client, observe
-from jobguard.celery.beat.job import stored_job
+from jobguard.celery.beat.entries import stored_job
 from jobguard.observe.schedules import defined
 client = Client({list(desk.client.urls)!r}, namespace={desk.client.namespace!r}, timeout=30)
 assert "owner" not in observe.Schedule.__struct_fields__

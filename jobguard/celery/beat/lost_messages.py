@@ -47,8 +47,7 @@ logger = get_logger("jobguard.beat")
 
 _FRESH_S = 10.0
 _GAP_S = 2.0  # the shortest time between two questions
-_GONE_S = 30.0
-"""A worker that stopped answering within this time may have taken a message along."""
+_GONE_S = 30.0  # a worker that stopped answering within this time may have taken a message along
 _LASTING_S = 30.0
 """If questions have failed for so long, runs no longer wait for an answer."""
 _TRAIL_S = 120.0  # for how long the beat remembers a message that it no longer looks for
