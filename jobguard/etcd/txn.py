@@ -68,12 +68,13 @@ def delete_prefix_op(prefix: str | bytes) -> RequestOp:
     return delete_op(prefix, prefix_end(prefix))
 
 
+@lru_cache(maxsize=256)  # the two transactions of a task name the same few keys dozens of times
 def namespaced_key(namespace: str, *parts: str) -> str:
     """Make a key in a namespace. The parts are percent-encoded, so they may hold slashes."""
     return "/".join(("/jobguard", segment(namespace), *map(segment, parts)))
 
 
-@lru_cache(maxsize=1024)  # the two transactions of a task encode the same few names a hundred times
+@lru_cache(maxsize=1024)
 def segment(name: str) -> str:
     """Percent-encode a name, so it can be one part of a key."""
     return quote(name, safe=":")
@@ -92,6 +93,8 @@ def prefix_end(prefix: str | bytes) -> bytes:
 
 
 def to_bytes(text: str | bytes) -> bytes:
+    if type(text) is bytes:
+        return text
     if isinstance(text, str):
         return text.encode()
     if not isinstance(text, bytes | bytearray | memoryview):  # None would be written as an empty value

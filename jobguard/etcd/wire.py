@@ -719,7 +719,8 @@ def read_error(body: bytes) -> Failure:
     return Failure(found.code, found.message or found.error)
 
 
-_CAMEL_FIELD = re.compile(rb'"[a-z]+[A-Z]\w*"\s*:')
+# No field has a longer name. Without that bound, the search would read through values in base64.
+_CAMEL_FIELD = re.compile(rb'"[a-z]++[A-Z]\w{0,24}+"\s*:')
 
 
 def decode_request(body: bytes, kind: type[M]) -> M:

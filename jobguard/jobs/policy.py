@@ -301,6 +301,8 @@ def chosen(said: Mapping[str, Any], common: Policy, where: str) -> Policy:
     Raises ConfigurationError if a choice is wrong. Its text begins with `where`, such as
     "jobguard_jobs['digest']".
     """
+    if not said:
+        return common
     known = {each.name: each for each in fields(Policy)}
     read = {}
     for key, value in said.items():

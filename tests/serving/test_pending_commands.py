@@ -19,9 +19,11 @@ from jobguard_store.machine.commands import Origin, Put, decode
 from jobguard_store.machine.results import Applied, PutResult, Rows
 from jobguard_store.node import forward_to_leader
 from jobguard_store.node.forward_to_leader import Requests
+from jobguard_store.raft.messages import EntryId
 from jobguard_store.serving import pending_commands
 from jobguard_store.serving.pending_commands import WAITING_MAX, Proposals
-from tests.raft.alone import reply, settled_leader
+from tests.harness.members import soon
+from tests.raft.alone import append, carry_out, reply, settled_leader, tell
 
 pytestmark = pytest.mark.covers("E22", "E24")
 
@@ -184,7 +186,7 @@ async def test_a_rejection_from_before_a_restart_sends_nothing_again() -> None:
 async def test_commands_for_another_term_are_rejected() -> None:
     """The caller of such a command may know by now that it was lost, and have sent it again."""
     raft, posted = settled_leader(term=4), Mock()
-    requests = Requests(raft, limits(), posted, Mock())
+    requests = Requests(raft, limits(), posted, Mock(), Mock())
     before = raft.last_index
     for sequence, term in ((1, raft.term - 1), (2, raft.term), (3, raft.term + 1)):
         requests.receive(Forward(sender=2, to=1, term=term, sequences=(sequence,), commands=(b"x",)), 0)
@@ -198,7 +200,7 @@ async def test_a_leader_that_lags_in_applying_accepts_no_more(monkeypatch: pytes
     """While one command takes long, all later ones would stay in memory."""
     monkeypatch.setattr(forward_to_leader, "UNAPPLIED_MAX", 2)
     raft = settled_leader()
-    requests = Requests(raft, limits(), Mock(), Mock())
+    requests = Requests(raft, limits(), Mock(), Mock(), Mock())
     for expected in (1, 2, 2):
         submit(requests.proposals)
         requests.dispatch(0.0, disk_full=False)
@@ -206,6 +208,42 @@ async def test_a_leader_that_lags_in_applying_accepts_no_more(monkeypatch: pytes
             raft.persisted(entry.id)
         raft.step(reply(raft, 2))
         assert raft.commit_index == raft.last_index == raft.applied_index + expected
+
+
+async def test_commands_gather_until_the_last_append_is_committed() -> None:
+    raft = settled_leader()
+    requests, before = Requests(raft, limits(), Mock(), Mock(), Mock()), raft.last_index
+    for _ in range(3):
+        submit(requests.proposals)
+        requests.dispatch(0.0, disk_full=False)
+        assert raft.last_index == before + 1, "the first does not wait"
+    carry_out(raft)
+    tell(raft, reply(raft, 2))
+    requests.dispatch(0.0, disk_full=False)
+    assert raft.last_index == before + 3
+
+
+async def test_commands_gather_only_for_a_moment_if_the_followers_are_slow() -> None:
+    raft, round_due = settled_leader(), asyncio.Event()
+    requests, before = Requests(raft, limits(), Mock(), Mock(), round_due.set), raft.last_index
+    for _ in range(2):
+        submit(requests.proposals)
+        requests.dispatch(0.0, disk_full=False)
+    await soon(round_due.wait())
+    requests.dispatch(0.0, disk_full=False)
+    assert (raft.commit_index, raft.last_index) == (before, before + 2)
+
+
+async def test_a_forwarded_command_that_has_gathered_is_rejected_if_the_leader_steps_down() -> None:
+    raft, posted = settled_leader(), Mock()
+    requests = Requests(raft, limits(), posted, Mock(), Mock())
+    submit(requests.proposals)
+    requests.dispatch(0.0, disk_full=False)
+    requests.receive(Forward(sender=2, to=1, term=raft.term, sequences=(7,), commands=(b"x",)), 0)
+    requests.dispatch(0.0, disk_full=False)
+    tell(raft, append(EntryId(0, 0), term=raft.term + 1))
+    requests.dispatch(0.0, disk_full=False)
+    posted.post.assert_called_once_with(ForwardRefused(sender=1, to=2, sequences=(7,)))
 
 
 async def test_a_command_cancelled_before_it_was_sent_is_dropped() -> None:

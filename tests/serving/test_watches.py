@@ -80,6 +80,24 @@ def prefix(text: str) -> Interest:
     return Interest(text.encode(), prefix_end(text.encode()))
 
 
+@pytest.mark.parametrize(
+    ("value", "batches"), [(b"v", [[2, 3, 4]]), (b"v" * (64 << 10), [[2], [3], [4]])], ids=["small", "large"]
+)
+async def test_gathered_events_become_one_batch_unless_that_is_large(
+    value: bytes, batches: list[list[int]]
+) -> None:
+    world = World()
+    watch = world.watchers.watch(Interest(b"a"), 0)
+    gathering = asyncio.create_task(watch.gather())
+    asyncio.get_running_loop().call_soon(lambda: [world.change("a", value=value) for _ in range(3)])
+    await soon(gathering)
+    assert watch.progress() is None, "it would pass the events that wait"
+    for revisions in batches:
+        batch = await soon(anext(watch))
+        assert (batch.revision, [event.revision for event in batch.events]) == (revisions[-1], revisions)
+    assert watch.progress() == 4
+
+
 async def test_from_now_on_means_after_this_moment() -> None:
     world = World()
     world.change("a")

@@ -153,6 +153,8 @@ class WatchStream:
                 await self._send_events(watcher, batch.revision, batch.events)
                 watcher.busy = False
                 watcher.idle_since = asyncio.get_running_loop().time()
+                if self._node.is_writing:  # a message for each write would slow down the writers
+                    await watcher.subscription.gather()
         except Compacted as error:
             compacted = error.compact_revision
             await self._send_about(watcher.watch_id, revision=0, canceled=True, compact_revision=compacted)

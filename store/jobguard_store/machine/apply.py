@@ -115,7 +115,7 @@ class Machine:
     def deletions_at_most(self, command: Command) -> int:
         """Return how many keys a command may delete at most."""
         match command:
-            case Put():
+            case Range() | Put():
                 return 0
             case Txn():
                 return max(

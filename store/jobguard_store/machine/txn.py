@@ -145,6 +145,8 @@ def is_true(compare: Compare, keys: Keyspace) -> bool:
         return not of_value and bool(_RELATION[compare.result](0, compare.number))
     target, relation = _TARGET[compare.target], _RELATION[compare.result]
     operand: int | bytes = compare.value if of_value else compare.number
+    if len(found) == 1:
+        return bool(relation(target(found[0]), operand))
     return all(relation(target(record), operand) for record in found)
 
 

@@ -150,7 +150,7 @@ class Applier:
                 f"log entry {entry.index} was written by a newer jobguard ({unknown}): start this node with "
                 "that version."
             ) from unknown
-        if self._machine.deletions_at_most(command) > MANY_KEYS:
+        if len(self._machine.keys) > MANY_KEYS and self._machine.deletions_at_most(command) > MANY_KEYS:
             self._free.clear()
             self._lessor.pause(self._loop.time())
             self._rounds.in_background(self._apply_on_thread(entry, origin, command))

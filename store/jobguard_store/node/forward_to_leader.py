@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 
 from jobguard_store.cluster.hold_back_commits import Outgoing
 from jobguard_store.cluster.messages import REFUSED, Ask, AskReply, Forward, ForwardRefused, Question
@@ -26,12 +27,22 @@ from jobguard_store.serving.pending_commands import Proposals
 UNAPPLIED_MAX = 10_000
 UNAPPLIED_BYTES_MAX = 64 << 20
 FORWARD_BYTES_MAX = 1 << 20
+# Each append wakes every member twice and costs it an fsync, however few commands it has. So new commands
+# wait until the last append is committed. But no longer than this, because members may be far apart.
+GATHER_S = 0.005
 
 
 class Requests:
     """The requests of this node's callers, and those that other members have sent to it as their leader."""
 
-    def __init__(self, raft: Raft, limits: RequestLimits, outgoing: Outgoing, transport: Transport) -> None:
+    def __init__(
+        self,
+        raft: Raft,
+        limits: RequestLimits,
+        outgoing: Outgoing,
+        transport: Transport,
+        schedule_round: Callable[[], None],
+    ) -> None:
         self.proposals = Proposals(raft.node_id, limits)
         self.reads = Reads(limits)
         self.lease_questions = LeaseQuestions(limits)
@@ -41,6 +52,8 @@ class Requests:
         self._transport = transport
         self._me = raft.node_id
         self._loop = asyncio.get_running_loop()
+        self._schedule_round = schedule_round
+        self._gathering: asyncio.TimerHandle | None = None  # runs from an append until its commit
         self._forwarded: list[Forward] = []
         self._unapplied: deque[tuple[int, int]] = deque()  # what we appended as leader: last index, bytes
 
@@ -96,6 +109,8 @@ class Requests:
         self.lease_questions.tick(now, has_leader=has_leader)
 
     def stop(self) -> None:
+        if self._gathering:
+            self._gathering.cancel()
         self.proposals.stop()
         self.reads.stop()
         self.lease_questions.stop()
@@ -103,10 +118,13 @@ class Requests:
     # --- while this node leads --------------------------------------------------------------------
 
     def _lead(self, now: float, disk_full: bool) -> None:
-        if self._may_append():
-            self._append(disk_full)
-        else:
+        if self._gathering and self._raft.commit_index == self._raft.last_index:
+            self._gathering.cancel()
+            self._gathering = None
+        if not self._may_append():
             self._reject_forwards()
+        elif not self._gathering:
+            self._append(disk_full)
         for question in self.lease_questions.to_ask(now):
             self.reads.asked(question.ask(self._me, self._me))
         if self.reads.gathered:
@@ -133,8 +151,13 @@ class Requests:
         if commands:
             self._raft.propose(commands)
             self._unapplied.append((self._raft.last_index, sum(map(len, commands))))
+            self._gathering = self._loop.call_later(GATHER_S, self._stop_gathering)
         for forwarder in forwarders:
             self._outgoing.awaited(forwarder, self._raft.last_index)
+
+    def _stop_gathering(self) -> None:
+        self._gathering = None
+        self._schedule_round()
 
     # --- while another member leads ---------------------------------------------------------------
 

@@ -274,6 +274,11 @@ class Node:
         # After a shorter pause, a write would have to wait for several parts of the long work.
         await asyncio.sleep(GIVE_WAY_S if self._replica.writing else 0)
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether any caller waits for a write."""
+        return self._replica.writing
+
     # --- reads ------------------------------------------------------------------------------------
 
     async def read_barrier(self) -> None:

@@ -96,7 +96,7 @@ class Replica:
         self.peers = peers = PeerConnections(config, opened, tls, raft, journal, self.limits, rounds)
         self._transport = transport = peers.transport
         self._outgoing = peers.outgoing
-        self._requests = requests = Requests(raft, self.limits, self._outgoing, transport)
+        self._requests = requests = Requests(raft, self.limits, self._outgoing, transport, rounds.schedule)
         self.space = space = Space(config, opened, raft, journal, rounds, self.propose)
         self._applier = Applier(state, raft, journal, requests, peers, space, rounds)
         self._duties = LeaderDuties(raft, state.machine, requests.lessor, space.history, peers, loaded.boot)

@@ -24,6 +24,8 @@ from jobguard_store.serving.history import History, Interest, weight
 
 # In bytes, about. A short queue is enough, because a watcher reads in history what the queue has no room for.
 QUEUE_WEIGHT_MAX = 4 << 20
+GATHER_S = 0.02  # how long a busy watcher's events may wait for company
+GATHERED_WEIGHT_MAX = 128 << 10  # merged, they stay far below the size that a client accepts in one message
 BATCH_EVENTS = 1000
 # The events of a revision that has more are searched on another thread.
 MANY_EVENTS = 10_000
@@ -89,6 +91,14 @@ class Subscription:
                     return caught
             else:
                 await self._wait()
+
+    async def gather(self) -> None:
+        """If no events wait, let some gather for a moment. They become one batch, unless that is large."""
+        if self.live and not self._queue:
+            await asyncio.sleep(GATHER_S)
+            if len(self._queue) > 1 and self._queued_weight <= GATHERED_WEIGHT_MAX:
+                events = [event for batch in self._queue for event in batch.events]
+                self._queue = deque([WatchBatch(self._queue[-1].revision, events)])
 
     def progress(self) -> int | None:
         """Return the store's revision, or None if the consumer has not got all events up to it yet."""
