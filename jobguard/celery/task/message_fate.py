@@ -21,10 +21,12 @@ from msgspec.structs import replace
 from jobguard.runs.records.header import Header
 
 LATER_S = 30.0  # before the next try of a run that cannot start now; a beat waits as long
-_PASS_ON_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, LATER_S)  # the pause before each time
+# The pause before each time. Workers poll Redis each second, and it serves the one that has waited longest.
+# After whole seconds, that would be the worker that has just sent the message on, again and again.
+_PASS_ON_S = (0.0, 1.5, 2.5, 3.5, 7.5, 15.5, 30.5)
+_HAND_ON_S = (0.0, 0.5, 1.5, 1.5, 2.5, 3.5, 4.5, 7.5)
 _PASSES_OF_STRAY = 10  # two minutes
 _PASSES_MAX = 3000  # about a day, after which the beat that planned the run has ended it
-_HAND_ON_S = (0.0, 1.0, 1.0, 2.0, 2.0, 4.0, 4.0, 8.0)  # the pause before each time
 _DEATHS_MAX = 4  # `on_lost: rerun` allows as many attempts
 
 
@@ -84,7 +86,7 @@ class Spread(Enum):
 
 
 # Five minutes in all. But a message that goes to several queues multiplies each time it is handed on.
-_HAND_ONS_MAX = {Spread.ONE: 43, Spread.UNKNOWN: 4, Spread.ALL: 0}
+_HAND_ONS_MAX = {Spread.ONE: 45, Spread.UNKNOWN: 4, Spread.ALL: 0}
 
 
 @dataclass(frozen=True, slots=True)

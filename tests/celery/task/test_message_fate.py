@@ -128,7 +128,9 @@ def test_a_message_is_passed_on_after_growing_pauses() -> None:
         assert fate.header is not None
         message = MessageFacts(fate.header, 1, unacknowledged=False, redelivered=False)
         pauses.append(fate.after_s)
-    assert pauses == [0, 1, 2, 4, 8, 16, 30, 30]
+    assert pauses == [0, 1.5, 2.5, 3.5, 7.5, 15.5, 30.5, 30.5], (
+        "whole seconds keep step with the polls of Redis"
+    )
 
 
 def test_a_message_that_cannot_be_claimed_is_handed_on_quickly_and_then_slowly_for_five_minutes() -> None:
@@ -136,7 +138,7 @@ def test_a_message_that_cannot_be_claimed_is_handed_on_quickly_and_then_slowly_f
     while (fate := decide(NotRun.CANNOT_CLAIM, message)).header and len(pauses) < 100:
         message = MessageFacts(fate.header, 1, unacknowledged=False, redelivered=False)
         pauses.append(fate.after_s)
-    assert pauses == [0, 1, 1, 2, 2, 4, 4] + [8] * 36
+    assert pauses == [0, 0.5, 1.5, 1.5, 2.5, 3.5, 4.5] + [7.5] * 38
     assert fate.action is Action.DROP
     assert not message.is_stray, "its run was not looked for"
     next_retry = MessageFacts(message.header, 2, unacknowledged=False, redelivered=False)

@@ -48,7 +48,7 @@ from tests.celery.stage import START
 
 PLANNED = header("default", Occurrence("work", START), 1)
 OWN = {**PLANNED, "own_call": True}
-HANDED_ON_ENOUGH = {"handed_on": 43, "handed_on_r": 1}
+HANDED_ON_ENOUGH = {"handed_on": 45, "handed_on_r": 1}
 CLAIMED = Attempt(n=1, r=1, host="here", pid=1, nonce="b", since=START, task_id="1")
 
 
@@ -210,7 +210,7 @@ def test_a_worker_waits_for_its_broker_only_with_a_message_that_no_beat_can_send
     assert waits == [1, 600]
 
 
-@pytest.mark.parametrize(("exchange", "times"), [("", 43), ("topics", 4), ("everyone", 0)])
+@pytest.mark.parametrize(("exchange", "times"), [("", 45), ("topics", 4), ("everyone", 0)])
 def test_a_message_that_may_multiply_is_handed_on_less_often(
     task: Any, sent: list[dict[str, Any]], exchange: str, times: int
 ) -> None:
