@@ -280,6 +280,7 @@ class EtcdClient:
         failure: Iterable[RequestOp] = (),
         *,
         timeout: float | None = None,
+        likely: bool = False,
     ) -> wire.TxnResponse:
         """Repeat a transaction until its outcome is known, for at most `timeout` seconds.
 
@@ -290,7 +291,7 @@ class EtcdClient:
         After OutcomeUnknown the transaction may still take effect. To prevent that, make one of its compares
         false.
         """
-        return self.txn_known(compare, success, failure, timeout=timeout).response
+        return self.txn_known(compare, success, failure, timeout=timeout, likely=likely).response
 
     def txn_known(
         self,
@@ -299,12 +300,16 @@ class EtcdClient:
         failure: Iterable[RequestOp] = (),
         *,
         timeout: float | None = None,
+        likely: bool = False,
     ) -> Known:
         """Repeat a transaction until its outcome is known, and say whether it was sent more than once.
 
         Use it only if a second success does no harm, or if the first one makes the compares fail.
+
+        If success is `likely`, the first request leaves out `failure`, which every node would have to decode.
         """
-        request = wire.TxnRequest(compare=tuple(compare), success=tuple(success), failure=tuple(failure))
+        whole = wire.TxnRequest(compare=tuple(compare), success=tuple(success), failure=tuple(failure))
+        request = wire.TxnRequest(compare=whole.compare, success=whole.success) if likely else whole
         deadline = time.monotonic() + (self.timeout if timeout is None else timeout)
         unknown: OutcomeUnknown | None = None
         while True:
@@ -314,11 +319,14 @@ class EtcdClient:
                 response = self._call(
                     "/v3/kv/txn", request, wire.TxnResponse, repeatable=False, timeout=try_s
                 )
-                return Known(response, unknown is not None)
+                if response.succeeded or request is whole:
+                    return Known(response, unknown is not None)
+                request = whole
+                continue
             except WrongCluster:
                 raise
             except OutcomeUnknown as error:
-                unknown = error
+                unknown, request = error, whole
             except Unavailable:
                 if left <= try_s and unknown is None:
                     raise

@@ -115,6 +115,7 @@ def finish(
         success=(delete_op(active), *ended),
         failure=(get_op(keys.done(occurrence)), get_op(active), *without_lease, *own),
         read=read,
+        likely=True,
     )
 
 

@@ -128,6 +128,7 @@ def claim(
             get_op(keys.identity()),
         ),
         read=lambda answer: _read_claim(answer, keys, occurrence, attempt, overlap, identity),
+        likely=True,
     )
 
 

@@ -31,10 +31,12 @@ class Transaction(Generic[T]):
     success: Ops
     failure: Ops
     read: Callable[[TxnResponse], T]
+    likely: bool = False  # it seldom fails, so its first sending leaves out `failure`
 
     def send(self, client: "EtcdClient", timeout: float | None = None) -> T:
         """Send this until the store answers. Raises Unavailable or OutcomeUnknown after `timeout` seconds."""
-        return self.read(client.txn_until_known(self.compare, self.success, self.failure, timeout=timeout))
+        parts = self.compare, self.success, self.failure
+        return self.read(client.txn_until_known(*parts, timeout=timeout, likely=self.likely))
 
 
 def only_if(compare: Sequence[Compare], *writes: RequestOp) -> Transaction[bool]:

@@ -43,6 +43,22 @@ def test_a_put_whose_answer_is_lost_is_unknown_and_not_repeated(
     assert found.version == 1
 
 
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_likely_transaction_takes_a_second_request_only_to_fail(
+    far: Client, wire: Proxy, lost: int
+) -> None:
+    key = far.key("claim")
+    claim = [compare_absent(key)], [put_op(key, "nonce")], [get_op(key)]
+    wire.lose(lost)
+    first, repeated = far.txn_known(*claim, likely=True)
+    assert (first.succeeded, repeated, len(wire.seen)) == (not lost, bool(lost), 1 + lost)
+    second, repeated = far.txn_known(*claim, likely=True)
+    assert (second.succeeded, repeated, len(wire.seen)) == (False, False, 3 + lost)
+    for failed in [second, first][: 1 + lost]:
+        assert failed.responses[0].response_range is not None
+        assert failed.responses[0].response_range.kvs[0].value == b"nonce"
+
+
 def test_a_transaction_is_sent_again_until_known_and_done_once(
     far: Client, client: Client, wire: Proxy
 ) -> None:
