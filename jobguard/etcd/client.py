@@ -12,7 +12,7 @@ When an answer is lost, the client sends these requests again by itself:
     revoke                     A lease ends only once. "Not found" means that the first try succeeded.
 
 It never repeats a put, a delete or a transaction that writes: the caller gets OutcomeUnknown. Only
-`txn_until_known` sends an identical transaction again, and the transaction's compares must make that
+`txn_until_known` sends the same transaction again, and the transaction's compares must make that
 harmless.
 """
 
