@@ -23,6 +23,8 @@ app.conf.broker_connection_retry_on_startup = True
 app.conf.timezone = timezone(scenario.shift)
 if scenario.results:
     app.conf.result_backend = f"{scenario.server}/1"
+else:
+    app.conf.result_expires = None  # or Celery adds a job of its own, at four in the morning
 if scenario.scheduler:
     app.conf.beat_scheduler = scenario.scheduler
 if "beat" in sys.argv:
