@@ -67,7 +67,9 @@ class _SentQueues:
     def __init__(self) -> None:
         self.by_job: dict[str, str] = {}  # empty for a message whose queue only the broker knows
         self.count = 0  # of all messages of runs that the broker has taken
-        after_task_publish.connect(self._note)  # a weak reference, which ends with this object
+        # A weak reference, which ends with this object. It needs an id of its own: before 5.7, Celery takes
+        # it for a duplicate while the scheduler that it made for its banner still exists.
+        after_task_publish.connect(self._note, dispatch_uid=secrets.token_hex())
 
     def _note(self, headers: dict[str, Any], exchange: Any = None, routing_key: Any = None, **_: Any) -> None:
         if job := (headers.get(HEADER) or {}).get("job"):

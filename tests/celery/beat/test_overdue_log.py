@@ -156,13 +156,17 @@ def test_a_standby_beat_reports_a_leader_that_does_nothing(
     assert caplog.text.count("leads; this beat stands by") == 1
 
 
-def test_a_run_names_the_queue_to_which_its_message_was_routed(bench: Bench) -> None:
+def test_a_run_names_the_queue_to_which_its_message_was_routed(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Before 5.7, Celery's signals cannot tell one object's method from another's.
+    monkeypatch.setattr("celery.utils.dispatch.signal._make_id", lambda it: id(getattr(it, "__func__", it)))
     with Celery("beats", broker="memory://", set_as_current=False) as app:
         app.conf.jobguard_endpoints = [bench.store.url]
         app.conf.jobguard_namespace = bench.namespace
         app.conf.task_routes = {"t": {"queue": "reports"}}
         app.conf.beat_schedule = {"work": {"task": "t", "schedule": 0.5}}
-        scheduler = Scheduler(app)
+        for_the_banner, scheduler = Scheduler(app, lazy=True), Scheduler(app)
 
         def published() -> list[Open]:
             scheduler.tick()
@@ -171,6 +175,7 @@ def test_a_run_names_the_queue_to_which_its_message_was_routed(bench: Bench) -> 
 
         assert until(published, "a run is published")[0].queue == "reports"
         scheduler.close()
+        for_the_banner.close()
 
 
 def test_a_beat_does_not_name_itself_as_the_other_leader(
