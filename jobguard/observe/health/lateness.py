@@ -91,7 +91,7 @@ class PlannedJobs:
 
     def unplanned(self, leader: str, now: datetime) -> Iterator[Late]:
         """Yield the runs that the beat at `leader` should have planned, or a host should have started."""
-        why = f"the beat on {leader} leads, and has not planned it" if leader else "no beat leads"
+        why = f"the beat on {leader} leads, and has not planned it yet" if leader else "no beat leads"
         for job, (_, due) in self._at_beats.items():
             # The first comparison saves computing the delay of each punctual job.
             if due and now - due > GRACE and now - due > GRACE + self.schedules.records[job].delay:
