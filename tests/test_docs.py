@@ -77,21 +77,30 @@ def test_the_manual_installs_nothing_from_pypi_under_our_name() -> None:
     assert [page.name for page in PAGES if re.search(r"pip install [\"']?jobguard", page.read_text())] == []
 
 
+IN_A_BURST = ("jobguard, three nodes", "Celery's own beat", "redbeat", "Procrastinate, three servers")
+IN_A_CRASH = ("jobguard", "plain Celery", "Celery with redbeat", "Procrastinate", "Oban")
+WITH_RERUNS = ('jobguard with `"on_lost": "rerun"`', "Procrastinate with a job that retries")
+
+
 @pytest.mark.parametrize(
-    ("claim", "subjects", "column"),
+    ("claim", "table", "subjects", "column"),
     [
-        ("After `kill -9`", [f"takeover after kill -9 | {each}" for each in ("jobguard", "redbeat")], 0),
-        ("from sending to result", ["jobguard, guarded", "plain Celery"], 1),
-        ("tasks per second", ["jobguard, guarded", "plain Celery"], 0),
-        ("a thousand jobs", [f"1,000 | {each}" for each in ("jobguard", "Celery's own beat", "redbeat")], 0),
+        ("a thousand jobs", "## Many jobs", [*IN_A_BURST, "Oban, three servers"], 0),
+        ("the scheduler is killed", "The scheduler dies", ["jobguard", "Procrastinate", "Oban"], 4),
+        ("a worker is killed", "The worker dies", IN_A_CRASH, 0),
+        ("restarts them", "The worker dies", WITH_RERUNS, 4),
+        ("from sending to result", "## Celery tasks", ["jobguard, guarded", "plain Celery"], 1),
+        ("tasks per second", "## Celery tasks", ["jobguard, guarded", "plain Celery"], 0),
     ],
 )
-def test_the_readmes_figures_are_those_of_the_benchmark(claim: str, subjects: list[str], column: int) -> None:
-    results = (ROOT / "benchmarks" / "RESULTS.md").read_text()
-    cells = (results.partition(f"\n| {row} | ")[2].split(" | ")[column] for row in subjects)
+def test_the_readmes_figures_are_those_of_the_benchmark(
+    claim: str, table: str, subjects: list[str], column: int
+) -> None:
+    results = (ROOT / "benchmarks" / "RESULTS.md").read_text().partition(table)[2]
+    cells = (results.partition(f"| {row}")[2].split(" | ")[1 + column] for row in subjects)
     figures = (ROOT / "README.md").read_text().partition("## Figures")[2].partition("\n## ")[0]
     (line,) = (line for line in figures.splitlines() if claim in line)
-    assert re.findall(r" (\d[\d.,]*\d)", line) == [cell.split()[0] for cell in cells]
+    assert re.findall(r"(?<!lock's) (\d(?:[\d.,]*\d)?)", line) == [cell.split()[0] for cell in cells]
 
 
 def test_every_page_is_in_the_readme() -> None:
