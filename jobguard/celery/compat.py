@@ -2,9 +2,9 @@
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial
-from inspect import signature
+from inspect import isgenerator, signature
 from operator import attrgetter
 from typing import Any, Protocol
 
@@ -168,6 +168,20 @@ def keep_receivers_in_one_list(signal: Any) -> None:
             signal.receivers = known
 
     signal._clear_dead_receivers = clear_in_place
+
+
+def finish_reading_results(hub: Any) -> None:
+    """Read the rest of each pool process's result that was half read when the event loop ended."""
+    # A large result arrives in parts. Before 5.7, Celery would take the rest for a new message, and the
+    # worker would never exit. A run that is handed over at SIGTERM sends such a result at just that moment.
+    from multiprocessing.connection import wait
+
+    for fd, registered in list(hub.readers.items()):
+        if registered and isgenerator(reading := registered[0]):
+            with suppress(OSError, EOFError):  # that process has died, which the pool notices
+                for _ in reading:
+                    if not wait([fd], timeout=1.0):
+                        break
 
 
 # --- errors at start-up ---

@@ -1,6 +1,8 @@
 """Private names of Celery are used in one module, and a beat or worker does not start if one is missing."""
 
 import ast
+import os
+import pickle
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,6 +10,7 @@ from types import SimpleNamespace
 import celery.beat
 import pytest
 from celery import Celery, Task, bootsteps
+from celery.concurrency.asynpool import ResultHandler
 from celery.utils.dispatch import Signal
 from celery.worker.request import Request
 
@@ -15,7 +18,7 @@ import jobguard
 from jobguard.celery import compat
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler
-from jobguard.celery.worker.boot import GuardTasks
+from jobguard.celery.worker.boot import GuardTasks, KeepLease
 from jobguard.errors import ConfigurationError
 
 PACKAGE = Path(jobguard.__file__).parent
@@ -126,3 +129,19 @@ def test_a_beat_or_worker_without_one_says_what_to_do(monkeypatch: pytest.Monkey
     for start in (lambda: Scheduler(app, lazy=True), lambda: GuardTasks(SimpleNamespace(app=app))):
         with pytest.raises(SystemExit, match=r"^jobguard: Celery .* upgrade jobguard, or install"):
             start()
+
+
+def test_a_stopping_worker_reads_the_rest_of_a_result() -> None:
+    """Before 5.7, Celery would take that rest for a new message, and wait for its end forever."""
+    result, received = pickle.dumps("handed over"), []
+    reader, writer = os.pipe()
+    with open(reader, "rb"), open(writer, "wb", buffering=0) as pool_process:
+        os.set_blocking(reader, False)
+        pool_process.write(len(result).to_bytes(4))
+        handler = SimpleNamespace(handle_event=None)
+        reading = ResultHandler._recv_message(handler, lambda *_: None, reader, received.append)
+        next(reading)  # the event loop's last round
+        pool_process.write(result)
+        worker = SimpleNamespace(hub=SimpleNamespace(readers={reader: (reading, ())}))
+        KeepLease(worker).close(worker)
+    assert received == ["handed over"]

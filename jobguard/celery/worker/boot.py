@@ -154,6 +154,8 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def close(self, worker: Any) -> None:
         """Note which runs the worker holds, because Celery forgets them when it stops consuming."""
+        if worker.hub is not None:
+            compat.finish_reading_results(worker.hub)
         self._held = remote_control.held_requests()
 
     def stop(self, worker: Any) -> None:
