@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from copy import copy
 from importlib import import_module
 from typing import Any
+from weakref import WeakSet
 
 import celery.beat
 import celery.worker.components
@@ -149,7 +150,7 @@ _KNOW_THEIR_HOST = [
 _WEAK_SETS = (
     worker_state.reserved_requests,
     worker_state.active_requests,
-    worker_state.scheduled_requests,
+    getattr(worker_state, "scheduled_requests", WeakSet()),  # since Celery 5.7
     remote_control.requests_received,
 )
 
