@@ -21,8 +21,9 @@ from msgspec.structs import replace
 from jobguard.runs.records.header import Header
 
 LATER_S = 30.0  # before the next try of a run that cannot start now; a beat waits as long
-# The pause before each time. Workers poll Redis each second, and it serves the one that has waited longest.
-# After whole seconds, that would be the worker that has just sent the message on, again and again.
+# How long a worker pauses before it sends a message on for the first time, the second time, and so on.
+# Workers poll Redis each second, and Redis gives a message to the worker that has waited longest. After a
+# pause of whole seconds, the sender would be that worker, and would get its own message back each time.
 _PASS_ON_S = (0.0, 1.5, 2.5, 3.5, 7.5, 15.5, 30.5)
 _HAND_ON_S = (0.0, 0.5, 1.5, 1.5, 2.5, 3.5, 4.5, 7.5)
 _PASSES_OF_STRAY = 10  # two minutes

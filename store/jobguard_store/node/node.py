@@ -272,7 +272,7 @@ class Node:
     async def give_way(self) -> None:
         """Pause for a moment, so that other requests are served. Long work calls this after each part."""
         # After a shorter pause, a write would have to wait for several parts of the long work.
-        await asyncio.sleep(GIVE_WAY_S if self._replica.writing else 0)
+        await asyncio.sleep(GIVE_WAY_S if self.is_writing else 0)
 
     @property
     def is_writing(self) -> bool:

@@ -24,7 +24,7 @@ from jobguard_store.serving.history import History, Interest, weight
 
 # In bytes, about. A short queue is enough, because a watcher reads in history what the queue has no room for.
 QUEUE_WEIGHT_MAX = 4 << 20
-GATHER_S = 0.02  # how long a busy watcher's events may wait for company
+GATHER_S = 0.02  # how long a busy watcher's events may wait, to be sent with later ones
 GATHERED_WEIGHT_MAX = 128 << 10  # merged, they stay far below the size that a client accepts in one message
 BATCH_EVENTS = 1000
 # The events of a revision that has more are searched on another thread.
