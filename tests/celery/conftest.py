@@ -20,6 +20,7 @@ from jobguard.runs.keys import Keys
 from jobguard.settings import Settings
 from tests.celery.stage import Stage
 from tests.harness import rabbitmq, redis_broker
+from tests.harness.clocks import HOUR_S
 from tests.harness.ports import own_ports
 from tests.harness.stores import PLUGINS_KINDS, Cluster, Kind, Node
 from tests.harness.workers import PATIENCE_S, Bench, until
@@ -114,6 +115,13 @@ def client(request: pytest.FixtureRequest, stores: Callable[[Kind], Cluster]) ->
     """Of both kinds of store, for tests of one leader's term."""
     with Client(stores(request.param).endpoints, timeout=30) as client:
         yield client
+
+
+@pytest.fixture(autouse=True)
+def rounds_have_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A leader ends a round early after five seconds. What a test sees must not depend on its host's load."""
+    monkeypatch.setattr("jobguard.celery.beat.planner._TICK_S", HOUR_S)
+    monkeypatch.setattr("jobguard.celery.beat.recovery._ROUND_S", HOUR_S)
 
 
 @pytest.fixture

@@ -31,7 +31,6 @@ from jobguard.runs.records.schedule import Cursor, Deploy, Identity
 from jobguard.runs.state import RunState
 from jobguard.runs.transaction_parts import TOGETHER, Fence, Seen
 from tests.celery.stage import publish
-from tests.harness.clocks import HOUR_S
 from tests.harness.ports import REFUSING
 from tests.harness.stores import PLUGINS_KINDS, Kind, running
 
@@ -221,7 +220,6 @@ def test_a_thousand_that_are_due_at_once_are_planned_in_few_requests(
     kind: Kind, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each request waits for the disk. `make bench` measures the time."""
-    monkeypatch.setattr("jobguard.celery.beat.planner._TICK_S", HOUR_S)
     jobs = {f"job {number}": Job(f"job {number}", "t", EVERY_MINUTE, Policy(), 0) for number in range(1000)}
     now, sent = START, []
 
