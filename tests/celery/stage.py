@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from jobguard.celery.beat.definitions import Definitions
-from jobguard.celery.beat.dispatcher import Dispatcher, OwnMessage, Sent
+from jobguard.celery.beat.dispatcher import Dispatcher, SendResult, Sent
 from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.namespace import NAMELESS, Project, Registration
@@ -110,10 +110,12 @@ class Stage:
 
     def offline(self, leader: Planner, sent: dict[str, set[datetime]]) -> OfflineSender:
         """The leader loses the store."""
-        return OfflineSender(leader, leader.dispatcher.publish, sent)
+        return OfflineSender(leader.dispatcher, leader.dispatcher.publish, sent)
 
     def upkeep(self, leader: Planner, *, after_outage: bool = False) -> None:
-        Recovery(leader, self.fleet).round(after_outage=after_outage)  # type: ignore[arg-type]
+        recovery = Recovery(leader.dispatcher, self.fleet)  # type: ignore[arg-type]
+        recovery.round(after_outage=after_outage)
+        leader.note_starving(recovery.starving)
 
     def at(self, seconds: float) -> None:
         self.now = START + timedelta(seconds=seconds)
@@ -187,7 +189,7 @@ def finish(stage: Stage, claimed: Claimed, *, too_late: bool = False) -> None:
     assert stage.client.txn(step.compare, step.success, step.failure).succeeded is not too_late
 
 
-def publish(scheduler: Scheduler, record: Open) -> Sent | OwnMessage:
+def publish(scheduler: Scheduler, record: Open) -> SendResult:
     """Have a scheduler that need not lead publish a run of one of its jobs."""
     source = scheduler._loop.source
     return scheduler._loop.publisher.publish(source.send, record, source.jobs()[record.job])

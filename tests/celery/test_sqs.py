@@ -10,7 +10,7 @@ import pytest
 from celery import Celery
 
 import jobguard
-from jobguard.celery.beat import lost_messages
+from jobguard.celery.beat import lost_messages, message_search
 from jobguard.celery.beat.dispatcher import Sent
 from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.beat.scheduler import Scheduler
@@ -105,7 +105,7 @@ def test_a_message_is_unsent_if_sqs_has_become_unreachable(
 def test_a_message_is_followed_from_the_queue_to_a_worker_that_dies(
     bench: Bench, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lost_messages, "SQS_LAG_S", 0.0)
+    monkeypatch.setattr(message_search, "SQS_LAG_S", 0.0)
     monkeypatch.setattr(lost_messages, "_GAP_S", 0.0)
     options = {"wait_time_seconds": 1, "predefined_queues": {"celery": {"url": queue}}}
     with project(bench, options) as app:

@@ -1,51 +1,83 @@
 """Choose the definition by which to plan each job: the one in this beat's code, or the one in the store.
 
-The stored definition may come from another version of the code, or from an operator.
+The stored definition may come from another version of the code, or from an operator. For each job,
+`Definitions.reconcile` gathers the facts, lets `choose` decide, and carries out that `Choice`.
 
 Invariant: a definition that newer code installed, or that an operator made at run time, is not overwritten.
 """
 
 import secrets
-from collections.abc import Collection, Iterable, Mapping, Sequence, Set
-from contextlib import suppress
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from enum import Enum, auto
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from celery.utils.log import get_logger
 
 from jobguard.celery.beat.job import Job, stored_job
-from jobguard.celery.beat.leader_store import LONG_AGO, LeaderStore, Stale
+from jobguard.celery.beat.leader_store import Stale
 from jobguard.celery.beat.namespace import Registration, replaces_all
-from jobguard.errors import ConfigurationError, ServerError
+from jobguard.celery.beat.original_jobs import OriginalJobs
+from jobguard.celery.beat.scheduler_rows import SchedulerRows
+from jobguard.errors import ServerError
 from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
-from jobguard.jobs.rows import Past, Row
-from jobguard.jobs.times import DAY, RUNS_COMPARED, At, Cron, next_look, owed_run, within
+from jobguard.jobs.times import RUNS_COMPARED, Cron, owed_run, within
 from jobguard.observe.reader import Reader, under
-from jobguard.operate.schedules import record_at
-from jobguard.runs import beat_transactions, trimming
-from jobguard.runs.records.encoding import encode, readable
+from jobguard.runs import beat_transactions
+from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CODE, Control, Cursor, StoredSchedule
 from jobguard.runs.restore import first_cursor, is_from_backup, start_of_new_times
-from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Written, first, see
+from jobguard.runs.transaction_parts import Led, Seen, Transaction, Written, first, see
 
 logger = get_logger("jobguard.beat")
 
-StoredRecords = tuple[KeyValue | None, ...]  # of a job: definition, cursor, control
-
 READ_TOGETHER = 32  # jobs, because etcd allows 128 operations in a transaction
-OTHER_CALL = (
-    "the job's task or arguments have changed since this run began, and the store has no copy of the "
-    "original message: start the run again with --start-over"
-)
-_ROUTE = ("queue", "exchange", "exchange_type", "routing_key", "priority")
-_TIDY = timedelta(minutes=1)  # between two searches for copies of definitions that no run needs
 _SHADOWED = "a schedule that was created at run time has the same name: rename or remove one of the two"
+
+
+class Choice(Enum):
+    """What the leader does with a job that the store has a definition of."""
+
+    KEEP_RUN_TIME = auto()  # plan it as an operator has defined it
+    KEEP_OTHER_CODE = auto()  # plan it as the active version of the code has defined it
+    INSTALL = auto()  # store this code's definition, unless the stored one says the same
+    FINISH = auto()  # its row has had its last run, and stays in sight for a day
+    DISABLE = auto()  # its row was disabled, and stays in sight
+    WITHDRAW = auto()  # remove it from the schedule
+
+
+def choose(
+    stored: StoredSchedule,
+    *,
+    is_in_code: bool,
+    is_code_active: bool,
+    has_just_ended: bool,
+    is_disabled: bool,
+) -> Choice:
+    """Decide between a job's `stored` definition and this beat's code. The last two flags concern rows."""
+    if stored.made_at_run_time:
+        return Choice.KEEP_RUN_TIME
+    if not is_code_active:
+        return Choice.KEEP_OTHER_CODE
+    if is_in_code:
+        return Choice.INSTALL
+    if has_just_ended:
+        return Choice.FINISH
+    return Choice.DISABLE if is_disabled else Choice.WITHDRAW
+
+
+class _StoredJob(NamedTuple):
+    """A job's records as last read. They are decoded later, so a bad one stops no other job."""
+
+    schedule: KeyValue | None
+    cursor: KeyValue | None
+    control: KeyValue | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,13 +102,14 @@ class Definitions:
     code: Mapping[str, Job]
     is_code_current: bool = True
     left_out: dict[str, str] = field(default_factory=dict)  # why a job in `code` is not installed, by name
+    # These three have the same keys: the jobs that are planned. `_plan_by` adds to them.
     jobs: dict[str, Job] = field(default_factory=dict)
     cursors: dict[str, Seen[Cursor]] = field(default_factory=dict)
-    controls: dict[str, Seen[Control] | None] = field(default_factory=dict)
     revisions: dict[str, int] = field(default_factory=dict)  # of each job's definition
+    controls: dict[str, Seen[Control] | None] = field(default_factory=dict)
     revision: int = 0  # of the store, when the schedule was read
     _is_code_active: bool = False
-    _stored: dict[str, StoredRecords] = field(default_factory=dict)  # as last read, for `reconcile`
+    _stored: dict[str, _StoredJob] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.store, self.source = self.registration.store, self.registration.source
@@ -106,7 +139,9 @@ class Definitions:
             )
         names = [*self.code, *sorted(schedules.keys() - self.code.keys())]
         self.rows.begin(kv for name, kv in schedules.items() if name in cursors)
-        self._stored = {name: (schedules.get(name), cursors.get(name), controls.get(name)) for name in names}
+        self._stored = {
+            name: _StoredJob(schedules.get(name), cursors.get(name), controls.get(name)) for name in names
+        }
         return names
 
     def _read(self, part: str) -> dict[str, KeyValue]:
@@ -123,7 +158,7 @@ class Definitions:
             self.rows.note_planned()  # at the latest in `begin`
         found = (first(answer, position) for position in range(len(answer.responses)))
         for name in names:
-            self._stored[name] = tuple(islice(found, len(parts)))
+            self._stored[name] = _StoredJob(*islice(found, len(parts)))
 
     def has_seen(self, kv: KeyValue) -> bool:
         """Return whether this beat has already read the changed record `kv`, or has written it itself."""
@@ -154,37 +189,60 @@ class Definitions:
         If the code's is newer, return it, so that the caller can `install` many in one transaction. If the
         code no longer has the job, end it in the store at once. Otherwise, put it into `jobs` if possible.
         """
-        schedule_kv, cursor_kv, control_kv = self._stored[name]
-        for known in (self.cursors, self.jobs, self.revisions, self.left_out):
-            known.pop(name, None)
-        self.rows.forget_finished(name)
-        old, cursor = see(schedule_kv, StoredSchedule), see(cursor_kv, Cursor)
-        self.controls[name] = see(control_kv, Control)
+        stored = self._stored[name]
+        self._forget(name)
+        old, cursor = see(stored.schedule, StoredSchedule), see(stored.cursor, Cursor)
+        self.controls[name] = see(stored.control, Control)
         own = self.code.get(name)
         if own and own.row:
-            past = self.rows.past(name, own.row, old, cursor)
-            own = self.rows.renamed(own, now) or own.settled(old.record if old else None, now, past)
-        if old and old.record.made_at_run_time:
-            if own:
-                self.left_out[name] = _SHADOWED
-                logger.error(
-                    "jobguard: %s was created at run time by %s; the beat entry of that name is not planned: "
-                    "rename or remove one of the two",
-                    *(name, old.record.by),
-                )
-            self._adopt(stored_job(old.record), old, cursor)
-        elif not self._is_code_active:
-            if old:
+            own = self.rows.settled(own, old, cursor, now)
+        if old is None:
+            return self._installation(own, None, cursor, now) if own and self._is_code_active else None
+        # The cursor of a job that has left the code. Only for such a job are the stored times parsed.
+        gone = cursor.record if cursor and own is None and self._is_code_active else None
+        choice = choose(
+            old.record,
+            is_in_code=own is not None,
+            is_code_active=self._is_code_active,
+            has_just_ended=gone is not None and self.rows.has_just_ended(old.record, gone, now),
+            is_disabled=gone is not None and self.rows.is_disabled(old.record),
+        )
+        match choice:
+            case Choice.KEEP_RUN_TIME:
+                if own:
+                    self._note_shadowed(old.record)
+                self._adopt(stored_job(old.record), old, cursor)
+            case Choice.KEEP_OTHER_CODE:
                 self._adopt(self._job_of_other_code(own, old.record), old, cursor)
-        elif own:
-            return self._installation(own, old, cursor, now)
-        elif old and cursor and self.rows.has_just_ended(old.record, cursor.record, now):
-            self._finish(old, cursor)
-        elif old and cursor and self.rows.is_disabled(old.record):
-            return self._disabling(old, cursor, now)
-        elif old:
-            self._withdraw(name, old, now)
+            case Choice.INSTALL:
+                assert own is not None
+                return self._installation(own, old, cursor, now)
+            case Choice.FINISH:
+                assert cursor is not None
+                self._finish(old, cursor)
+            case Choice.DISABLE:
+                assert cursor is not None
+                return self._disabling(old, cursor, now)
+            case Choice.WITHDRAW:
+                self._withdraw(old, now)
         return None
+
+    def _forget(self, name: str) -> None:
+        for known in (self.jobs, self.cursors, self.revisions, self.left_out):
+            known.pop(name, None)
+        self.rows.forget_finished(name)
+
+    def _plan_by(self, job: Job, revision: int, cursor: Seen[Cursor]) -> None:
+        """Have a job planned from `cursor` on. Its definition is in the store since `revision`."""
+        self.jobs[job.name], self.revisions[job.name], self.cursors[job.name] = job, revision, cursor
+
+    def _note_shadowed(self, record: StoredSchedule) -> None:
+        self.left_out[record.job] = _SHADOWED
+        logger.error(
+            "jobguard: %s was created at run time by %s; the beat entry of that name is not planned: "
+            "rename or remove one of the two",
+            *(record.job, record.by),
+        )
 
     def _adopt(self, job: Job | None, old: Seen[StoredSchedule], cursor: Seen[Cursor] | None) -> None:
         """Plan a job by its stored definition `old`, from the time when that became active."""
@@ -192,8 +250,7 @@ class Definitions:
             return
         start = cursor.record if cursor else first_cursor(old.record, self.registration.owner)
         start = msgspec.structs.replace(start, nominal=max(start.nominal, old.record.since))
-        self.jobs[job.name], self.revisions[job.name] = job, old.mod_revision
-        self.cursors[job.name] = Seen(start, cursor.mod_revision if cursor else 0)
+        self._plan_by(job, old.mod_revision, Seen(start, cursor.mod_revision if cursor else 0))
 
     def _job_of_other_code(self, own: Job | None, record: StoredSchedule) -> Job | None:
         """Return the job for a definition from other code; None if this beat cannot make its message.
@@ -237,8 +294,7 @@ class Definitions:
         host = self.registration.host
         new = msgspec.structs.replace(old.record, fingerprint=ended.fingerprint, disabled=True, by=host)
         following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
-        audited, keys, fence = self._audited(new.job, now, old.record, new), self.store.keys, self.store.fence
-        step = beat_transactions.install(keys, fence, new, old, following, cursor.mod_revision, **audited)
+        step = self._install_step(new, following, old, cursor, now)
         return Installation(stored_job(new), following, step, "because it was disabled")
 
     # --- writing the code's definition ---
@@ -247,31 +303,38 @@ class Definitions:
         self, job: Job, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
     ) -> Installation | None:
         """Prepare to replace a job's stored definition `old` by this code's; None if both say the same."""
-        version, host, owner = self.registration.version, self.registration.host, self.registration.owner
         if old and cursor and job.is_planned_as(old.record):
-            job = replace(job, since=old.record.since)
-            new = job.definition(old.record.since, version, host)
-            if old.record.says_the_same(new):
-                self.jobs[job.name], self.cursors[job.name] = job, cursor
-                self.revisions[job.name] = old.mod_revision
-                return None
+            job, since = replace(job, since=old.record.since), old.record.since
             following = msgspec.structs.replace(cursor.record, nonce=secrets.token_hex(8))
+            if old.record.says_the_same(self._definition(job, since)):
+                self._plan_by(job, old.mod_revision, cursor)
+                return None
         else:
-            since = job.since if job.since and job.since < now else start_of_new_times(owner, now)
-            # The old store may have had another delay, and so may have started a run that looks held back.
-            if old and cursor and not is_from_backup(cursor.record, self.store.cluster):
-                since = self._keeping_held_runs(old.record, since, now)
-                job = replace(job, owed=self._owed_run(job, old.record, cursor.record, now))
-            start = max(cursor.record.nominal, since) if cursor else since
-            if job.owed:  # the job has no run from then on, so the cursor may go back
-                since = start = min(start, job.owed - timedelta(microseconds=1))
-            new = job.definition(since, version, host)
+            job, since, start = self._begin_new_times(job, old, cursor, now)
             following = Cursor(nominal=start, nonce=secrets.token_hex(8), cluster=self.store.cluster)
-        keys, fence, cursor_mod = self.store.keys, self.store.fence, cursor.mod_revision if cursor else 0
-        audited = self._audited(new.job, now, old.record if old else None, new)
-        step = beat_transactions.install(keys, fence, new, old, following, cursor_mod, **audited)
+        new = self._definition(job, since)
         changes = f"; changed: {new.changes_from(old.record)}" if old else ""
+        step = self._install_step(new, following, old, cursor, now)
         return Installation(job, following, step, f"task {job.task}{changes}")
+
+    def _definition(self, job: Job, since: datetime) -> StoredSchedule:
+        return job.definition(since, self.registration.version, self.registration.host)
+
+    def _begin_new_times(
+        self, job: Job, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None, now: datetime
+    ) -> tuple[Job, datetime, datetime]:
+        """Return a job whose times are new, since when these count, and after which time it is planned."""
+        change = start_of_new_times(self.registration.owner, now)
+        since = job.since if job.since and job.since < now else change
+        # The old store may have had another delay, and so may have started a run that looks held back.
+        if old and cursor and not is_from_backup(cursor.record, self.store.cluster):
+            if (held := old.record.since_of_new_times(change)) < change:  # `spread` is holding a run back
+                since = min(since, held)
+            job = replace(job, owed=self._owed_run(job, old.record, cursor.record, now))
+        start = max(cursor.record.nominal, since) if cursor else since
+        if job.owed:  # the job has no run from then on, so the cursor may go back
+            since = start = min(start, job.owed - timedelta(microseconds=1))
+        return job, since, start
 
     def _owed_run(self, job: Job, old: StoredSchedule, cursor: Cursor, now: datetime) -> datetime | None:
         """Return the time of a run that the job would lose because its crontab was moved."""
@@ -286,11 +349,18 @@ class Definitions:
         planned = [each for each in times if not each.microsecond]  # the others were started by operators
         return owed_run(before, job.times, planned, since=old.since, cursor=cursor.nominal, now=now)
 
-    def _keeping_held_runs(self, old: StoredSchedule, since: datetime, now: datetime) -> datetime:
-        """Return an earlier time than `since`, if `spread` is holding a run of the job back."""
-        change = start_of_new_times(self.registration.owner, now)
-        kept = old.since_of_new_times(change)
-        return min(since, kept) if kept < change else since
+    def _install_step(
+        self,
+        new: StoredSchedule,
+        following: Cursor,
+        old: Seen[StoredSchedule] | None,
+        cursor: Seen[Cursor] | None,
+        now: datetime,
+    ) -> Transaction[Led]:
+        """Return the transaction that replaces `old` and `cursor` by `new` and `following`."""
+        keys, fence, cursor_mod = self.store.keys, self.store.fence, cursor.mod_revision if cursor else 0
+        audited = self._audited(new.job, now, old.record if old else None, new)
+        return beat_transactions.install(keys, fence, new, old, following, cursor_mod, **audited)
 
     def install(self, installations: Sequence[Installation]) -> None:
         """Write up to TOGETHER definitions in one transaction. Raises Stale if the store has changed."""
@@ -304,16 +374,17 @@ class Definitions:
             name = each.job.name
             if not isinstance(outcome, Written):
                 raise Stale(name)
-            self.jobs[name], self.cursors[name] = each.job, Seen(each.cursor, outcome.revision)
-            self.revisions[name] = outcome.revision
+            self._plan_by(each.job, outcome.revision, Seen(each.cursor, outcome.revision))
             self.rows.note_installed(each.job)
             logger.info("jobguard: %s is planned %s, %s", name, each.job.times.text, each.what)
 
-    def _withdraw(self, name: str, old: Seen[StoredSchedule], now: datetime) -> None:
+    def _withdraw(self, old: Seen[StoredSchedule], now: datetime) -> None:
+        name = old.record.job
         self.rows.note_withdrawn(name, old.record.row)
         audited = self._audited(name, now, old.record, None)
-        self.store.send(beat_transactions.withdraw(self.store.keys, self.store.fence, old, **audited))
-        logger.info("jobguard: %s is no longer in the schedule, and is no longer planned", name)
+        step = beat_transactions.withdraw(self.store.keys, self.store.fence, old, **audited)
+        if self.store.send(step):  # otherwise the watch brings the change that won
+            logger.info("jobguard: %s is no longer in the schedule, and is no longer planned", name)
 
     def _audited(
         self, name: str, now: datetime, before: StoredSchedule | None, after: StoredSchedule | None
@@ -333,171 +404,3 @@ class Definitions:
         )
         # If another version of the code became active, this revision is old, and the transaction fails.
         return {"deploy_mod": deploy.mod_revision, "audit": audit, "nonce": secrets.token_hex(8)}
-
-
-# --- the rows of a project's own scheduler ---
-
-
-@dataclass
-class SchedulerRows:
-    """Knows which rows of the scheduler `source` are new, renamed, disabled or finished. It never writes."""
-
-    store: LeaderStore
-    source: str
-    _disabled: Set[str] = frozenset()
-    _has_planned: bool = False  # whether a beat has installed jobs from `source` before
-    _names: dict[str, str] = field(default_factory=dict)  # under which each row is stored, by its id
-    _finished: dict[str, datetime] = field(default_factory=dict)  # until when each stays in the schedule
-
-    def begin(self, planned: Iterable[KeyValue]) -> None:
-        """Start from the stored definitions that have a cursor."""
-        self._finished = {}
-        if self.source != CODE:
-            rows = [each for each in readable(planned, StoredSchedule) if each.source == self.source]
-            self._has_planned = bool(rows)
-            self._names = {each.row: each.job for each in rows if each.row and not each.finished}
-
-    def note_planned(self) -> None:
-        self._has_planned = True
-
-    def note_installed(self, job: Job) -> None:
-        if job.row and job.row.id:
-            self._names[job.row.id] = job.name
-
-    def note_withdrawn(self, name: str, row_id: str) -> None:
-        if self._names.get(row_id) == name:
-            del self._names[row_id]
-
-    def past(
-        self, name: str, row: Row, old: Seen[StoredSchedule] | None, cursor: Seen[Cursor] | None
-    ) -> Past:
-        if cursor is None:  # without an id, a row that has run may be a renamed one
-            return Past(is_new=bool(row.id) or not (self._has_planned and row.last_run))
-        if row.last_run or (old and not old.record.disabled):
-            return Past(planned_until=cursor.record.nominal)
-        opened = self.store.client.prefix(self.store.keys.prefix("open", name), keys_only=True).kvs
-        open_run = max((self.store.keys.occurrence(kv.key).nominal for kv in opened), default=None)
-        return Past(is_new=open_run is None, planned_until=cursor.record.nominal, open_run=open_run)
-
-    def renamed(self, own: Job, now: datetime) -> Job | None:
-        """If a row is still stored under another name, return its job, to be planned from where that ends.
-
-        The planner reconciles the names in `code` first, so the former name has not been withdrawn yet.
-        """
-        name = self._names.get(own.row.id) if own.row else None
-        if name is None or name == own.name:
-            return None
-        keys = self.store.keys
-        answer = self.store.client.txn(success=[get_op(keys.schedule(name)), get_op(keys.cursor(name))])
-        old, cursor = see(first(answer, 0), StoredSchedule), see(first(answer, 1), Cursor)
-        if old is None or cursor is None:
-            return None
-        job, planned = own.settled(old.record, now, Past()), cursor.record.nominal
-        due = next_look(job.times, planned) if job.is_planned_as(old.record) else None
-        is_owed = due is not None and due <= now and not is_from_backup(cursor.record, self.store.cluster)
-        return replace(job, since=planned if is_owed else max(planned, job.since or now))
-
-    def has_just_ended(self, record: StoredSchedule, cursor: Cursor, now: datetime) -> bool:
-        """Return whether a row has had its last run within a day, such as a one-off that is disabled now."""
-        times = record.times if record.source == self.source != CODE and not record.disabled else None
-        return times is not None and next_look(times, cursor.nominal) is None and now < cursor.nominal + DAY
-
-    def note_finished(self, name: str, cursor: Cursor) -> None:
-        self._finished[name] = cursor.nominal + DAY
-
-    def forget_finished(self, name: str) -> None:
-        self._finished.pop(name, None)
-
-    def finished_long_ago(self, now: datetime) -> list[str]:
-        """Return the finished jobs that `Definitions.reconcile` would now withdraw."""
-        return [name for name, until in self._finished.items() if until <= now]
-
-    def is_disabled(self, record: StoredSchedule) -> bool:
-        is_row = record.source == self.source and not record.finished and record.times is not None
-        return is_row and record.job in self._disabled
-
-    def replace_disabled(self, names: Set[str]) -> Set[str]:
-        """Note which rows are disabled now. Return the names for which that has changed."""
-        changed, self._disabled = self._disabled ^ names, names
-        return changed
-
-
-# --- the definitions with which open runs began ---
-
-
-@dataclass
-class OriginalJobs:
-    """The definitions of the open runs whose jobs were changed or removed, during one term of leadership.
-
-    A run is finished as it began. It stores nothing for this, because its record's create_revision says when
-    it was opened. Whoever changes or removes a definition keeps a copy for the open runs
-    (`beat_transactions.keep_for_open_runs`).
-
-    Invariant: no attempt continues the work of an earlier one with another task or other arguments.
-    """
-
-    store: LeaderStore
-    source: str  # of this beat's schedule
-    _records: dict[tuple[str, int], StoredSchedule | None] = field(default_factory=dict)
-    _tidy_at: datetime = LONG_AGO
-
-    def job_of(self, opened: Seen[Open], present: Job | None) -> Job | None:
-        """Return the job by which to send a run; None if this beat has none. `present` is today's job."""
-        asked = opened.record.job, opened.create_revision
-        if asked not in self._records:
-            self._records[asked] = record_at(self.store.client, self.store.keys, *asked)
-        if (record := self._records[asked]) is None:
-            return present
-        try:
-            original = stored_job(_sendable(record, present))
-        except ConfigurationError:  # newer code has added a policy
-            return None
-        if present and _sends_the_same(present, record):
-            return replace(present, policy=original.policy)
-        if record.portable or (record.is_from_scheduler and record.source == self.source):
-            return original  # in the second case, the scheduler's entry is compared when it is sent
-        # Only the former code had the message. A run that has not started yet can begin with the new one.
-        return replace(present, refusal=OTHER_CALL) if present and opened.record.claimed else present
-
-    def forget_closed(self, opened: Collection[Seen[Open]]) -> None:
-        """Forget the definitions that none of the `opened` runs needs, and delete their copies."""
-        if self._records:
-            needed = {(each.record.job, each.create_revision) for each in opened}
-            self._records = {asked: record for asked, record in self._records.items() if asked in needed}
-        if (now := self.store.clock()) >= self._tidy_at:
-            self._tidy_at = now + _TIDY
-            unneeded = self._unneeded_copies()
-            for position in range(0, len(unneeded), TOGETHER):
-                self.store.send(trimming.forget(self.store.fence, unneeded[position:][:TOGETHER]))
-
-    def _unneeded_copies(self) -> list[bytes]:
-        # The runs are read after the copies, because a run that is opened later needs none of these.
-        client, keys = self.store.client, self.store.keys
-        copies = client.prefix(keys.prefix("former"), keys_only=True).kvs
-        opened_at: dict[str, list[int]] = {}
-        for run in client.prefix(keys.prefix("open"), keys_only=True).kvs if copies else ():
-            opened_at.setdefault(keys.parts(run.key)[1], []).append(int(run.create_revision))
-        unneeded = []
-        for kv in copies:
-            with suppress(ValueError):  # newer code may have written the key
-                job, revisions = keys.when_active(kv)
-                if not any(each in revisions for each in opened_at.get(job, ())):
-                    unneeded.append(kv.key)
-        return unneeded
-
-
-def _sends_the_same(present: Job, record: StoredSchedule) -> bool:
-    now = present.stored or present.definition(record.since, record.version)
-    return record.calls_the_same(now) and (not record.portable or record.options == now.options)
-
-
-def _sendable(record: StoredSchedule, present: Job | None) -> StoredSchedule:
-    """Return a former definition with today's route, and with times that need none of the former code."""
-    if record.times is None:
-        record = msgspec.structs.replace(record, fingerprint=At(record.since).fingerprint)
-    if present is None or present.task != record.task:
-        return record
-    # The deploy may have stopped the workers of the former queue.
-    options = {name: value for name, value in record.options.items() if name not in _ROUTE}
-    route = {name: value for name, value in present.options.items() if name in _ROUTE}
-    return msgspec.structs.replace(record, options=options | route)

@@ -43,25 +43,36 @@ class Sent(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class OwnMessage:
-    """What a project's own scheduler did with a run: it sent it under `task_id`, or it is `unguarded`.
-
-    A broadcast is `unguarded`, too, whichever scheduler sent it.
+class SentAs:
+    """A project's own scheduler has sent the run under this task id.
 
     No beat sends such a run again. That would repeat whatever else the scheduler does for a message.
     """
 
-    task_id: str = ""
-    unguarded: str = ""  # why no worker can claim the run
-    refused: str = ""  # why this beat must not send any message for the run
+    task_id: str
 
 
-def has_left(sent: Sent | OwnMessage) -> bool:
+@dataclass(frozen=True, slots=True)
+class Unclaimable:
+    """The run counts as sent, but no worker can claim it, as with a broadcast. So it ends at once."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Forbidden:
+    """This beat must not send any message for the run, so the run fails."""
+
+    reason: str
+
+
+SendResult = Sent | SentAs | Unclaimable | Forbidden
+Publish = Callable[[Open, Job], SendResult]
+
+
+def has_left(sent: SendResult) -> bool:
     """Return whether a run counts as sent, with or without our header."""
-    return not sent.refused if isinstance(sent, OwnMessage) else sent is Sent.YES
-
-
-Publish = Callable[[Open, Job], Sent | OwnMessage]
+    return sent is Sent.YES or isinstance(sent, SentAs | Unclaimable)
 
 
 @dataclass
@@ -89,7 +100,7 @@ class Dispatcher:
         """Publish the first messages of up to TOGETHER runs. An error in one does not hold up the others."""
         sent = []
         for planned in self._note_intent(part):
-            with isolated(occurrence_text(planned.record.occurrence)):
+            with isolated(f"sending {occurrence_text(planned.record.occurrence)}"):
                 if each := self._try_to_publish(planned):
                     sent.append(each)
         self._note_published(sent)
@@ -151,21 +162,24 @@ class Dispatcher:
             return None
         job = self.definitions.job_of(planned)
         assert job is not None, "callers publish only jobs that this beat knows"
-        sent = OwnMessage(refused=job.refusal) if job.refusal else self.publish(record, job)
+        sent = Forbidden(job.refusal) if job.refusal else self.publish(record, job)
         self._remember(_message_key(record), sent)
-        if sent in (Sent.NO, Sent.REJECTED, Sent.MAYBE):
-            self._note_failure(planned, self.errors.get(record.job, ""))
-        if not isinstance(sent, OwnMessage):
-            return planned if sent is Sent.YES else None
-        if sent.refused:
-            self._end(planned, Verdict.FAILED, reason="its message was not sent", error=sent.refused)
-            return None
-        if sent.unguarded:
-            self._end(planned, Verdict.UNCLAIMED, reason=sent.unguarded)
-            return None
-        return replace(planned, record=msgspec.structs.replace(record, own_call=True, task_id=sent.task_id))
+        match sent:
+            case Sent.YES:
+                return planned
+            case SentAs(task_id):
+                return replace(
+                    planned, record=msgspec.structs.replace(record, own_call=True, task_id=task_id)
+                )
+            case Unclaimable(reason):
+                self._end(planned, Verdict.UNCLAIMED, reason=reason)
+            case Forbidden(reason):
+                self._end(planned, Verdict.FAILED, reason="its message was not sent", error=reason)
+            case Sent.NO | Sent.REJECTED | Sent.MAYBE:
+                self._note_failure(planned, self.errors.get(record.job, ""))
+        return None
 
-    def _remember(self, message: MessageKey, sent: Sent | OwnMessage) -> None:
+    def _remember(self, message: MessageKey, sent: SendResult) -> None:
         """Remember whether a message may be out, and for how long to pause it, or all messages."""
         if sent in (Sent.NO, Sent.UNANSWERED):
             self._broker_down_until = self.store.clock() + _WITHOUT_BROKER  # each try may take seconds

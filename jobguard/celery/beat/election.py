@@ -14,22 +14,28 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from threading import Event, Thread
 
+import msgspec
+from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.alarms.sender import EmptiedWatch
+from jobguard.celery.ask_workers import connection_error
+from jobguard.celery.beat.dispatcher import Dispatcher
 from jobguard.celery.beat.leader_store import STORE_FULL, LeadershipEnded, log_full_store
 from jobguard.client import Client
 from jobguard.errors import START_OR_ASK, JobguardError, NotHolder, Unavailable, WrongCluster
 from jobguard.etcd.space import is_full
+from jobguard.etcd.txn import compare_mod, delete_op, put_op
+from jobguard.inputs.masking import error_text
 from jobguard.jobs.times import CLOCK_LIMIT_S
-from jobguard.runs.transaction_parts import Fence
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.schedule import NoBroker
+from jobguard.runs.transaction_parts import Fence, see
 from jobguard.settings import Settings
 from jobguard.system.beat_pulse import STALLED_S
 
 logger = get_logger("jobguard.beat")
-
-IDLE_LIMIT_S = STALLED_S
-"""A leader resigns if it has finished no tick for so long, because its ticks fail or one of them hangs."""
 
 _LOOK_S = 0.5
 _AGAIN_S = 0.5
@@ -40,6 +46,9 @@ _OWNER_CHECK_S = 60.0
 _OFFSET_BLUR_S = 2.0  # by which two looks at the same clocks may differ; that is no news for the log
 _RESIGN_S = 0.8
 _RESIGN_AGAIN_S = 0.02
+FAILOVER_S = 2.0  # between two steps of `BrokerFailover` in the leader
+_STANDBY_S = 5.0  # and in a standby
+_ERROR_MAX = 300
 
 
 def beat_name() -> str:
@@ -227,14 +236,15 @@ class BeatElection:
             return False  # the lease limits how long we lead without the store
 
     def _hangs(self) -> bool:
-        return bool(self._tick_returned_at) and time.monotonic() - self._tick_returned_at >= IDLE_LIMIT_S
+        return bool(self._tick_returned_at) and time.monotonic() - self._tick_returned_at >= STALLED_S
 
     def _is_idle(self) -> bool:
-        if time.monotonic() - self._tick_finished_at < IDLE_LIMIT_S:
+        """Return whether no tick has finished for too long, because the ticks fail or one of them hangs."""
+        if time.monotonic() - self._tick_finished_at < STALLED_S:
             return False
         logger.error(
             "jobguard: this beat has not finished a tick for %d s: it resigns, so another can lead",
-            IDLE_LIMIT_S,
+            STALLED_S,
         )
         return True
 
@@ -271,3 +281,59 @@ class BeatElection:
             self.problem = problem
             if problem:
                 logger.error("%s", problem)
+
+
+class BrokerFailover:
+    """Lets a leader that cannot reach the broker give way to a beat that can.
+
+    1. A message of the leader fails, and so does a new connection. The leader stores the error.
+    2. Each standby that finds the error tries the broker. If that answers, the standby adds its name.
+    3. The leader finds a name. If it still cannot connect, it resigns.
+
+    So the leadership stays where it is while the broker is down for all, and when it comes back for all.
+    """
+
+    def __init__(
+        self, app: Celery, client: Client, election: BeatElection, dispatcher: Callable[[], Dispatcher | None]
+    ) -> None:
+        self._app, self._client, self._election, self._dispatcher = app, client, election, dispatcher
+        self._key = Keys(client.namespace).no_broker()
+        self.error = ""  # why this beat could not reach the broker when it tried last
+
+    def look(self) -> float:
+        """Take the next step, and return the seconds until the one after it."""
+        if (dispatcher := self._dispatcher()) is None:
+            self._offer_to_lead()
+            return _STANDBY_S
+        if self.error or dispatcher.waits_for_broker():
+            self._ask_for_successor(dispatcher.store.fence)
+        return FAILOVER_S
+
+    def _ask_for_successor(self, fence: Fence) -> None:
+        stored, term = see(self._client.get(self._key), NoBroker), int(fence.create_revision)
+        # Only after reading: the broker may have come back for this beat, too, since a standby reached it.
+        error = self._connect()
+        if not error:
+            self._client.txn([fence.holds()], [delete_op(self._key)])
+        elif stored is None or stored.record.leader != term:
+            self._client.txn([fence.holds()], [put_op(self._key, encode(NoBroker(leader=term, error=error)))])
+        elif successor := stored.record.reached_by:
+            logger.warning(
+                "jobguard: this beat cannot reach the broker, but %s can, so it resigns", successor
+            )
+            self._client.txn([fence.holds()], [delete_op(self._key)])
+            self._election.resign(fence)
+        self.error = error
+
+    def _offer_to_lead(self) -> None:
+        stored = see(self._client.get(self._key), NoBroker)
+        is_wanted = stored is not None and not stored.record.reached_by and not self._election.problem
+        if is_wanted or self.error:
+            self.error = self._connect()
+        if stored and is_wanted and not self.error:
+            offer = encode(msgspec.structs.replace(stored.record, reached_by=beat_name()))
+            self._client.txn([compare_mod(self._key, stored.mod_revision)], [put_op(self._key, offer)])
+
+    def _connect(self) -> str:
+        error = connection_error(self._app)
+        return error_text(error)[:_ERROR_MAX] if error else ""

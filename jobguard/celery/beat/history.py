@@ -8,8 +8,8 @@ from datetime import timedelta
 
 import msgspec
 
+from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.leader_store import Changes, LeadershipEnded, LeaderStore, Stale
-from jobguard.celery.beat.planner import Planner
 from jobguard.client import Client
 from jobguard.etcd.txn import compare_mod, delete_op, prefix_end
 from jobguard.etcd.wire import KeyValue
@@ -113,14 +113,14 @@ class HistoryLimits:
 class HistoryTrimmer:
     """Trims the history during one term of leadership, in a thread beside the loop."""
 
-    planner: Planner
+    definitions: Definitions
     limits: HistoryLimits = HistoryLimits()
     _resume_at: dict[str, bytes] = field(default_factory=dict)  # by part of the namespace, the next key
     _others_next: float = 0.0
 
     @property
     def store(self) -> LeaderStore:
-        return self.planner.store
+        return self.definitions.store
 
     def round(self) -> float:
         """Delete the oldest verdicts of the next job, and other old records. Return the seconds to pause.
@@ -138,7 +138,7 @@ class HistoryTrimmer:
                 self._forget_failed_subtasks()
             if has_deleted:
                 return 0.0
-        return min(max(_ALL_S / max(len(self.planner.jobs), 1), _PAUSE_MIN_S), _ROUND_S)
+        return min(max(_ALL_S / max(len(self.definitions.jobs), 1), _PAUSE_MIN_S), _ROUND_S)
 
     def _next_page(self, part: str, limit: int = _STEP) -> Sequence[KeyValue]:
         """Return the next keys of a part of the namespace. After the last page, the first one follows."""

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.dispatcher import OwnMessage, Sent, has_left
+from jobguard.celery.beat.dispatcher import SendResult, has_left
 from jobguard.celery.beat.entries import check, jobs, without_effect
 from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.publisher import Publisher
@@ -32,7 +32,7 @@ class JobSource(Protocol):
     def jobs(self) -> Mapping[str, Job]:
         """Return the jobs by name. Any thread may call this."""
 
-    def send(self, publisher: Publisher, record: Open, job: Job) -> Sent | OwnMessage:
+    def send(self, publisher: Publisher, record: Open, job: Job) -> SendResult:
         """Send the message of a run, whose job may also come from the store."""
 
     def reload(self) -> bool:
@@ -93,7 +93,7 @@ class BeatSchedule(JobSource):
         self._jobs = jobs(scheduler.app, scheduler.schedule, self._settings)
         self._entries, self.loaded_at = copy.copy(scheduler.schedule), boottime()
 
-    def send(self, publisher: Publisher, record: Open, job: Job) -> Sent | OwnMessage:
+    def send(self, publisher: Publisher, record: Open, job: Job) -> SendResult:
         scheduler, entry = self._scheduler, None if job.stored else self._entries[job.name]
         sent = publisher.send_entry(record, job, entry)
         if has_left(sent) and entry is not None and scheduler.schedule.get(job.name) is entry:

@@ -78,17 +78,27 @@ class LeaderStore:
 
 
 @contextmanager
-def isolated(what: str) -> Iterator[None]:
+def isolated(what: str, postpone: Callable[[], None] | None = None) -> Iterator[None]:
     """If the `with` block raises an error that concerns only `what`, such as one job, log it and continue.
 
-    Errors that concern all jobs, such as a silent store, are raised.
+    `postpone` is called then, and puts `what` off for AFTER_FAILURE. Errors that concern all jobs, such as a
+    silent store, are raised.
     """
     try:
         yield
     except (LeadershipEnded, Stale, Unavailable, OutcomeUnknown):
         raise
     except Exception:
-        logger.exception("jobguard: %s is postponed for %d s", what, AFTER_FAILURE.total_seconds())
+        if postpone is None:
+            logger.exception("jobguard: %s has failed; the next round tries again", what)
+        else:
+            log_postponed(what)
+            postpone()
+
+
+def log_postponed(what: str) -> None:
+    """Log the exception that is being handled."""
+    logger.exception("jobguard: %s is postponed for %d s", what, AFTER_FAILURE.total_seconds())
 
 
 def log_full_store() -> None:

@@ -24,10 +24,10 @@ from jobguard.celery.beat.job_source import JobSource
 from jobguard.celery.beat.leader_store import LeadershipEnded, LeaderStore, NamespaceTaken, Stale
 from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.beat.namespace import NamespaceOwner, Registration
-from jobguard.celery.beat.outages import FAILOVER_S, BrokerFailover, CutOffWorkers, OfflineSender, Promises
+from jobguard.celery.beat.outages import CutOffWorkers, OfflineSender, Promises
 from jobguard.celery.beat.planner import Planner
 from jobguard.celery.beat.publisher import Publisher
-from jobguard.celery.beat.recovery import Recovery
+from jobguard.celery.beat.recovery import CALLERS_S, CallerNotifier, Recovery
 from jobguard.celery.beat.term import Term
 from jobguard.client import Client
 from jobguard.errors import OutcomeUnknown, Unavailable, WrongCluster
@@ -75,7 +75,7 @@ class Loop:
         self._owner = owner = NamespaceOwner(app, settings, source.jobs)
         kept = "" if source.name == CODE else source.name
         self._election = election.BeatElection(settings, owner.before_leading, owner.is_unsure, kept)
-        self._failover = BrokerFailover(app, self._client, self._election, self._dispatcher)
+        self._failover = election.BrokerFailover(app, self._client, self._election, self._dispatcher)
         # What outlasts a term, because it knows of messages that may still be out:
         all_guarded = settings.all_workers_guarded
         self._lost_messages = LostMessages(app, self._client, self._keys, all_guarded=all_guarded)
@@ -96,14 +96,14 @@ class Loop:
     def _make_services(self, app: Celery) -> list[BeatService]:
         """Work gets a thread of its own if it waits for something else than the store."""
         settings, leads = self._settings, self._leader_store
-        overdue = monitoring.OverdueLog(settings, leads, self._steps_down)
-        budget, callers = BudgetKeeper(settings, leads), monitoring.CallerNotifier(app, leads)
-        store = BackgroundWork("store").every(monitoring.OVERDUE_S, overdue.look)
+        overdue = partial(self._look_around, monitoring.OverdueLog(settings, leads))
+        budget, callers = BudgetKeeper(settings, leads), CallerNotifier(app, leads)
+        store = BackgroundWork("store").every(monitoring.OVERDUE_S, overdue)
         services: list[BeatService] = [
             self._election,
             store.every(1.0, budget.round).every(1.0, self._trim),
-            BackgroundWork("callers").every(monitoring.CALLERS_S, callers.round),
-            BackgroundWork("broker").every(FAILOVER_S, self._failover.look),
+            BackgroundWork("callers").every(CALLERS_S, callers.round),
+            BackgroundWork("broker").every(election.FAILOVER_S, self._failover.look),
             self._cut_off_work,
             *senders(settings, BEAT, may_send=lambda: not self._election.refuses_to_lead),
         ]
@@ -126,18 +126,22 @@ class Loop:
         return term.store if (term := self.term) else None
 
     def _dispatcher(self) -> Dispatcher | None:
-        return term.planner.dispatcher if (term := self.term) else None
+        return term.dispatcher if (term := self.term) else None
 
     def _trim(self) -> float | None:
         term = self.term
         return term.trimmer.round() if term and term.begun else None
 
-    def _steps_down(self, client: Client) -> bool:
-        """Leave the election if another project owns the namespace. Return whether this beat has left it."""
-        if not self._election.refuses_to_lead and self._owner.objection(client, ask_workers=False):
+    def _look_around(self, log: monitoring.OverdueLog) -> None:
+        """Log what is wrong. A standby leaves the election if another project has taken the namespace."""
+        if self.term:
+            log.look_for_other_beats()
+        elif self._election.refuses_to_lead:
+            return
+        elif self._owner.objection(log.client, ask_workers=False):
             self._election.resign()
-            return True
-        return self._election.refuses_to_lead
+        else:
+            log.look_for_late_jobs()
 
     # --- a tick ---
 
@@ -222,7 +226,7 @@ class Loop:
         """Send the due jobs with `no_quorum: run-unguarded`, if this beat led when the store went down."""
         if self._offline is None and self.term is not None and self.term.begun:
             publish = partial(self.publisher.publish, self.source.send, without_store=True)
-            self._offline = OfflineSender(self.term.planner, publish, self._sent_offline)
+            self._offline = OfflineSender(self.term.dispatcher, publish, self._sent_offline)
         if self._offline is not None:
             self._offline.send_due()
 
@@ -280,9 +284,9 @@ class Loop:
         dispatcher = Dispatcher(definitions, publish, publisher.queues, publisher.errors)
         planner = Planner(definitions, dispatcher, self._sent_offline)
         self._lost_messages.begin_term(fence)
-        trimmer = HistoryTrimmer(planner, HistoryLimits.of(settings))
+        trimmer = HistoryTrimmer(definitions, HistoryLimits.of(settings))
         cut_off = CutOffWorkers(self._app, store, self._promises.quiet_s, self._cut_off_work.add)
-        term = Term(planner, Recovery(planner, self._lost_messages, self.pace, cut_off), trimmer)
+        term = Term(planner, Recovery(dispatcher, self._lost_messages, self.pace, cut_off), trimmer)
         unsent = monitoring.UnsentReport(definitions, source, publisher.allowed, self._leftovers)
         term.duties["the report of entries that are not sent"] = unsent.round
         source.begin_term(term)

@@ -1,10 +1,9 @@
-"""Make it noticeable if jobs are not sent, are sent twice, or end without a result.
+"""Make it noticeable if jobs are not sent, or are sent twice.
 
     OverdueLog      a standby logs the jobs that are overdue, and the leader logs beats without jobguard
     Heartbeat       the leader calls a URL, so that silence is an alarm
     UnsentReport    the leader stores which entries no beat sends, so that `jobguard status` names them
     Leftovers       finds such entries in the tables of schedulers that jobguard has replaced
-    CallerNotifier  the leader gives an error to the callers who wait for an attempt that was given up
 
 Invariant: whatever may wait here runs in a thread beside the loop, and so delays no job.
 """
@@ -16,7 +15,6 @@ from contextlib import suppress
 
 import msgspec
 from celery import Celery
-from celery.app.task import Context
 from celery.utils.log import get_logger
 
 from jobguard.alarms.call_url import NotTaken, call
@@ -26,16 +24,13 @@ from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.job_source import JobSource
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.scheduler_tables import RedbeatKeys, enabled_django_rows, has_django_table
-from jobguard.celery.task.saved_results import store_revoked
 from jobguard.client import Client
 from jobguard.errors import JobguardError
-from jobguard.jobs.times import DAY
 from jobguard.observe.facts.beats import other_beats
 from jobguard.observe.health.lateness import Lateness
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Receipt
-from jobguard.runs.records.encoding import decode, encode
-from jobguard.runs.records.run import Unanswered
+from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.records.schedule import CLEAN_UP, CODE, DJANGO_CELERY_BEAT, Unsent
 from jobguard.runs.transaction_parts import put_as_leader
 from jobguard.settings import Settings
@@ -47,8 +42,6 @@ _NAMED_MAX = 10
 HEARTBEAT_S = 60.0
 HEARTBEAT_LOOK_S = 1.0
 _LEFTOVERS_S = 10.0
-CALLERS_S = 4.0  # between two rounds of `CallerNotifier`
-_CALLERS_AFTER_FAILURE_S = 30.0
 _ROW = (
     "it is a row of django-celery-beat, which the beats do not read: start them with JOBGUARD_ENABLED=1 and "
     "its DatabaseScheduler, or disable the row"
@@ -60,36 +53,20 @@ _KEY = (
 
 
 class OverdueLog:
-    """Logs what goes wrong with the jobs. It has a client of its own, so that it never holds up the loop.
+    """Logs what goes wrong with the jobs. It has a client of its own, so that it never holds up the loop."""
 
-    `steps_down` leaves the election and returns True if another project owns the namespace.
-    """
-
-    def __init__(
-        self,
-        settings: Settings,
-        leads: Callable[[], object],
-        steps_down: Callable[[Client], bool] = lambda _: False,
-    ) -> None:
-        self._leads, self._steps_down = leads, steps_down
-        self._client = Client.from_settings(settings)
-        self._lateness = Lateness(self._client)
+    def __init__(self, settings: Settings, leads: Callable[[], object]) -> None:
+        self.client, self._leads = Client.from_settings(settings), leads
+        self._lateness = Lateness(self.client)
         self._reported: set[tuple[str, str]] = set()
         self._leader = ""
         self._here = beat_name()
         self._others: set[str] = set()
 
-    def look(self) -> None:
-        if self._leads():
-            self._reported.clear()
-            self._leader = ""
-            self.look_for_other_beats()
-        elif not self._steps_down(self._client):
-            self.look_for_late_jobs()
-
     def look_for_other_beats(self) -> None:
-        """Log each new beat that runs without jobguard, and log when the last of them has stopped."""
-        found = {each.where: each for each in other_beats(self._client)}
+        """As the leader, log each new beat that runs without jobguard, and when the last one has stopped."""
+        self._reported, self._leader = set(), ""  # so it reports afresh when it stands by again
+        found = {each.where: each for each in other_beats(self.client)}
         for where in sorted(found.keys() - self._others):
             logger.warning("jobguard: %s: stop that process", found[where].text)
         if self._others and not found:
@@ -97,7 +74,7 @@ class OverdueLog:
         self._others = set(found)
 
     def look_for_late_jobs(self) -> None:
-        """Log the leader if it has changed. Log each overdue job once, and again when its state changes."""
+        """As a standby, log each new leader. Log each overdue job once, and again when its state changes."""
         found = {(each.job, each.state): each for each in reversed(self._lateness.look().items)}
         leader = self._lateness.leader
         # This beat may itself be first in the queue, if its leadership has just ended or is about to begin.
@@ -166,7 +143,7 @@ class UnsentReport:
         self, definitions: Definitions, source: JobSource, allowed: AllowedTasks, left: "Leftovers"
     ) -> None:
         self._definitions, self._source, self._allowed, self._left = definitions, source, allowed, left
-        self._written = Unsent()
+        self._written: Unsent | None = None  # None until the store has been read
 
     def _refused(self) -> Iterator[tuple[str, str]]:
         jobs, source = self._definitions.jobs, self._source
@@ -175,11 +152,19 @@ class UnsentReport:
             if source.name == CODE or name not in jobs or jobs[name].source != source.name:
                 yield name, why
 
+    def _stored(self, store: LeaderStore) -> Unsent:
+        """Return what this leader has reported so far. A changed schedule begins a new term, too."""
+        found = first_readable([store.client.get(store.keys.unsent())], Unsent)
+        is_ours = found is not None and found.leader == store.fence.create_revision
+        return msgspec.structs.replace(found, leader=0) if found and is_ours else Unsent()
+
     def round(self) -> None:
         store, (reasons, unreadable) = self._definitions.store, self._source.unsent()
         left_out = self._definitions.left_out
         unsent = Unsent.of({**self._left.found, **reasons, **dict(self._refused()), **left_out})
         unsent = msgspec.structs.replace(unsent, unreadable=unreadable)
+        if self._written is None:
+            self._written = self._stored(store)
         if unsent == self._written:
             return
         signed = msgspec.structs.replace(unsent, leader=int(store.fence.create_revision))
@@ -236,43 +221,3 @@ def leftovers(app: Celery, client: Client) -> dict[str, str]:
     if "redbeat" in sys.modules:
         found |= dict.fromkeys(RedbeatKeys(app).enabled(but=known("redbeat")), _KEY)
     return found
-
-
-class CallerNotifier:
-    """Notifies the callers of a task that it gives no result, because a beat has given up its attempt.
-
-    A worker notifies them, too, if it gets the message after the run has ended. But the message may be gone,
-    for example with its worker. So the transaction that gives up an attempt also writes a key for its
-    callers. The key stays until a leading beat has notified them, even if that is another beat.
-    """
-
-    def __init__(self, app: Celery, store: Callable[[], LeaderStore | None]) -> None:
-        self._app, self._store = app, store
-        self._seen: set[bytes] = set()
-        self._error = ""
-
-    def round(self) -> float:
-        """Notify the waiting callers, and return the seconds until the next round."""
-        if (store := self._store()) is None:
-            return CALLERS_S
-        found = store.client.prefix(store.keys.prefix("unanswered")).kvs
-        # The worker may be about to store an error that says more. So each key waits for one more round.
-        due = [kv for kv in found if kv.key in self._seen]
-        self._seen, error = {kv.key for kv in found}, ""
-        for kv in due:
-            try:
-                given_up = decode(kv.value, Unanswered)
-                if store.clock() - given_up.at <= DAY:  # after that, no caller waits any more
-                    self._notify(store.keys.parts(kv.key)[1], given_up)
-                store.client.delete(kv.key)
-            except Exception as failure:  # noqa: BLE001 - each result backend has errors of its own
-                error = str(failure)
-        if error and not self._error:
-            logger.warning("jobguard: callers of runs without a result cannot be notified yet: %s", error)
-        self._error = error
-        return _CALLERS_AFTER_FAILURE_S if error else CALLERS_S
-
-    def _notify(self, task_id: str, given_up: Unanswered) -> None:
-        # A beat can also send tasks that only the workers know.
-        task = self._app.tasks.get(given_up.task) or self._app.Task()
-        store_revoked(task, Context(id=task_id, task=given_up.task), given_up.reason)

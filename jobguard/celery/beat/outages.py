@@ -1,9 +1,8 @@
-"""What a beat does when the store or the broker is unreachable, for itself or for a worker.
+"""What a beat does when the store is unreachable, for itself or for a worker.
 
     Promises        this beat has no store either, so it promises the workers to start no rerun
     CutOffWorkers   this beat leads, and asks a worker whose lease has expired whether it is dead
     OfflineSender   this beat has lost the store while it led, and sends the jobs that may run unguarded
-    BrokerFailover  this beat leads but has lost the broker, and gives way to a beat that reaches it
 
 The workers' side of the first two is in worker/lease_keeper.py.
 
@@ -18,37 +17,28 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 
-import msgspec
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import ANSWER_S, ask, can_be_asked, connection_error
+from jobguard.celery.ask_workers import ANSWER_S, ask, can_be_asked
 from jobguard.celery.beat.dispatcher import Dispatcher, Publish, Sent
-from jobguard.celery.beat.election import BeatElection, beat_name
+from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.job import Job, occurrence_text
-from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeadershipEnded, LeaderStore
-from jobguard.celery.beat.planner import Planner
+from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeadershipEnded, LeaderStore, log_postponed
 from jobguard.celery.worker.lease_keeper import CLOCK, PROMISE, SPARED
-from jobguard.client import Client
 from jobguard.errors import JobguardError, ServerError
 from jobguard.etcd import wire
-from jobguard.etcd.txn import compare_absent, compare_mod, delete_op, put_op
-from jobguard.inputs.masking import error_text
+from jobguard.etcd.txn import compare_absent, delete_op
 from jobguard.runs import claim_endings
-from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.encoding import encode, readable
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Active, Open
-from jobguard.runs.records.schedule import NoBroker
-from jobguard.runs.transaction_parts import Fence, see
 from jobguard.system.threads import Work
 
 logger = get_logger("jobguard.beat")
 
 _SILENCE_MAX_S = 2 * ANSWER_S  # for one question, because this beat itself may have been frozen
 _IF_UNASKED = 0.1  # how much the time counts in which the broker took no question; every run needs a verdict
-FAILOVER_S = 2.0  # between two steps of `BrokerFailover` in the leader
-_STANDBY_S = 5.0  # and in a standby
-_ERROR_MAX = 300
 
 
 class Promises:
@@ -194,13 +184,14 @@ class OfflineSender:
     that reaches the store starts each run once. A worker that does not reach it runs every message it gets.
     """
 
-    def __init__(self, planner: Planner, publish: Publish, sent: dict[str, set[datetime]]) -> None:
+    def __init__(self, dispatcher: Dispatcher, publish: Publish, sent: dict[str, set[datetime]]) -> None:
         self._publish, self._sent = publish, sent
-        self._nonce, self._clock = planner.dispatcher.nonce, planner.store.clock
-        cursors, controls = planner.definitions.cursors, planner.definitions.controls
+        self._nonce, self._clock = dispatcher.nonce, dispatcher.store.clock
+        definitions = dispatcher.definitions
+        cursors, controls = definitions.cursors, definitions.controls
         self._jobs = {
             name: job
-            for name, job in planner.jobs.items()
+            for name, job in definitions.jobs.items()
             if job.policy.no_quorum == "run-unguarded" and name in cursors
         }
         self._after = {name: cursors[name].record.nominal for name in self._jobs}
@@ -218,8 +209,8 @@ class OfflineSender:
                 continue
             try:
                 self._send_due_of(name, job, now)
-            except Exception:  # a user's own schedule may need what is down, such as our store
-                logger.exception("jobguard: %s is postponed for %d s", name, AFTER_FAILURE.total_seconds())
+            except Exception:  # noqa: BLE001 - a user's own schedule may need what is down, such as our store
+                log_postponed(name)
                 self._set_aside_until[name] = now + AFTER_FAILURE
 
     def _send_due_of(self, name: str, job: Job, now: datetime) -> None:
@@ -236,59 +227,3 @@ class OfflineSender:
         logger.warning("jobguard: %s is sent without the store, unguarded", run)
         if self._publish(record, job) not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED):
             self._sent.setdefault(job.name, set()).add(record.nominal)
-
-
-class BrokerFailover:
-    """Lets a leader that cannot reach the broker give way to a beat that can.
-
-    1. A message of the leader fails, and so does a new connection. The leader stores the error.
-    2. Each standby that finds the error tries the broker. If that answers, the standby adds its name.
-    3. The leader finds a name. If it still cannot connect, it resigns.
-
-    So the leadership stays where it is while the broker is down for all, and when it comes back for all.
-    """
-
-    def __init__(
-        self, app: Celery, client: Client, election: BeatElection, dispatcher: Callable[[], Dispatcher | None]
-    ) -> None:
-        self._app, self._client, self._election, self._dispatcher = app, client, election, dispatcher
-        self._key = Keys(client.namespace).no_broker()
-        self.error = ""  # why this beat could not reach the broker when it tried last
-
-    def look(self) -> float:
-        """Take the next step, and return the seconds until the one after it."""
-        if (dispatcher := self._dispatcher()) is None:
-            self._offer_to_lead()
-            return _STANDBY_S
-        if self.error or dispatcher.waits_for_broker():
-            self._ask_for_successor(dispatcher.store.fence)
-        return FAILOVER_S
-
-    def _ask_for_successor(self, fence: Fence) -> None:
-        stored, term = see(self._client.get(self._key), NoBroker), int(fence.create_revision)
-        # Only after reading: the broker may have come back for this beat, too, since a standby reached it.
-        error = self._connect()
-        if not error:
-            self._client.txn([fence.holds()], [delete_op(self._key)])
-        elif stored is None or stored.record.leader != term:
-            self._client.txn([fence.holds()], [put_op(self._key, encode(NoBroker(leader=term, error=error)))])
-        elif successor := stored.record.reached_by:
-            logger.warning(
-                "jobguard: this beat cannot reach the broker, but %s can, so it resigns", successor
-            )
-            self._client.txn([fence.holds()], [delete_op(self._key)])
-            self._election.resign(fence)
-        self.error = error
-
-    def _offer_to_lead(self) -> None:
-        stored = see(self._client.get(self._key), NoBroker)
-        is_wanted = stored is not None and not stored.record.reached_by and not self._election.problem
-        if is_wanted or self.error:
-            self.error = self._connect()
-        if stored and is_wanted and not self.error:
-            offer = encode(msgspec.structs.replace(stored.record, reached_by=beat_name()))
-            self._client.txn([compare_mod(self._key, stored.mod_revision)], [put_op(self._key, offer)])
-
-    def _connect(self) -> str:
-        error = connection_error(self._app)
-        return error_text(error)[:_ERROR_MAX] if error else ""

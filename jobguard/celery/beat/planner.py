@@ -10,8 +10,8 @@ import heapq
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
@@ -21,10 +21,10 @@ from celery.utils.log import get_logger
 from jobguard.celery.beat.definitions import READ_TOGETHER, Definitions, Installation
 from jobguard.celery.beat.dispatcher import Dispatcher
 from jobguard.celery.beat.job import Job, occurrence_text
-from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, Stale, isolated
+from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, Stale, isolated, log_postponed
 from jobguard.errors import ServerError
 from jobguard.jobs.polled import Polled
-from jobguard.jobs.times import DAY, Due, next_look, period_after
+from jobguard.jobs.times import Due, next_look, period_after
 from jobguard.runs import beat_transactions
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor
@@ -148,17 +148,15 @@ class Planner:
 
     # --- when to plan a job ---
 
-    @contextmanager
-    def _isolated(self, name: str) -> Iterator[None]:
-        """If the `with` block raises an error of this job alone, log it, and plan the job again later."""
-        with isolated(name):
-            yield
-            return
+    def _isolated(self, name: str) -> AbstractContextManager[None]:
+        return isolated(name, lambda: self._postpone(name))
+
+    def _postpone(self, name: str) -> None:
         self._agenda.put(name, self.store.clock() + AFTER_FAILURE)
 
     def _set_aside(self, name: str) -> None:
-        logger.exception("jobguard: %s is postponed for %d s", name, AFTER_FAILURE.total_seconds())
-        self._agenda.put(name, self.store.clock() + AFTER_FAILURE)
+        log_postponed(name)
+        self._postpone(name)
 
     def _put_on_agenda(self, name: str) -> None:
         with self._isolated(name):
@@ -223,34 +221,22 @@ class Planner:
 
     def _plan_job(self, name: str, now: datetime, intent: str) -> Plan | None:
         """Return the plan for a job's due runs; None if there is nothing to write."""
-        definitions = self.definitions
-        if name not in definitions.cursors:  # it was set aside before it was understood
-            definitions.read_again([name])
-            if installation := definitions.reconcile(name, now):
-                definitions.install([installation])
-        job, cursor = self.jobs.get(name), definitions.cursors.get(name)
+        if name not in self.jobs:  # it was set aside before it was understood
+            self._reconcile_alone(name, now)
+        job, cursor = self.jobs.get(name), self.definitions.cursors.get(name)
         if job is None or cursor is None:
             return None
         # Ask only once. If the client finds a restored store before this plan is written, the runs in it must
         # still count as from the old one, because they may have happened there.
         cluster = self.store.cluster
-        seen, ahead = self.store.client.store_replaced_at, self.store.client.clock_offset()
-        older = is_from_backup(cursor.record, cluster)
-        elsewhere = may_have_run_until(cursor.record, cluster, replaced_at=seen, clock_offset=ahead, now=now)
-        until = elsewhere if older and elsewhere else now
-        polled = job.times if isinstance(job.times, Polled) else None
-        if polled:
-            polled.resume(cursor.record.nominal, cursor.record.not_due_at)
-        found = job.due(cursor.record.nominal, self._plan_until(name, cursor.record.nominal, until))
-        reached = found.upto or cursor.record.nominal
-        not_due_at = polled.not_due_at(reached) if polled else None
-        if found.upto is None and not older and not_due_at == cursor.record.not_due_at:
+        found, not_due_at = self._find_due(job, cursor.record, cluster, now)
+        is_restored = is_from_backup(cursor.record, cluster)
+        if found.upto is None and not is_restored and not_due_at == cursor.record.not_due_at:
             return None
-        if elsewhere:
-            found = found.not_started(RESTORED, elsewhere)
-        control = definitions.controls[name]
+        control = self.definitions.controls[name]
         opens, dones = self._open_or_end(job, found, control.record if control else Control(), now, intent)
         opens = [msgspec.structs.replace(each, cluster=cluster) for each in opens]
+        reached = found.upto or cursor.record.nominal
         following = Cursor(
             nominal=reached, nonce=secrets.token_hex(8), cluster=cluster, not_due_at=not_due_at
         )
@@ -262,10 +248,30 @@ class Planner:
             cursor.mod_revision,
             opens,
             dones,
-            schedule_mod=definitions.revisions[name],
+            schedule_mod=self.definitions.revisions[name],
             control_mod=control.mod_revision if control else 0,
         )
         return Plan(name, following, opens, dones, step)
+
+    def _reconcile_alone(self, name: str, now: datetime) -> None:
+        self.definitions.read_again([name])
+        if installation := self.definitions.reconcile(name, now):
+            self.definitions.install([installation])
+
+    def _find_due(self, job: Job, cursor: Cursor, cluster: str, now: datetime) -> tuple[Due, datetime | None]:
+        """Return the runs that are due after `cursor`, and the next cursor's `not_due_at`."""
+        client = self.store.client
+        # After a restore, the runs up to this time may have happened in the old store. None of them starts.
+        unsure_until = may_have_run_until(
+            cursor, cluster, replaced_at=client.store_replaced_at, clock_offset=client.clock_offset(), now=now
+        )
+        until = unsure_until if unsure_until and is_from_backup(cursor, cluster) else now
+        polled = job.times if isinstance(job.times, Polled) else None
+        if polled:
+            polled.resume(cursor.nominal, cursor.not_due_at)
+        found = job.due(cursor.nominal, self._plan_until(job.name, cursor.nominal, until))
+        not_due_at = polled.not_due_at(found.upto or cursor.nominal) if polled else None
+        return found.not_started(RESTORED, unsure_until) if unsure_until else found, not_due_at
 
     def _plan_until(self, name: str, cursor: datetime, now: datetime) -> datetime:
         # Each run that was sent while the store was unreachable gets a record of its own, and a transaction
@@ -280,7 +286,6 @@ class Planner:
         opens: list[Open] = []
         dones: list[Done] = []
         nonce, sent = self.dispatcher.nonce, self.sent_offline.get(job.name, ())
-        how = {"finished": now, "nonce": nonce}
         for missed in found.missed:
             # If a worker ran it without the store that was here before, this store never hears of that.
             if missed.count == 1 and missed.nominal in sent and missed.reason != RESTORED:
@@ -296,15 +301,9 @@ class Planner:
             self._starving.discard(job.name)
             if nominal in sent:
                 opens.append(job.opened_offline(nominal, now, nonce))
-            elif control.skips(nominal + job.delay):
-                reason = f"the job was paused by {control.by}: {control.why}"
-                dones.append(record.ended(Verdict.SKIPPED, reason=reason, **how))
-            elif record.deadline and record.deadline <= now:
-                reason = "no beat led before its start_deadline"
-                dones.append(record.ended(Verdict.MISSED, reason=reason, **how))
-            elif waiting:
-                reason = "another run of the job is waiting already; overlap is queue-one"
-                dones.append(record.ended(Verdict.SKIPPED, reason=reason, **how))
+            elif objection := _why_not_started(job, record, control, now, has_waiting_run=waiting):
+                verdict, reason = objection
+                dones.append(record.ended(verdict, reason=reason, finished=now, nonce=nonce))
             else:
                 opens.append(record)
         return opens, dones
@@ -355,6 +354,19 @@ class Planner:
         ]
 
 
+def _why_not_started(
+    job: Job, run: Open, control: Control, now: datetime, *, has_waiting_run: bool
+) -> tuple[Verdict, str] | None:
+    """Return the verdict and the reason if a due run does not start; None if it does."""
+    if control.skips(run.nominal + job.delay):
+        return Verdict.SKIPPED, f"the job was paused by {control.by}: {control.why}"
+    if run.deadline and run.deadline <= now:
+        return Verdict.MISSED, "no beat led before its start_deadline"
+    if has_waiting_run:
+        return Verdict.SKIPPED, "another run of the job is waiting already; overlap is queue-one"
+    return None
+
+
 def _split_by_transaction(plans: Iterable[Plan]) -> Iterator[list[Plan]]:
     part: list[Plan] = []
     for plan in plans:
@@ -376,7 +388,8 @@ def _split_by_transaction(plans: Iterable[Plan]) -> Iterator[list[Plan]]:
 # only the first is published, and the others wait in the store.
 #
 # By default, a run is dropped after one period. If its queue stays longer than that, the job *starves*,
-# whereas plain Celery would run it late. So one of its runs at a time may wait for a day.
+# whereas plain Celery would run it late. So one of its runs at a time may wait for a day. The recovery finds
+# such jobs (`OpenRuns.starving`).
 
 
 def _keeps_backlog(job: Job, nominal: datetime) -> bool:
@@ -401,17 +414,3 @@ def _joins_backlog(job: Job, nominal: datetime, now: datetime, others: Collectio
             return False  # this is a real overlap, and the backlog of a slow job would grow without end
         behind = behind or not each.begun or record.overlap == "wait"
     return behind
-
-
-def starving(runs: Iterable[RunState], is_held_up: Callable[[Open], bool], now: datetime) -> set[str]:
-    """Return the jobs with a run that busy workers have held up for half its time, and none with a day."""
-    found: set[str] = set()
-    served: set[str] = set()
-    for record in (each.open.record for each in runs if each.open and not each.begun):
-        if record.deadline is None or record.claimed:
-            continue
-        if record.deadline - record.nominal >= DAY:
-            served.add(record.job)
-        elif record.deadline - now <= now - record.nominal and is_held_up(record):
-            found.add(record.job)
-    return found - served

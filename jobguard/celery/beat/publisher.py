@@ -3,6 +3,12 @@
 Other libraries hook into Celery's `apply_entry` and `apply_async`, so each message still leaves through
 these. Our header and the task id are added last.
 
+    Publisher.publish                  connects to the broker
+      JobSource.send                   chooses the entry, or lets a project's own scheduler send it
+        Publisher.send_entry           notes which run is being sent
+          Celery's apply_entry         with the hooks of other libraries; it calls Scheduler.apply_async
+            Publisher.apply            adds the run's options, and calls Celery's own apply_async
+
 A subclass of the scheduler may send an entry several times, such as once for each tenant. The first message
 is the run. The others are ordinary calls, so they are left out when the run is sent again.
 """
@@ -26,7 +32,7 @@ from kombu.exceptions import OperationalError
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import connection_error
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
-from jobguard.celery.beat.dispatcher import OwnMessage, Sent
+from jobguard.celery.beat.dispatcher import Forbidden, SendResult, Sent, Unclaimable
 from jobguard.celery.beat.entries import stored_entry
 from jobguard.celery.beat.job import Job
 from jobguard.celery.message_header import header_kept
@@ -38,7 +44,7 @@ from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
 
-Send = Callable[["Publisher", Open, Job], Sent | OwnMessage]
+Send = Callable[["Publisher", Open, Job], SendResult]
 
 _CONFIRM_S = 3.0
 """How long to wait for RabbitMQ's confirmation. A broker without memory never sends one, and the leader would
@@ -100,9 +106,7 @@ class Publisher:
         """Name this `identity` of the namespace in the header of each further message."""
         self._identity = identity
 
-    def publish(
-        self, send: Send, record: Open, job: Job, *, without_store: bool = False
-    ) -> Sent | OwnMessage:
+    def publish(self, send: Send, record: Open, job: Job, *, without_store: bool = False) -> SendResult:
         """Connect to the broker, let the source `send` a run's message, and return what became of it."""
         self._without_store = without_store
         self.errors.pop(record.job, None)
@@ -126,13 +130,13 @@ class Publisher:
         """Return why `jobguard_allowed_tasks` forbids sending this job, or an empty string."""
         return self.allowed.refusal(job, self._own_jobs())
 
-    def send_entry(self, record: Open, job: Job, entry: Any) -> Sent | OwnMessage:
+    def send_entry(self, record: Open, job: Job, entry: Any) -> SendResult:
         """Send a run through Celery's `apply_entry`. Without an `entry`, send the job's stored definition."""
         if refusal := self.refusal(job):
-            return OwnMessage(refused=refusal)
+            return Forbidden(refusal)
         before = self._sent_unguarded.get(record.occurrence)
         if before:
-            return OwnMessage(unguarded=before)
+            return Unclaimable(before)
         scheduler = self._scheduler
         if entry is None:
             assert job.stored is not None, "a job has an entry or a stored definition"
@@ -151,7 +155,7 @@ class Publisher:
             self._sent_unguarded[record.occurrence] = sending.broadcast
             if len(self._sent_unguarded) > _REMEMBERED_MAX:
                 del self._sent_unguarded[next(iter(self._sent_unguarded))]
-        return OwnMessage(unguarded=sending.broadcast) if sending.broadcast else Sent.YES
+        return Unclaimable(sending.broadcast) if sending.broadcast else Sent.YES
 
     def apply(self, entry: Any, apply_async: Callable[..., Any]) -> Any:
         """Call Celery's `apply_async` for an entry, with the options of the run that is being sent."""

@@ -1,6 +1,7 @@
 """Look after the open runs while this beat leads: rerun lost ones, resend messages, end those that are late.
 
-Each round reads all open runs at one revision, and `runs.recovery` decides what each of them needs.
+Each round reads all open runs at one revision, and `runs.recovery` decides what each of them needs. If it
+gives an attempt up, `CallerNotifier` later gives an error to those who wait for its result.
 
 Invariant: a step is written only if the records on which it was decided are unchanged, because workers may
 have changed them meanwhile.
@@ -10,24 +11,29 @@ import secrets
 import time
 from bisect import bisect_left
 from collections import ChainMap, Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Set
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, partial
 
 import msgspec
+from celery import Celery
+from celery.app.task import Context
 from celery.utils.log import get_logger
 
+from jobguard.celery.beat.dispatcher import Dispatcher
 from jobguard.celery.beat.job import Job, occurrence_text
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeaderStore, isolated
 from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.beat.outages import CutOffWorkers
-from jobguard.celery.beat.planner import Planner, starving
+from jobguard.celery.task.saved_results import store_revoked
 from jobguard.etcd.txn import get_op, get_prefix_op
 from jobguard.etcd.wire import KeyValue
+from jobguard.jobs.times import DAY
 from jobguard.runs import beat_transactions, checkpoints
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.run import Attempt, Open, Outcome, Verdict
+from jobguard.runs.records.encoding import decode
+from jobguard.runs.records.run import Attempt, Open, Outcome, Unanswered, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     PACE,
@@ -55,6 +61,8 @@ logger = get_logger("jobguard.beat")
 _ROUND_S = 5.0
 """After so long, a round takes up no further run, because nothing is planned meanwhile. Thousands of runs may
 have waited for the broker."""
+CALLERS_S = 4.0  # between two rounds of `CallerNotifier`
+_CALLERS_AFTER_FAILURE_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -95,16 +103,30 @@ class OpenRuns:
         # the rerun. If both waited, neither would start.
         return not begun and self._earliest.get(occurrence.job, occurrence) < occurrence
 
+    def starving(self, is_held_up: Callable[[Open], bool], now: datetime) -> set[str]:
+        """Return the jobs with a run that was held up for half its time, and none that may wait for a day."""
+        found: set[str] = set()
+        served: set[str] = set()
+        for record in (each.open.record for each in self.states.values() if each.open and not each.begun):
+            if record.deadline is None or record.claimed:
+                continue
+            if record.deadline - record.nominal >= DAY:
+                served.add(record.job)
+            elif record.deadline - now <= now - record.nominal and is_held_up(record):
+                found.add(record.job)
+        return found - served
+
 
 @dataclass
 class Recovery:
     """Looks after the open runs during one term of leadership. The loop often calls `round`."""
 
-    planner: Planner
+    dispatcher: Dispatcher
     lost_messages: LostMessages
     pace: ResendPace = PACE
     cut_off: CutOffWorkers | None = None
     open_runs: Collection[Occurrence] = ()  # in the last round
+    starving: Set[str] = frozenset()  # the jobs that starved then; see planner.py
     _resume_from: Occurrence | None = None  # where a round ran out of time
     _warned: set[str] = field(default_factory=set)
     _set_aside: dict[Occurrence, datetime] = field(default_factory=dict)  # until when, after an error
@@ -113,9 +135,8 @@ class Recovery:
     _reran: bool = False  # this round has opened a rerun that is due at once
     _after_outage: bool = False
 
-    @property
-    def store(self) -> LeaderStore:
-        return self.planner.store
+    def __post_init__(self) -> None:
+        self.definitions, self.store = self.dispatcher.definitions, self.dispatcher.store
 
     def round(self, *, after_outage: bool = False) -> None:
         """Do what each open run needs, such as a rerun. If time runs out, the next round continues.
@@ -131,16 +152,16 @@ class Recovery:
         # The job says in which queue to look for a message, and may be gone from the schedule.
         theirs = {job.name: job for job in map(self._job, self._unclear) if job}
         unclear = [each.record for each in self._unclear]
-        self.lost_messages.ask_about(ChainMap(theirs, self.planner.jobs), unclear)
+        self.lost_messages.ask_about(ChainMap(theirs, self.definitions.jobs), unclear)
         if self.cut_off:
             self.cut_off.ask(runs.stops)
 
     def _advance_all(self, runs: OpenRuns, until: float) -> None:
         now = self.store.clock()
         self.open_runs = runs.opened.keys()
-        self.planner.definitions.originals.forget_closed(runs.opened.values())
-        self.planner.dispatcher.forget_closed(runs.opened.values())
-        self.planner.note_starving(starving(runs.states.values(), self.lost_messages.is_held_up, now))
+        self.definitions.originals.forget_closed(runs.opened.values())
+        self.dispatcher.forget_closed(runs.opened.values())
+        self.starving = runs.starving(self.lost_messages.is_held_up, now)
         self._set_aside = {each: until for each, until in self._set_aside.items() if until > now}
         self._received_at = {each: at for each, at in self._received_at.items() if each in runs.opened}
         for position, occurrence in enumerate(self._in_order(runs)):
@@ -148,10 +169,11 @@ class Recovery:
                 self._resume_from = occurrence
                 return
             if occurrence not in self._set_aside:
-                with isolated(occurrence_text(occurrence)):
+                with isolated(occurrence_text(occurrence), partial(self._postpone, occurrence, now)):
                     self._advance(occurrence, runs)
-                    continue
-                self._set_aside[occurrence] = now + AFTER_FAILURE
+
+    def _postpone(self, occurrence: Occurrence, now: datetime) -> None:
+        self._set_aside[occurrence] = now + AFTER_FAILURE
 
     def _in_order(self, runs: OpenRuns) -> list[Occurrence]:
         """Return all open runs, beginning with the one at which the last round ran out of time."""
@@ -185,7 +207,7 @@ class Recovery:
             state,
             from_backup=is_from_backup(opened.record, self.store.cluster),
             busy=opened.record.overlap == "wait" and runs.must_wait(occurrence),
-            maybe_sent=self.planner.dispatcher.maybe_sent(opened.record),
+            maybe_sent=self.dispatcher.maybe_sent(opened.record),
             workers=workers,
             now=self.store.clock(),
             received_at=self._received_at.get(occurrence),
@@ -235,7 +257,7 @@ class Recovery:
                 self._give_way(opened)
             case Publish(first=True):
                 if self._knows_job(opened):
-                    self.planner.dispatcher.dispatch_first(opened)
+                    self.dispatcher.dispatch_first(opened)
             case Publish():
                 self._resend(opened)
             case Rerun(not_before, reason):
@@ -244,7 +266,7 @@ class Recovery:
                 self._end(opened, attempt, step)
 
     def _job(self, opened: Seen[Open]) -> Job | None:
-        return self.planner.definitions.job_of(opened)
+        return self.definitions.job_of(opened)
 
     def _unguarded_workers(self, opened: Seen[Open]) -> str:
         names = ", ".join(self.lost_messages.who_may_have_run(opened.record, self._job(opened)))
@@ -271,7 +293,7 @@ class Recovery:
             )
 
     def _resend(self, opened: Seen[Open]) -> None:
-        if self._knows_job(opened) and self.planner.dispatcher.dispatch(opened):
+        if self._knows_job(opened) and self.dispatcher.dispatch(opened):
             name, attempt = occurrence_text(opened.record.occurrence), attempt_text(opened.record)
             logger.warning("jobguard: %s, %s: not claimed yet; sent again", name, attempt)
 
@@ -301,3 +323,43 @@ class Recovery:
             log = logger.info if verdict is Verdict.RAN else logger.warning
             why = reason or end.error or "its subtasks have ended"
             log("jobguard: %s: %s, %s", occurrence_text(opened.record.occurrence), verdict, why)
+
+
+class CallerNotifier:
+    """Notifies the callers of a task that it gives no result, because a beat has given up its attempt.
+
+    A worker notifies them, too, if it gets the message after the run has ended. But the message may be gone,
+    for example with its worker. So the transaction that gives up an attempt also writes a key for its
+    callers. The key stays until a leading beat has notified them, even if that is another beat.
+    """
+
+    def __init__(self, app: Celery, store: Callable[[], LeaderStore | None]) -> None:
+        self._app, self._store = app, store
+        self._seen: set[bytes] = set()
+        self._error = ""
+
+    def round(self) -> float:
+        """Notify the waiting callers, and return the seconds until the next round."""
+        if (store := self._store()) is None:
+            return CALLERS_S
+        found = store.client.prefix(store.keys.prefix("unanswered")).kvs
+        # The worker may be about to store an error that says more. So each key waits for one more round.
+        due = [kv for kv in found if kv.key in self._seen]
+        self._seen, error = {kv.key for kv in found}, ""
+        for kv in due:
+            try:
+                given_up = decode(kv.value, Unanswered)
+                if store.clock() - given_up.at <= DAY:  # after that, no caller waits any more
+                    self._notify(store.keys.parts(kv.key)[1], given_up)
+                store.client.delete(kv.key)
+            except Exception as failure:  # noqa: BLE001 - each result backend has errors of its own
+                error = str(failure)
+        if error and not self._error:
+            logger.warning("jobguard: callers of runs without a result cannot be notified yet: %s", error)
+        self._error = error
+        return _CALLERS_AFTER_FAILURE_S if error else CALLERS_S
+
+    def _notify(self, task_id: str, given_up: Unanswered) -> None:
+        # A beat can also send tasks that only the workers know.
+        task = self._app.tasks.get(given_up.task) or self._app.Task()
+        store_revoked(task, Context(id=task_id, task=given_up.task), given_up.reason)

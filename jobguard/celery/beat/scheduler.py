@@ -1,8 +1,10 @@
 """The scheduler that `celery beat` runs. It adapts Celery's interface to jobguard's loop.
 
-    Scheduler ─▶ Loop ─▶ Term ─┬─▶ Planner ──┬─▶ Dispatcher ─▶ JobSource.send ─▶ Publisher ─▶ Celery
+    Scheduler ─▶ Loop ─▶ Term ─┬─▶ Planner ──┬─▶ Dispatcher ─▶ Publisher
                   │            └─▶ Recovery ─┘
                   └─▶ the election and other services, in threads of their own
+
+A message leaves through Celery's own methods, and so comes back to `apply_async`. publisher.py has the path.
 
 Invariants:
 - the constructor starts no thread and does not touch the store, because beat makes a second scheduler for its

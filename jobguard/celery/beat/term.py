@@ -28,7 +28,7 @@ class Term:
 
     def __init__(self, planner: Planner, recovery: Recovery, trimmer: HistoryTrimmer) -> None:
         self.planner, self.recovery, self.trimmer = planner, recovery, trimmer
-        self.definitions, self.store = planner.definitions, planner.store
+        self.definitions, self.dispatcher, self.store = planner.definitions, planner.dispatcher, planner.store
         self.begun = False  # False: the loop calls `begin` before the next step
         self._summaries = Summaries(self.store)
         # Short steps that follow each round of the recovery, by what they keep up to date.
@@ -89,9 +89,10 @@ class Term:
         upcoming = self.planner.plan_due(after_outage=after_outage)
         if time.monotonic() >= self._recovery_at:
             self.recovery.round(after_outage=after_outage or just_joined)
+            self.planner.note_starving(self.recovery.starving)
             self._recovery_at = time.monotonic() + _recovery_pause_s(len(self.recovery.open_runs))
             for name, duty in self.duties.items():
-                with isolated(name):
+                with isolated(f"updating {name}"):
                     duty()
         pause = self._recovery_at - time.monotonic()
         if upcoming is not None:

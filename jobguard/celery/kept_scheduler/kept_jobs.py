@@ -21,11 +21,12 @@ from celery.result import denied_join_result
 from celery.signals import after_task_publish, before_task_publish
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.definitions import OTHER_CALL, Definitions
-from jobguard.celery.beat.dispatcher import OwnMessage, Sent, has_left
+from jobguard.celery.beat.definitions import Definitions
+from jobguard.celery.beat.dispatcher import Forbidden, SendResult, Sent, SentAs, Unclaimable, has_left
 from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.job_source import JobSource
 from jobguard.celery.beat.leader_store import LeaderStore, Stale
+from jobguard.celery.beat.original_jobs import OTHER_CALL
 from jobguard.celery.beat.publisher import Publisher, timed_options, unguarded_if_broadcast
 from jobguard.celery.beat.term import Term
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, copy_of
@@ -58,7 +59,7 @@ class KeptJobs(JobSource):
 
     def __init__(self, main: MainThread) -> None:
         self._main, self.name, self.loaded_at = main, main.source.name, boottime()
-        self._slow: dict[tuple[Occurrence, int, int], Future[Sent | OwnMessage]] = {}
+        self._slow: dict[tuple[Occurrence, int, int], Future[SendResult]] = {}
         # How far the present term has followed the scheduler:
         self._term_number, self._counter = 0, RunCounter(main)
         self._snapshot: Snapshot | None = None
@@ -113,7 +114,7 @@ class KeptJobs(JobSource):
 
     # --- sending ---
 
-    def send(self, publisher: Publisher, record: Open, job: Job) -> Sent | OwnMessage:
+    def send(self, publisher: Publisher, record: Open, job: Job) -> SendResult:
         if job.source != self.name:
             return publisher.send_entry(record, job, None)
         is_in_store_alone = job.stored is not None and not job.stored.portable  # such as a finished one-off
@@ -125,7 +126,7 @@ class KeptJobs(JobSource):
             self._counter.sent(record)
         return sent
 
-    def _send_in_main_thread(self, publisher: Publisher, record: Open, job: Job) -> Sent | OwnMessage:
+    def _send_in_main_thread(self, publisher: Publisher, record: Open, job: Job) -> SendResult:
         """Have the scheduler send a run. If that takes long, a later call for the run gets the outcome."""
         key = (record.occurrence, record.n, record.r)
         is_behind = not all(each.done() for each in self._slow.values())
@@ -144,7 +145,7 @@ class KeptJobs(JobSource):
 
     def _send_through_scheduler(
         self, record: Open, job: Job, header: dict[str, object], counter: "RunCounter"
-    ) -> Sent | OwnMessage:
+    ) -> SendResult:
         source = self._main.source
         try:
             entry = source.entry_to_send(job)
@@ -154,10 +155,10 @@ class KeptJobs(JobSource):
         if entry is None and record.claimed:
             return Sent.NOT_YET  # it stays open, so it is reported, and continues if the entry comes back
         if entry is None:
-            return OwnMessage(unguarded=f"{self.name} no longer has this entry, so it sent no message")
+            return Unclaimable(f"{self.name} no longer has this entry, so it sent no message")
         is_same_call = entry.task == job.task and job.digest in ("", digest_of(entry.args, entry.kwargs))
         if record.claimed and not is_same_call and (job.stored or source.reads_table):
-            return OwnMessage(refused=OTHER_CALL)
+            return Forbidden(OTHER_CALL)
         sent = send_through(source, entry, timed_options(record, entry.options or {}), header)
         counter.sent(record)
         return sent
@@ -284,7 +285,7 @@ def _was_sent(done: Done) -> bool:
 
 def send_through(
     source: AnyScheduler, entry: Any, options: dict[str, Any], header: dict[str, Any]
-) -> OwnMessage:
+) -> SentAs | Unclaimable:
     """Have the scheduler send an entry with these options. Raises the error that kept the message back.
 
     Its `apply_entry` and `apply_async` may choose the task id, replace the options, write rows of their own,
@@ -321,7 +322,7 @@ def send_through(
         after_task_publish.disconnect(messages.after)
         del scheduler.apply_async
     if broadcast and messages.has_left:
-        return OwnMessage(unguarded=broadcast[0])
+        return Unclaimable(broadcast[0])
     return messages.outcome(source.name)
 
 
@@ -353,14 +354,12 @@ class _SentMessages:
         else:
             self.other_tasks.append(sender)
 
-    def outcome(self, scheduler: str) -> OwnMessage:
+    def outcome(self, scheduler: str) -> SentAs | Unclaimable:
         if self.has_left:
-            return OwnMessage(task_id=self.task_id)
+            return SentAs(self.task_id)
         if self.other_tasks and not self.task_id:
             sent = f"{self.other_tasks[0]} instead of {self.task}"
-            return OwnMessage(unguarded=f"{scheduler} sent {sent}, so the message has no jobguard header")
+            return Unclaimable(f"{scheduler} sent {sent}, so the message has no jobguard header")
         if self.error is not None:
             raise self.error
-        return OwnMessage(
-            unguarded=f"{scheduler} sent no message; it skipped the run, or started it another way"
-        )
+        return Unclaimable(f"{scheduler} sent no message; it skipped the run, or started it another way")

@@ -8,7 +8,7 @@ import pytest
 from celery import Celery
 
 from jobguard import observe
-from jobguard.celery.beat import outages
+from jobguard.celery.beat import election
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.client import Client
 from jobguard.observe.problems import Kind
@@ -23,8 +23,8 @@ Start = Callable[[str], Scheduler]
 @pytest.fixture
 def start(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Start a beat with this broker, and wait until it stands for election."""
-    monkeypatch.setattr(outages, "FAILOVER_S", 0.1)
-    monkeypatch.setattr(outages, "_STANDBY_S", 0.1)
+    monkeypatch.setattr(election, "FAILOVER_S", 0.1)
+    monkeypatch.setattr(election, "_STANDBY_S", 0.1)
     monkeypatch.setattr(tempfile, "tempdir", str(bench.directory))
     started: list[Scheduler] = []
     with ExitStack() as stack:
@@ -73,6 +73,6 @@ def test_while_the_broker_is_down_for_all_the_leader_stays_and_the_error_is_show
     assert "refused" in error_in_status(bench)
     tick_until(beats, lambda: told(bench, 6, "no broker") and told(bench, 6, "refused"), "health says so")
 
-    monkeypatch.setattr(outages, "connection_error", lambda app: None)
+    monkeypatch.setattr(election, "connection_error", lambda app: None)
     tick_until(beats, lambda: not error_in_status(bench) and told(bench, 0, "pid"), "the broker is back")
     assert first._election.fence() == fence

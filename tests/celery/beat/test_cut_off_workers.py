@@ -40,7 +40,7 @@ class Lapsed:
         monkeypatch.setattr(outages, "ask", lambda *_, **__: self.answer())
         self.quiet_s = math.inf
         self.asking = CutOffWorkers(None, self.leader.store, lambda: self.quiet_s, self._at_once)
-        self.upkeep = Recovery(self.leader, stage.fleet, cut_off=self.asking)  # type: ignore[arg-type]
+        self.upkeep = Recovery(self.leader.dispatcher, stage.fleet, cut_off=self.asking)  # type: ignore[arg-type]
 
     def _at_once(self, work: Work) -> None:
         work()

@@ -11,11 +11,12 @@ from typing import Any
 
 import pytest
 
-from jobguard.celery.beat.election import IDLE_LIMIT_S, BeatElection
+from jobguard.celery.beat.election import BeatElection
 from jobguard.celery.beat.leader_store import LeadershipEnded
 from jobguard.client import Client
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
+from jobguard.system.beat_pulse import STALLED_S
 from tests.harness.beats import campaigning
 from tests.harness.clocks import HOUR_S
 from tests.harness.ports import refusing_port
@@ -199,7 +200,7 @@ def test_a_leader_that_finishes_no_turn_resigns_for_the_next_beat(
             until(lambda: len(bench.client.prefix(bench.keys.prefix("elections")).kvs) == 2, "it stands by")
 
             def a_moment_later() -> Fence | None:
-                clock.move(IDLE_LIMIT_S / 10)
+                clock.move(STALLED_S / 10)
                 return other.fence()
 
             fence = until(a_moment_later, "the other one leads")
@@ -207,7 +208,7 @@ def test_a_leader_that_finishes_no_turn_resigns_for_the_next_beat(
             assert "has not finished a tick for" in caplog.text
             for _ in range(3):  # while it works it leads
                 other.tick_finished()
-                clock.move(IDLE_LIMIT_S / 2)
+                clock.move(STALLED_S / 2)
                 clock.wait_for_looks(2)
                 assert other.fence() == fence
         assert wait_for_lead(stuck).create_revision > fence.create_revision
@@ -220,7 +221,7 @@ def test_a_beat_is_no_candidate_while_its_tick_hangs(bench: Bench, monkeypatch: 
         wait_for_lead(stuck)
         clock.move(1)
         stuck.tick_returned()
-        clock.move(IDLE_LIMIT_S)
+        clock.move(STALLED_S)
         until(lambda: stuck.fence() is None, "it resigns")
         clock.wait_for_looks(3)
         assert not bench.client.prefix(bench.keys.prefix("elections")).kvs

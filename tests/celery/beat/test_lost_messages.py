@@ -27,7 +27,7 @@ from jobguard.celery.ask_workers import (
     route_of,
     urgency,
 )
-from jobguard.celery.beat import lost_messages
+from jobguard.celery.beat import lost_messages, message_search
 from jobguard.celery.beat.job import Job
 from jobguard.celery.beat.lost_messages import LostMessages
 from jobguard.celery.worker import remote_control
@@ -72,8 +72,8 @@ def answered(fleet: LostMessages, work: Job | None = None, minute: int = 0) -> W
     work = work or planned()
     record = run(minute, work.task)
     fleet.ask_about({work.name: work}, [record])
-    assert fleet._asking is not None
-    fleet._asking.join()
+    assert fleet._searching is not None
+    fleet._searching.join()
     return fleet.state_for(record, work)
 
 
@@ -129,7 +129,7 @@ def test_a_guarded_worker_that_dies_without_its_lease_counts_as_guarded(
     def find_workers(app: Celery, listed: Any, routes: Any) -> list[WorkerNode]:
         return [replace(silent, guards=silent.name in listed)]
 
-    monkeypatch.setattr(lost_messages, "find_workers", find_workers)
+    monkeypatch.setattr(message_search, "find_workers", find_workers)
     fleet, listed = LostMessages(app, bench.client, bench.keys), bench.keys.key("workers", "w1@test")
     assert answered(fleet) is Workers.UNKNOWN, "one that was never listed may be an old one"
     fleet = LostMessages(app, bench.client, bench.keys)
@@ -148,7 +148,7 @@ def test_a_worker_that_has_yet_to_name_its_tasks_is_asked_again(
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     until(lambda: "w1@test" in (app.control.inspect().ping() or {}), "it answers")
     with monkeypatch.context() as patch:
-        patch.setattr(lost_messages, "find_workers", lambda *_: [WorkerNode("w1@test", TAKEN)])
+        patch.setattr(message_search, "find_workers", lambda *_: [WorkerNode("w1@test", TAKEN)])
         assert answered(fleet) is Workers.UNKNOWN
     until(lambda: answered(fleet) is Workers.GUARDED, "it has been up for longer than the question")
     assert "w1@test" not in caplog.text
@@ -161,20 +161,20 @@ def test_a_worker_that_never_names_its_tasks_counts_as_unguarded(
     silent = WorkerNode("w1@test", TAKEN)
     upgraded = replace(silent, tasks=frozenset({WORK}), guards=True)
     nodes = [silent]
-    monkeypatch.setattr(lost_messages, "find_workers", lambda *_: nodes)
+    monkeypatch.setattr(message_search, "find_workers", lambda *_: nodes)
     gone, replaced = (LostMessages(app, bench.client, bench.keys) for _ in range(2))
     assert answered(gone) is answered(replaced) is Workers.UNKNOWN
     nodes = []
     assert answered(gone) is Workers.UNKNOWN
-    gone._asker._unguarded._unclear["w1@test"] = time.monotonic() - 30, silent
+    gone._search._unguarded._unclear["w1@test"] = time.monotonic() - 30, silent
     assert answered(gone) is Workers.MIXED
 
     def ask(_app: Celery, command: str, *_: Any, **__: Any) -> dict[str, Any]:
         return {"w1@test": {"uptime": 0}} if command == "stats" else {}
 
-    replaced._asker._unguarded._unclear["w1@test"] = time.monotonic() - 5, silent
+    replaced._search._unguarded._unclear["w1@test"] = time.monotonic() - 5, silent
     nodes = [upgraded]
-    monkeypatch.setattr(lost_messages, "ask", ask)
+    monkeypatch.setattr(message_search, "ask", ask)
     assert answered(replaced) is Workers.MIXED
     assert replaced.who_may_have_run(run(), planned()) == ("w1@test",)
     assert caplog.text.count("stopped before it said whether it guards its tasks") == 2
@@ -188,7 +188,7 @@ def test_an_unguarded_worker_counts_for_a_while_after_it_has_stopped(
     old.stop()
     assert answered(fleet) is Workers.MIXED
     assert fleet.who_may_have_run(run(), planned()) == ("w1@test",)
-    monkeypatch.setattr(lost_messages, "_GONE_S", 0.0)
+    monkeypatch.setattr(message_search, "_GONE_S", 0.0)
     assert answered(fleet) is Workers.NONE
     assert fleet.who_may_have_run(run(), planned()) == ()
 
@@ -205,12 +205,12 @@ def test_an_unguarded_worker_is_remembered_while_the_broker_is_away(
             raise ConnectionResetError("the broker is away")
         return nodes
 
-    monkeypatch.setattr(lost_messages, "find_workers", find_workers)
+    monkeypatch.setattr(message_search, "find_workers", find_workers)
     fleet = LostMessages(app, bench.client, bench.keys)
     assert answered(fleet) is Workers.MIXED
     nodes = None
     assert answered(fleet) is Workers.UNKNOWN
-    fleet._asker._unguarded._met["w1@test"] = time.monotonic() - 40, old
+    fleet._search._unguarded._met["w1@test"] = time.monotonic() - 40, old
     nodes = []
     assert answered(fleet) is Workers.MIXED, "it may have a message, and has yet to answer"
 
@@ -220,7 +220,7 @@ def test_the_next_leading_beat_remembers_an_unguarded_worker_that_has_stopped(
 ) -> None:
     """The leader published a run and died. The last old worker ran it and stopped. It must not run again."""
     nodes = [WorkerNode("w1@test", TAKEN, tasks=frozenset({WORK}))]
-    monkeypatch.setattr(lost_messages, "find_workers", lambda *_: nodes)
+    monkeypatch.setattr(message_search, "find_workers", lambda *_: nodes)
     leaders = [LostMessages(app, bench.client, bench.keys) for _ in range(3)]
     for number, fleet in enumerate(leaders):
         key = f"leader-{number}".encode()
@@ -230,7 +230,7 @@ def test_the_next_leading_beat_remembers_an_unguarded_worker_that_has_stopped(
     assert answered(leaders[1]) is Workers.MIXED
     assert leaders[1].who_may_have_run(run(), planned()) == ("w1@test",)
     with monkeypatch.context() as patch:
-        patch.setattr(lost_messages, "_GONE_S", 0.0)
+        patch.setattr(message_search, "_GONE_S", 0.0)
         assert answered(leaders[1]) is Workers.NONE
     assert answered(leaders[2]) is Workers.NONE, "it has been gone for half a minute"
 
@@ -241,12 +241,12 @@ def test_a_beat_that_leads_again_remembers_an_unguarded_worker_that_has_stopped(
     """The store was away for 40 seconds. The worker ran what was sent meanwhile, and stopped."""
     old = WorkerNode("w1@test", TAKEN, tasks=frozenset({WORK}))
     nodes = [old]
-    monkeypatch.setattr(lost_messages, "find_workers", lambda *_: nodes)
+    monkeypatch.setattr(message_search, "find_workers", lambda *_: nodes)
     fleet = LostMessages(app, bench.client, bench.keys)
     fleet.begin_term(Fence(b"first", bench.client.put(b"first", b"").revision))
     assert answered(fleet) is Workers.MIXED
-    nodes, fleet._asker._unguarded._in_touch_since = [], time.monotonic() - 100
-    fleet._asker._unguarded._met["w1@test"] = time.monotonic() - 40, old
+    nodes, fleet._search._unguarded._in_touch_since = [], time.monotonic() - 100
+    fleet._search._unguarded._met["w1@test"] = time.monotonic() - 40, old
     fleet.begin_term(Fence(b"second", bench.client.put(b"second", b"").revision))
     assert answered(fleet) is Workers.MIXED
 
@@ -311,7 +311,7 @@ def test_a_worker_says_which_runs_it_has_received(bench: Bench, app: Celery) -> 
     assert fleet.state_for(run(), planned()) is Workers.RECEIVED
     assert fleet.state_for(run(2), planned()) is Workers.UNASKED
     second = bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
-    until(lambda: "w2@test" in fleet._asker._nodes or not answered(fleet, minute=1), "they both answer")
+    until(lambda: "w2@test" in fleet._search._nodes or not answered(fleet, minute=1), "they both answer")
     worker.process.send_signal(signal.SIGSTOP)
     assert answered(fleet, minute=1) is Workers.PERHAPS
     assert answered(fleet, planned(queue="mail"), minute=1) is Workers.GUARDED
@@ -415,7 +415,7 @@ def test_a_message_is_looked_for_in_the_queue_to_which_it_went(bench: Bench, app
     )
     bench.send(record.occurrence, WORK, queue="slow")
     fleet.ask_about({"work": planned()}, [record])
-    fleet._asking.join()
+    fleet._searching.join()
     assert fleet.state_for(record, planned()) is Workers.QUEUED
 
 
@@ -432,7 +432,7 @@ def test_messages_that_overtake_ours_do_not_count(bench: Bench, app: Celery) -> 
     """On Redis, 0 is the highest priority, and 3 to 5 share a list."""
     fleet, route = LostMessages(app, bench.client, bench.keys), route_of(app, WORK, {"priority": 5})
     taken = ("celery", 0, 1000), ("celery", 3, 1), ("celery", 9, 10), ("mail", 5, 100)
-    assert fleet._asker._taken(route, {"w1": Deliveries(taken=taken)}) == {"w1": 11}
+    assert fleet._search._taken(route, {"w1": Deliveries(taken=taken)}) == {"w1": 11}
     with Celery("ranked", broker="amqp://", set_as_current=False) as rabbit:
         rabbit.conf.task_queues = [Queue("plain"), Queue("ranked", max_priority=5)]
         assert [urgency(rabbit, "plain")(each) for each in (0, 9)] == [0, 0]
@@ -490,7 +490,7 @@ def test_without_remote_control_nothing_is_sent_to_the_workers(
         assert not can_be_asked(on_a_database)
     app.conf.worker_enable_remote_control = False
     monkeypatch.setattr(app.control, "broadcast", pytest.fail)
-    monkeypatch.setattr(lost_messages, "HELD_S", 0.0)
+    monkeypatch.setattr(message_search, "HELD_S", 0.0)
     assert ask(app, "ping") == {}
     assert answered(LostMessages(app, bench.client, bench.keys)) is Workers.VANISHED
     assert answered(LostMessages(app, bench.client, bench.keys, all_guarded=True)) is Workers.GUARDED
@@ -504,8 +504,9 @@ def test_a_lasting_refusal_means_that_there_is_no_remote_control(
     app.conf.broker_url = bench.broker.replace("//", "//no-channels:secret@")
     fleet = LostMessages(app, bench.client, bench.keys)
     assert answered(fleet) is answered(fleet) is Workers.UNKNOWN
-    monkeypatch.setattr(lost_messages, "_LASTING_S", 0.0)
-    monkeypatch.setattr(lost_messages, "HELD_S", 0.0)
+    for module in (lost_messages, message_search):
+        monkeypatch.setattr(module, "LASTING_S", 0.0)
+    monkeypatch.setattr(message_search, "HELD_S", 0.0)
     assert answered(fleet) is Workers.VANISHED
     assert [each.levelname for each in caplog.records if each.name == "jobguard.beat"] == ["WARNING"]
 

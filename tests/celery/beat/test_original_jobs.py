@@ -16,10 +16,11 @@ from jobguard import schedules
 from jobguard.body.checkpoints import StoredProgress
 from jobguard.celery.at import at
 from jobguard.celery.beat.allowed_tasks import AllowedTasks
-from jobguard.celery.beat.definitions import OTHER_CALL, Definitions
+from jobguard.celery.beat.definitions import Definitions
 from jobguard.celery.beat.dispatcher import Sent
 from jobguard.celery.beat.entries import job_of
 from jobguard.celery.beat.job import Job
+from jobguard.celery.beat.original_jobs import OTHER_CALL
 from jobguard.celery.beat.planner import Planner
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.txn import prefix_end

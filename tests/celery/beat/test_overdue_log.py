@@ -117,7 +117,7 @@ def test_each_late_job_is_logged_once_and_so_is_the_end(
     caplog.set_level("INFO")
     leader = stage.term(*(job(f"j{number:02}", every_s=10) for number in range(13)))
     settings = Settings(endpoints=tuple(operator.urls), namespace=operator.namespace, timeout=30)
-    standby = OverdueLog(settings, lambda: False, lambda _: False)
+    standby = OverdueLog(settings, lambda: False)
     for _ in range(3):
         standby.look_for_late_jobs()
     assert caplog.text.count("is not planned") == 10
@@ -186,6 +186,6 @@ def test_a_beat_does_not_name_itself_as_the_other_leader(
     settings = Settings(endpoints=(bench.store.url,), namespace=bench.namespace)
     ours = campaigning(settings)
     until(ours.fence, "we lead")
-    OverdueLog(settings, lambda: False, lambda _: False).look_for_late_jobs()
+    OverdueLog(settings, lambda: False).look_for_late_jobs()
     ours.close()
     assert "stands by" not in caplog.text

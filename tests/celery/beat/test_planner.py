@@ -519,7 +519,7 @@ def test_a_run_released_by_hand_starts_again_by_the_stores_clock(
 
 def test_no_resend_is_logged_while_the_broker_is_away(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     leader = stage.term(job(start_deadline=3600))
-    upkeep = Recovery(leader, stage.fleet)  # type: ignore[arg-type]
+    upkeep = Recovery(leader.dispatcher, stage.fleet)  # type: ignore[arg-type]
     stage.at(60)
     leader.plan_due()
     stage.fleet.state, stage.broker = Workers.GUARDED, Sent.NO
@@ -634,7 +634,7 @@ def test_a_run_whose_upkeep_fails_stops_no_other(
         return stage._publish(record, job)
 
     monkeypatch.setattr(leader.dispatcher, "publish", publish)
-    upkeep = Recovery(leader, stage.fleet)  # type: ignore[arg-type]
+    upkeep = Recovery(leader.dispatcher, stage.fleet)  # type: ignore[arg-type]
     for _ in range(3):
         upkeep.round()
     assert stage.sent == [("02:01:00", 1, 0)]
@@ -787,7 +787,7 @@ def test_a_round_that_runs_out_of_time_is_continued_by_the_next_one(
     """After a broker was away, nine thousand messages once took half a minute, and the leader resigned."""
     monkeypatch.setattr("jobguard.celery.beat.recovery._ROUND_S", 0)
     leader = stage.term(job("a"), job("b"), job("c"))
-    upkeep = Recovery(leader, stage.fleet)  # type: ignore[arg-type]
+    upkeep = Recovery(leader.dispatcher, stage.fleet)  # type: ignore[arg-type]
     stage.broker = Sent.NO
     stage.at(60)
     leader.plan_due()
@@ -1034,7 +1034,7 @@ def test_a_retry_is_not_lost_when_the_worker_that_had_it_for_days_restarts(stage
     stage.at(60)
     leader.plan_due()
     stage.retry(stage.claim(1), eta_s=60)
-    upkeep = Recovery(leader, stage.fleet)  # type: ignore[arg-type]
+    upkeep = Recovery(leader.dispatcher, stage.fleet)  # type: ignore[arg-type]
     for hours, state in ((50, Workers.RECEIVED), (51, Workers.NONE), (52, Workers.GUARDED)):
         stage.fleet.state = state
         stage.at(hours * 3600)
@@ -1150,7 +1150,7 @@ def left(stage: Stage, job: str = "work") -> list[int]:
 
 
 def trimmed(stage: Stage, **kept: Any) -> None:
-    trim_without_pauses(HistoryTrimmer(stage.term(), HistoryLimits(**kept)))
+    trim_without_pauses(HistoryTrimmer(stage.term().definitions, HistoryLimits(**kept)))
 
 
 def trim_without_pauses(trimmer: HistoryTrimmer) -> None:
@@ -1182,7 +1182,7 @@ def test_the_history_of_a_job_that_runs_often_is_cut_as_fast_as_it_grows(stage: 
     ended(stage, range(300))
     for number in range(8):
         ended(stage, [1], f"yearly {number}")
-    trimmer = HistoryTrimmer(stage.term(), HistoryLimits(count=10))
+    trimmer = HistoryTrimmer(stage.term().definitions, HistoryLimits(count=10))
     for _ in range(8):
         trimmer.round()
     assert left(stage) == list(reversed(range(50)))
@@ -1193,7 +1193,7 @@ def test_the_trimmer_pauses_only_when_it_has_nothing_to_delete(stage: Stage) -> 
     names = [f"job {number}" for number in range(4)]
     for name in names:
         ended(stage, range(70), name)
-    trimmer = HistoryTrimmer(stage.term(), HistoryLimits(age=timedelta(minutes=50)))
+    trimmer = HistoryTrimmer(stage.term().definitions, HistoryLimits(age=timedelta(minutes=50)))
     pauses = [trimmer.round() for _ in range(5)]
     assert [len(left(stage, name)) for name in names] == [51] * 4
     assert [pause > 0 for pause in pauses] == [False] * 4 + [True]
@@ -1203,7 +1203,7 @@ def test_the_trimmer_does_not_pause_after_a_job_that_it_has_cut_to_its_limit(sta
     names = [f"job {number}" for number in range(3)]
     for name in names:
         ended(stage, range(115), name)
-    trimmer = HistoryTrimmer(stage.term(), HistoryLimits(count=10))
+    trimmer = HistoryTrimmer(stage.term().definitions, HistoryLimits(count=10))
     assert [trimmer.round() > 0 for _ in range(7)] == [False] * 6 + [True]
     assert [len(left(stage, name)) for name in names] == [15] * 3
 
@@ -1213,7 +1213,7 @@ def test_old_verdicts_are_deleted_but_for_the_last_one_of_a_planned_job(stage: S
     ended(stage, [80, 90], "quarterly")
     ended(stage, [100], "backfilled", finished=START)  # an old window, run just now
     planned = stage.term(job(), job("quarterly"), job("backfilled"))
-    trim_without_pauses(HistoryTrimmer(planned, HistoryLimits(age=timedelta(minutes=60))))
+    trim_without_pauses(HistoryTrimmer(planned.definitions, HistoryLimits(age=timedelta(minutes=60))))
     assert [left(stage, each) for each in ("work", "quarterly", "backfilled")] == [[5], [80], [100]]
 
 
@@ -1236,7 +1236,7 @@ def test_a_history_that_is_gone_since_it_was_found_is_left_alone(
 ) -> None:
     """The store was restored between the two."""
     ended(stage, [5])
-    trimmer, read = HistoryTrimmer(stage.term()), Client.range
+    trimmer, read = HistoryTrimmer(stage.term().definitions), Client.range
 
     def lose_it(client: Client, *where: Any, **how: Any) -> Any:
         found = read(client, *where, **how)

@@ -111,10 +111,10 @@ def test_a_checkpoint_goes_when_the_verdict_has_gone(stage: Stage) -> None:
     leader, key = begin(stage), stage.keys.checkpoint(RUN)
     for _ in range(4):  # it is open, and then lost
         die_at(stage, leader, 1)
-        HistoryTrimmer(leader).round()
+        HistoryTrimmer(leader.definitions).round()
         assert stage.client.get(key)
     stage.client.delete(stage.keys.done(RUN))
-    HistoryTrimmer(leader).round()
+    HistoryTrimmer(leader.definitions).round()
     assert not stage.client.get(key)
 
 
@@ -125,7 +125,7 @@ def test_the_leader_deletes_records_of_subtasks_whose_run_or_job_has_gone(stage:
     for run in (RUN, gone):
         stage.client.put(keys.subtasks(run), encode(Tally()))
         stage.client.put(keys.failed_subtasks(run.job), failing)
-    HistoryTrimmer(leader).round()
+    HistoryTrimmer(leader.definitions).round()
     left = [
         kv.key
         for part in ("subtasks", "failed-subtasks")

@@ -362,11 +362,11 @@ def test_a_message_says_whether_it_was_sent_without_the_store(
 ) -> None:
     scheduler = Scheduler(app)
 
-    def sender(_planner: Any, send: Any, _sent: Any) -> Any:
+    def sender(_dispatcher: Any, send: Any, _sent: Any) -> Any:
         return SimpleNamespace(send_due=lambda: send(record(), scheduler._loop.source.jobs()["work"]))
 
     monkeypatch.setattr("jobguard.celery.beat.loop.OfflineSender", sender)
-    monkeypatch.setattr(scheduler._loop, "term", SimpleNamespace(begun=True, planner=None))
+    monkeypatch.setattr(scheduler._loop, "term", SimpleNamespace(begun=True, dispatcher=None))
     scheduler._loop._send_offline()
     publish(scheduler, record())
     headers = [read_header(message["headers"]["jobguard"]) for message in published]

@@ -12,7 +12,7 @@ from celery.signals import after_task_publish
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
-from jobguard.celery.beat.dispatcher import OwnMessage, Sent
+from jobguard.celery.beat.dispatcher import Sent, Unclaimable
 from jobguard.celery.beat.publisher import why_unguarded
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.kept_jobs import send_through
@@ -99,8 +99,9 @@ def test_a_broadcast_is_an_ordinary_call_and_is_sent_once(app: Celery, sent: Any
     broadcasting(app)
     scheduler = Scheduler(app)
     for _ in range(2):
-        outcome: Any = publish(scheduler, record())
-        assert "fanout exchange 'all'" in outcome.unguarded
+        outcome = publish(scheduler, record())
+        assert isinstance(outcome, Unclaimable)
+        assert "fanout exchange 'all'" in outcome.reason
     assert [each[HEADER] for each in sent] == [None]
 
 
@@ -109,7 +110,7 @@ def test_so_is_the_broadcast_of_a_kept_scheduler(app: Celery, sent: Any) -> None
     scheduler = celery.beat.Scheduler(app)
     source: Any = SimpleNamespace(scheduler=scheduler, app=app, name="theirs")
     outcome = send_through(source, scheduler.schedule["work"], {}, {"job": "work"})
-    assert outcome == OwnMessage(unguarded=why_unguarded(app, "all", None))
+    assert outcome == Unclaimable(why_unguarded(app, "all", None))
     assert [each[HEADER] for each in sent] == [None]
 
 

@@ -251,10 +251,10 @@ _BUGS = [
         "No beat led during a pause. The next one starts the runs that were due in it.",
         "9559461 Skip what was due during a pause also if no beat led until it was over",
         "jobguard.celery.beat.planner",
-        "Planner._open_or_end",
+        "_why_not_started",
         r"""
--            elif control.skips(nominal + job.delay):
-+            elif control.pauses(nominal):
+-    if control.skips(run.nominal + job.delay):
++    if control.pauses(run.nominal):
 """,
         Temper(faults=("pause", "resume", "kill"), pause_s=1.5, policy={"catch_up": {"all": 3}}, every_s=5),
     ),
@@ -430,7 +430,7 @@ _BUGS = [
         "leaves_callers_waiting",
         "A worker and its host die, or a message is lost, and the run ends. `get()` waits forever.",
         "c9db958 Tell the callers of a run that is late or lost, although its message is gone",
-        "jobguard.celery.beat.monitoring",
+        "jobguard.celery.beat.recovery",
         "CallerNotifier.round",
         r"""
 -        for kv in due:

@@ -1,0 +1,392 @@
+"""Look for messages that no worker has claimed, and for the workers that may have taken them.
+
+The broker says how long a queue is. Remote control says which workers there are, whether they guard their
+tasks, and which messages they hold. A worker that cannot be asked writes the last into the store instead.
+
+All this runs in the thread that lost_messages.py starts, one search at a time.
+"""
+
+import logging
+import time
+from collections.abc import Collection, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+
+from celery import Celery
+from celery.utils.log import get_logger
+
+from jobguard.celery.ask_workers import (
+    SAY_ALL_GUARDED,
+    UNSEEN_WORKERS,
+    TaskRoute,
+    WorkerNode,
+    ask,
+    broker_kind,
+    find_workers,
+    queue_lengths,
+    route_of,
+    urgency,
+    why_no_remote_control,
+)
+from jobguard.celery.beat.job import Job
+from jobguard.celery.worker.remote_control import RECEIVED
+from jobguard.celery.worker.worker_entry import HELD_S
+from jobguard.client import Client
+from jobguard.errors import JobguardError
+from jobguard.etcd.txn import put_op
+from jobguard.runs.keys import Keys, Occurrence, task_id
+from jobguard.runs.records.encoding import encode, first_readable
+from jobguard.runs.records.run import Open
+from jobguard.runs.records.worker import Deliveries, UnguardedWorkers, Worker, has_digest, task_digests
+from jobguard.runs.recovery import Look, Trail, Workers, follow
+from jobguard.runs.transaction_parts import Fence
+
+logger = get_logger("jobguard.beat")
+
+_GONE_S = 30.0  # a worker that stopped answering within this time may have taken a message along
+LASTING_S = 30.0
+"""If questions have failed for so long, runs no longer wait for an answer."""
+_TRAIL_S = 120.0  # for how long the beat remembers a message that it no longer looks for
+SQS_LAG_S = 60.0
+"""A new message may be missing from the length of an SQS queue for so long."""
+
+
+_CopyKey = tuple[Occurrence, int, int, datetime | None]  # run, attempt, retry, and when a beat last sent it
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """Sums up what all workers on the broker have answered."""
+
+    at: float = float("-inf")
+    state: Workers = Workers.UNKNOWN  # or NONE, or UNASKED
+    blind: bool = False  # some workers cannot be asked
+    a_worker_stops: bool = False
+    unguarded: tuple[WorkerNode, ...] = ()  # with those that stopped answering a moment ago
+    unclear: tuple[WorkerNode, ...] = ()  # have yet to say whether they guard their tasks
+    failed: bool = False  # at the broker
+    trails: Mapping[_CopyKey, Trail] = field(default_factory=dict)  # where each message has been seen
+
+    def trail_of(self, record: Open) -> Trail | None:
+        return self.trails.get(_copy_key(record))
+
+
+class Routes:
+    """Caches the route of each job. Both threads may write, because each entry names the job it is for."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._known: dict[str, tuple[Job, TaskRoute]] = {}
+
+    def of_job(self, job: Job) -> TaskRoute:
+        known = self._known.get(job.name)
+        if known is None or known[0] is not job:
+            known = self._known[job.name] = job, route_of(self._app, job.task, job.options)
+        return known[1]
+
+    def of_run(self, record: Open, job: Job | None) -> TaskRoute:
+        """Return where a run's message went. A router, a retry or a replacement may choose another queue."""
+        route = self.of_job(job) if job else TaskRoute(record.task, None)
+        is_elsewhere = record.queue not in ("", route.queue)
+        return replace(route, queue=record.queue, key=record.queue) if is_elsewhere else route
+
+
+@dataclass(frozen=True, slots=True)
+class _Census:
+    """Sorts the guarded workers by how the beat learns which messages they hold."""
+
+    stopping: Set[str]  # count as holding nothing, even if they still answer, as with gevent
+    unaskable: Set[str]  # have no remote control
+    to_ask: Set[str]  # have answered in this search, and can say what they hold
+    absent: Set[str]  # could have answered, and have not
+    stored: Mapping[str, Deliveries]  # what workers have written into the store
+
+    @classmethod
+    def of(cls, listed: Mapping[str, Worker | None], answering: Set[str], able: Set[str]) -> "_Census":
+        """`listed` are in the store now. `able` have a version that can say which messages it holds."""
+        stopping = {name for name, each in listed.items() if each and each.shutting_down}
+        staying = {name: each for name, each in listed.items() if name not in stopping}
+        unaskable = {name for name, each in staying.items() if each and each.is_unaskable}
+        return cls(
+            stopping,
+            unaskable,
+            to_ask=(answering & able) - stopping,
+            absent=staying.keys() - answering - unaskable,
+            stored={name: each.deliveries for name, each in staying.items() if each and each.deliveries},
+        )
+
+
+class MessageSearch:
+    """Asks the broker and the workers, and remembers from one search to the next what they have said."""
+
+    def __init__(self, app: Celery, client: Client, keys: Keys, routes: Routes, all_guarded: bool) -> None:
+        self._app, self._client, self._keys = app, client, keys
+        self._routes, self._all_guarded = routes, all_guarded
+        self._trails: Mapping[_CopyKey, Trail] = {}  # replaced as a whole, because findings refer to it
+        self._refused_since: float | None = None  # since when the broker refuses remote control
+        self._listed: dict[str, Worker | None] = {}  # all workers that the store has listed so far
+        self._nodes: dict[str, WorkerNode] = {}  # what each guarded worker answered last
+        self._unguarded = _UnguardedNodes(app, client, keys)
+        self._said: set[str] = set()  # in the log
+
+    def run(
+        self, jobs: Mapping[str, Job], due: Sequence[Open], fence: Fence | None, before: Findings
+    ) -> Findings:
+        """Look for the messages of the runs in `due`. Never raises."""
+        try:
+            routes = {self._routes.of_job(job) for job in jobs.values()}
+            messages = [(each, self._routes.of_run(each, jobs.get(each.job))) for each in due]
+            answer = self._ask_everyone(routes | {route for _, route in messages}, messages, fence)
+        except Exception as error:  # noqa: BLE001 - each transport has errors of its own
+            if not before.failed and self._refused_since is None:
+                logger.warning("jobguard: the workers could not be asked: %s", error)
+            self._unguarded.lose_touch()
+            failed = not isinstance(error, JobguardError)
+            answer = Findings(time.monotonic(), unguarded=before.unguarded, failed=failed)
+        return replace(answer, trails=self._trails)
+
+    def _ask_everyone(
+        self, routes: Collection[TaskRoute], messages: Sequence[tuple[Open, TaskRoute]], fence: Fence | None
+    ) -> Findings:
+        listed, asked = self._list_guarded_workers(), time.monotonic()
+        self._unguarded.recall(fence)
+        nodes, can_ask = self._find_workers(listed.keys(), routes)
+        guarded = {
+            node.name: node
+            for node in nodes
+            if node.guards and (node.name in listed or any(node.may_run(route) for route in routes))
+        }
+        self._nodes |= guarded
+        blind = not can_ask or any(each and each.is_unaskable for each in listed.values())
+        # If no worker answers, one without jobguard may be too busy to.
+        state = Workers.UNASKED if guarded or blind or self._all_guarded else Workers.NONE
+        if messages and state is Workers.UNASKED:
+            able = {name for name, each in self._listed.items() if each and RECEIVED in each.answers}
+            self._look_for(messages, _Census.of(listed, guarded.keys(), able), can_ask=can_ask)
+        self._unguarded.note(nodes, routes, asked, guarded_before=self._listed.keys() | self._nodes.keys())
+        self._unguarded.report(routes, fence)
+        for route in routes:
+            for node in nodes:
+                if node.throws_away(route):
+                    self._warn_of_thrown_away(node, route)
+        unguarded, unclear = self._unguarded.nodes, self._unguarded.unclear
+        stops = any(each and each.shutting_down for each in listed.values())
+        return Findings(time.monotonic(), state, blind, stops, unguarded, unclear)
+
+    def _find_workers(
+        self, listed: Collection[str], routes: Collection[TaskRoute]
+    ) -> tuple[list[WorkerNode], bool]:
+        """Return the workers that answer, and whether there is remote control."""
+        if why := why_no_remote_control(self._app):
+            self._say_once(logging.INFO, self._without_remote_control(why))
+            return [], False
+        try:
+            nodes = find_workers(self._app, listed, routes)
+        except Exception as error:
+            if not (why := why_no_remote_control(self._app, error)):
+                raise
+            if self._refused_since is None:
+                self._refused_since = time.monotonic()
+                logger.warning("jobguard: %s", self._without_remote_control(why))
+            if time.monotonic() - self._refused_since < LASTING_S:
+                raise
+            return [], False
+        self._refused_since = None
+        return nodes, True
+
+    def _without_remote_control(self, why: str) -> str:
+        text = f"there is no remote control, because {why}"
+        return text if self._all_guarded else f"{text}. {UNSEEN_WORKERS}: {SAY_ALL_GUARDED}"
+
+    def _list_guarded_workers(self) -> dict[str, Worker | None]:
+        """Map each worker's name to its record. If that cannot be read, the worker still guards."""
+        kvs = self._client.prefix(self._keys.prefix("workers")).kvs
+        listed = {self._keys.parts(kv.key)[1]: first_readable([kv], Worker) for kv in kvs}
+        self._listed |= listed  # leases expire while the store is unreachable
+        return listed
+
+    def _look_for(
+        self, messages: Sequence[tuple[Open, TaskRoute]], census: _Census, *, can_ask: bool
+    ) -> None:
+        """Add a look to the trail of each message."""
+        ids = [each.task_id or task_id(self._keys.namespace, each.occurrence, each.n) for each, _ in messages]
+        routes = {route for _, route in messages}
+        # The broker first. Otherwise a message could move from its queue to a worker that has answered.
+        lengths = queue_lengths(self._app, {route.queue for route in routes})
+        answers = self._ask_for_deliveries(sorted(census.to_ask), ids, routes)
+        deliveries = {**census.stored, **answers}
+        silent = census.absent | (census.to_ask - answers.keys())
+        now, on_sqs, looks = time.monotonic(), broker_kind(self._app) == "sqs", {}
+        for route in routes:
+            # Where one worker has remote control off, its neighbours without jobguard may have it off, too.
+            all_answer = can_ask and not any(self._may_hold(name, route) for name in census.unaskable)
+            looks[route] = Look(
+                at=now,
+                length=lengths[route.queue],
+                taken=self._taken(route, deliveries),
+                silent=any(self._may_hold(name, route) for name in silent),
+                sees_all=all_answer or self._all_guarded,
+                length_lag_s=SQS_LAG_S if on_sqs else 0.0,
+                # A worker needs a moment to note what it holds, or to requeue it when it shuts down.
+                held_lag_s=0.0 if all_answer and not census.stopping else 2 * HELD_S,
+            )
+        held = b"".join(each.held for each in deliveries.values())
+        trails = {key: trail for key, trail in self._trails.items() if now - trail.last.at < _TRAIL_S}
+        for (record, route), id in zip(messages, ids, strict=True):
+            key = _copy_key(record)
+            trails[key] = follow(trails.get(key), replace(looks[route], held=has_digest(held, id)))
+        self._trails = trails
+
+    def _ask_for_deliveries(
+        self, nodes: list[str], ids: list[str], routes: Collection[TaskRoute]
+    ) -> dict[str, Deliveries]:
+        answers = ask(self._app, RECEIVED, nodes, ids=ids, tasks=sorted({route.task for route in routes}))
+        for name, answer in answers.items():
+            for route in routes:
+                if route.task in answer["unknown"] and route.queue in self._nodes[name].queues:
+                    self._warn_of_thrown_away(self._nodes[name], route)
+        return {
+            name: Deliveries(held=task_digests(answer["received"]), taken=answer.get("taken", ()))
+            for name, answer in answers.items()
+        }
+
+    def _taken(self, route: TaskRoute, deliveries: Mapping[str, Deliveries]) -> dict[str, int]:
+        if route.queue is None:
+            return {}
+        rank = urgency(self._app, route.queue)
+        ours = rank(route.priority)
+        return {
+            name: sum(
+                count for key, priority, count in each.taken if key == route.key and rank(priority) <= ours
+            )
+            for name, each in deliveries.items()
+        }
+
+    def _may_hold(self, name: str, route: TaskRoute) -> bool:
+        if name in self._nodes:
+            return self._nodes[name].takes(route)
+        worker = self._listed.get(name)
+        return not (worker and worker.queues) or WorkerNode(name, frozenset(worker.queues)).takes(route)
+
+    def _warn_of_thrown_away(self, node: WorkerNode, route: TaskRoute) -> None:
+        self._say_once(
+            logging.WARNING,
+            f"worker {node.name} takes messages from queue {route.queue} and does not know task "
+            f"{route.task}. It discards them, and they are sent again. Deploy the task there, or give "
+            "each project queues of its own",
+        )
+
+    def _say_once(self, level: int, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            logger.log(level, "jobguard: %s", text)
+
+
+class _UnguardedNodes:
+    """Remembers the workers that take our messages without guarding them. Only the asking thread uses it."""
+
+    def __init__(self, app: Celery, client: Client, keys: Keys) -> None:
+        self._app, self._client, self._keys = app, client, keys
+        self._met: dict[str, tuple[float, WorkerNode]] = {}  # when each unguarded worker answered last
+        self._unclear: dict[str, tuple[float, WorkerNode]] = {}  # when each unclear worker was first asked
+        self._in_touch_since = float("inf")  # the first question since the broker last failed
+        self._named: frozenset[str] = frozenset()  # those that a warning has named
+        self._recorded: tuple[Fence | None, UnguardedWorkers] | None = None  # in which term, and what
+
+    @property
+    def nodes(self) -> tuple[WorkerNode, ...]:
+        return tuple(node for _, node in self._met.values())
+
+    @property
+    def unclear(self) -> tuple[WorkerNode, ...]:
+        return tuple(node for _, node in self._unclear.values())
+
+    def lose_touch(self) -> None:
+        """Note that the broker has failed, so that the workers' silence proves nothing."""
+        self._in_touch_since = float("inf")
+
+    def note(
+        self,
+        nodes: Collection[WorkerNode],
+        routes: Collection[TaskRoute],
+        asked: float,
+        guarded_before: Set[str],
+    ) -> None:
+        """Note which workers take our messages and do not guard their tasks, or have yet to say so.
+
+        A worker may stop or freeze after it has named its queues, and before it names its tasks. It is
+        unclear until it answers. It may be an old worker that has one of our messages, which must not run
+        twice. So it counts as unguarded if it stays silent, or if another process answers under its name.
+        """
+        for node in nodes:
+            if node.guards or not any(node.takes(route) for route in routes):
+                continue
+            if node.tasks is None:
+                if node.name in guarded_before:
+                    continue
+                if node.name not in self._met:
+                    self._unclear.setdefault(node.name, (asked, node))
+                    continue
+                node = self._met[node.name][1]
+            self._met[node.name] = time.monotonic(), node
+        guarding = [node.name for node in nodes if node.guards and node.name in self._unclear]
+        stats, now = ask(self._app, "stats", guarding), time.monotonic()
+        for name, (since, node) in tuple(self._unclear.items()):
+            if name in stats and now - stats[name]["uptime"] - 0.5 <= since:  # Celery rounds it to seconds
+                del self._unclear[name]
+            elif name in stats or name in self._met or now - since >= _GONE_S:
+                del self._unclear[name]
+                self._met.setdefault(name, (now, node))
+        # A worker cannot answer while the broker is down, and connects again some time later.
+        self._in_touch_since = min(self._in_touch_since, asked)
+        self._met = {
+            name: (met, node)
+            for name, (met, node) in self._met.items()
+            if now - max(met, self._in_touch_since) < _GONE_S
+        }
+
+    def recall(self, fence: Fence | None) -> None:
+        """In a new term, take over the unguarded workers of the last leader, as if they had just answered."""
+        if self._recorded is not None and self._recorded[0] == fence:
+            return
+        kv, now = self._client.get(self._keys.unguarded()), time.monotonic()
+        recorded = first_readable([kv], UnguardedWorkers) or UnguardedWorkers()
+        for name, queues in recorded.queues.items():
+            _, node = self._met.get(name, (now, WorkerNode(name, frozenset(queues))))
+            self._met[name] = now, node
+        self._named |= recorded.queues.keys()  # that beat has warned of them
+        self._recorded = fence, recorded
+
+    def report(self, routes: Collection[TaskRoute], fence: Fence | None) -> None:
+        """Warn of new unguarded workers, and record all of them for the beat that leads next."""
+        self._warn(routes)
+        queues = {node.name: tuple(sorted(node.queues)) for node in self.nodes if node.name in self._named}
+        now = UnguardedWorkers(queues=queues)
+        if fence is not None and self._recorded != (fence, now):
+            self._client.txn_until_known([fence.holds()], [put_op(self._keys.unguarded(), encode(now))])
+            self._recorded = fence, now
+
+    def _warn(self, routes: Collection[TaskRoute]) -> None:
+        ours = [route for route in routes if not route.task.startswith("celery.")]  # every worker knows those
+        nodes = {node.name: node for node in self.nodes if any(node.may_run(route) for route in ours)}
+        named = frozenset(nodes)
+        for name in sorted(named - self._named):
+            if nodes[name].tasks is None:
+                logger.warning(
+                    "jobguard: worker %s stopped before it said whether it guards its tasks. So the runs "
+                    "that it may have taken are not sent again",
+                    name,
+                )
+                continue
+            logger.warning(
+                "jobguard: worker %s answers but does not guard its tasks: call jobguard.install(app) there. "
+                "Until then a run that it takes ends as unclaimed, and no message is sent again.",
+                name,
+            )
+        if self._named and not named:
+            logger.info("jobguard: no unguarded worker answers any more")
+        self._named = named
+
+
+def _copy_key(record: Open) -> _CopyKey:
+    return record.occurrence, record.n, record.r, record.published_at
