@@ -17,6 +17,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.jobs.times import cron
 from jobguard.observe import NotFound, schedule_changes
+from jobguard.observe.facts.beats import schedulers
 from jobguard.operate.audited import Actor
 from jobguard.schedules import Definition, ScheduleChanged, ScheduleExists
 from jobguard.system.boot_clock import boottime
@@ -290,6 +291,26 @@ def registered_in_term(scheduler: Scheduler) -> datetime | None:
     scheduler.tick()
     term = scheduler._loop.term
     return term.definitions.registration.registered if term and term.begun else None
+
+
+def test_an_entry_that_is_removed_while_beat_runs_is_no_longer_reported_as_unsent(operator: Client) -> None:
+    schedules.add(operator, "nightly", NIGHTLY, actor=ANN)
+    with Celery("beats", broker="memory://", set_as_current=False) as app:
+        app.conf.jobguard_endpoints = list(operator.urls)
+        app.conf.jobguard_namespace = operator.namespace
+        app.conf.beat_schedule = {"nightly": {"task": "t", "schedule": 3600}}
+        scheduler = Scheduler(app)
+
+        def unsent() -> list[str]:
+            scheduler.tick()
+            return list(schedulers(operator).unsent.reasons)
+
+        try:
+            assert until(unsent, "the entry is reported, because its name is taken") == ["nightly"]
+            del scheduler.schedule["nightly"]
+            assert unsent() == []
+        finally:
+            scheduler.close()
 
 
 @pytest.mark.covers("B9")
