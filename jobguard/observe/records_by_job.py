@@ -120,7 +120,7 @@ class JobSummaries:
     """How the runs of all jobs have ended, at a cost that does not grow with the history.
 
     The leading beat writes the summaries every few seconds. Later verdicts are added here, so a failure of a
-    second ago counts, also while no beat leads. A reading calls `asked`, `continues` and `found` in turn.
+    second ago counts, also while no beat leads. A reading calls `asked`, `learn` and `found` in turn.
     """
 
     def __init__(self, keys: Keys) -> None:
@@ -130,23 +130,24 @@ class JobSummaries:
         self._known: tuple[int, int] | None = None  # the cluster, and the revision of the last reading
 
     def asked(self, reader: Reader) -> list[KeyOrRange]:
-        """Return what to read in one transaction with `written`, for `found`."""
+        """Return what to read in one transaction with `written`: the mark for `found`, and the verdicts."""
         mark = self._keys.summarised()
         if self._known is None:
             counted = reader.read(mark)
             self._known, self._later = (counted.cluster, _revision(counted.ranges[0])), {}
         return [mark, ended_after(self._keys, self._known[1], limit=NEWER_MAX, newest=True)]
 
-    def continues(self, cluster: int, revision: int) -> bool:
-        """Note who has answered `asked`. After a restored store or a node that lags, ask again."""
+    def learn(self, ended: Iterable[KeyValue], cluster: int, revision: int) -> bool:
+        """Keep the verdicts of an answer. Return False to ask again, after a restore or a node that lags."""
         follows = self._known is not None and self._known[0] == cluster and self._known[1] <= revision
+        if follows:  # together with the revision, because no later reading brings these verdicts again
+            self._later.update((kv.key, kv) for kv in ended)
         self._known = (cluster, revision) if follows else None
         return follows
 
-    def found(self, mark: KeyValues, ended: Iterable[KeyValue]) -> dict[str, JobSummary]:
+    def found(self, mark: KeyValues) -> dict[str, JobSummary]:
         """Return each job's summary, with the verdicts that the written one does not count yet."""
         counted = _revision(mark)
-        self._later.update((kv.key, kv) for kv in ended)
         later = [kv for kv in self._later.values() if kv.mod_revision > counted]
         later = sorted(later, key=lambda kv: kv.mod_revision)[-NEWER_MAX:]
         self._later = {kv.key: kv for kv in later}

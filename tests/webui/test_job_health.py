@@ -8,6 +8,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from jobguard import Client, observe, schedules
+from jobguard.errors import Unavailable
 from jobguard.etcd.txn import put_op
 from jobguard.observe import records_by_job
 from jobguard.observe.health.check import HealthCheck, job_health
@@ -131,6 +132,28 @@ def test_a_repeated_look_keeps_no_more_than_a_new_one_reads(
     for day in range(5, 0, -1):
         ended(client, done("digest", 86400 * day, Verdict.FAILED))
         assert check.look().items == job_health(client).items
+
+
+def test_a_look_that_fails_halfway_loses_no_verdict(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    schedules.add(client, "digest", NIGHTLY, actor=ANN)
+    check = HealthCheck(client)
+    check.look()
+    ended(client, done("digest", 60, Verdict.FAILED))
+    run_of(client, "export", lease=client.grant(600).id)  # its progress takes a second request
+    txn = client.txn
+
+    def only_once(*args: Any, **kwargs: Any) -> Any:
+        monkeypatch.setattr(client, "txn", down)
+        return txn(*args, **kwargs)
+
+    def down(*_: Any, **__: Any) -> Any:
+        raise Unavailable("the store is down")
+
+    monkeypatch.setattr(client, "txn", only_once)
+    with pytest.raises(Unavailable):
+        check.look()
+    monkeypatch.setattr(client, "txn", txn)
+    assert [each.state for each in check.look().items] == ["failed"]
 
 
 def test_the_first_look_at_a_restored_store_shows_only_its_own_verdicts(

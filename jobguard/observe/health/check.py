@@ -80,12 +80,12 @@ class HealthCheck:
     def look(self, *, stale: bool = False) -> HealthReport:
         reader = Reader(self._client, stale)
         snapshot = self._read(reader)
-        *unended, elections, mark, ended = snapshot.ranges
+        *unended, elections, mark, _ = snapshot.ranges
         opened, running, *_ = unended
         now = self._client.store_time()
         runs = open_runs(reader, unended)
         behind = late_runs(reader.keys, self.jobs, opened, running, elections, now=now)
-        late, summaries = _by_job(behind.late), self._summaries.found(mark, ended)
+        late, summaries = _by_job(behind.late), self._summaries.found(mark)
         find = self._route_finder(reader)
         items = list(self._judge_all(summaries, _by_job(runs), late, find, now))
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
@@ -110,7 +110,7 @@ class HealthCheck:
         while True:
             wanted = [*open_ranges(reader), reader.part("elections"), *self._summaries.asked(reader)]
             snapshot = read_again(reader, [*self.jobs.records, *others], *wanted)
-            if self._summaries.continues(snapshot.cluster, snapshot.revision):
+            if self._summaries.learn(snapshot.ranges[-1], snapshot.cluster, snapshot.revision):
                 self.jobs.update_times()
                 return snapshot
 
