@@ -6,7 +6,14 @@ from datetime import datetime, timedelta
 from typing import TypeVar
 
 from jobguard.etcd.client import EtcdClient
-from jobguard.etcd.txn import compare_mod, compare_none, delete_op, delete_prefix_op, prefix_end
+from jobguard.etcd.txn import (
+    compare_absent,
+    compare_mod,
+    compare_none,
+    delete_op,
+    delete_prefix_op,
+    prefix_end,
+)
 from jobguard.jobs.times import At, times_of
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import RUN_RECORDS, Keys
@@ -80,7 +87,8 @@ def forget_ended_jobs(client: EtcdClient, now: datetime) -> None:
         if has_ended(job) and not job.runs and now - job.latest > REMEMBERED:
             deletes = [delete_op(key(job.job)) for key in (keys.once, keys.summary, keys.days, keys.control)]
             deletes += [delete_prefix_op(keys.prefix(part, job.job)) for part in RUN_RECORDS]
-            client.txn([compare_mod(keys.once(job.job), seen.mod_revision)], deletes)
+            unplanned = compare_absent(keys.schedule(job.job))  # or the history and the pause are a beat's
+            client.txn([compare_mod(keys.once(job.job), seen.mod_revision), unplanned], deletes)
 
 
 def has_ended(job: OnceJob) -> bool:

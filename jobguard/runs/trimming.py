@@ -108,7 +108,7 @@ def needed(keys: Keys, job: str) -> Transaction[Needed]:
             once, cursor = see(first(answer, 1), OnceJob), see(first(answer, 2), Cursor)
         except msgspec.DecodeError:  # newer code wrote it
             return Needed(LONG_AGO, summarised, by_hosts=True)
-        if once:
+        if once and not first(answer, 3):  # hosts refuse to start a job that a beat plans
             return Needed(once.record.refuses_until, summarised, by_hosts=True)
         # A run that was sent while the store was down may end before it is planned.
         return Needed(cursor.record.nominal if cursor and first(answer, 3) else None, summarised)
