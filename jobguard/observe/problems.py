@@ -144,8 +144,7 @@ class Kind(StrEnum):
     )
     NO_HOST = _job(
         "no host", URGENT, "late", "{job} is late", "{jobs} are due, and no host starts them",
-        fix="check that cron or its scheduler runs on its hosts; if they no longer start it: "
-        "jobguard schedules remove {name}",
+        fix="{no_host}",
         state="not started",
     )
     ABANDONED = _job(

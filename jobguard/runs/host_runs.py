@@ -34,9 +34,9 @@ from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.inputs.masking import masked_command
 from jobguard.jobs.times import FromMidnight, due, times_of, upcoming
 from jobguard.runs.keys import Keys, Occurrence, stamp
-from jobguard.runs.records.encoding import Record, encode
+from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.run import Checkpoint, Done, Verdict
-from jobguard.runs.records.schedule import Control, StoredSchedule
+from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import RESUMES_MAX
 from jobguard.runs.transaction_parts import Ops, Seen, Transaction, first, kvs, only_if, see
 from jobguard.system.struct_types import build_decoders, structs_in
@@ -101,6 +101,10 @@ class OnceJob(StoredSchedule, frozen=True, kw_only=True):
     def refuses_until(self) -> datetime:
         """No run due until then can start. Only its verdict keeps a later run from starting again."""
         return self.latest_run - _CLOCKS_APART
+
+    def owes_after(self, cursor: Cursor | None) -> datetime:
+        """Return the time after which runs are left to the hosts. A beat may have had the job meanwhile."""
+        return max(self.latest_run, cursor.nominal) if cursor else self.latest_run
 
 
 def _lead(fingerprint: str) -> timedelta:
@@ -172,6 +176,7 @@ class Situation:
     is_planned: bool = False  # a beat plans a job of this name
     control: Control | None = None
     checkpoint: Seen[Checkpoint] | None = None
+    cursor: Cursor | None = None  # how far a beat has planned the job
 
     def has_open(self, nominal: datetime) -> bool:
         return self.job is not None and any(run.nominal == nominal for run in self.job.record.runs)
@@ -274,13 +279,15 @@ def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
             first(answer, 4) is not None,
             control.record if (control := see(first(answer, 5), Control)) else None,
             see(first(answer, 6), Checkpoint),
+            first_readable(kvs(answer, 7), Cursor),
         )
 
     asked = [keys.once(job), holder_key(keys, job), keys.done(Occurrence(job, nominal)), keys.schedule(job)]
     runs, holder, done, planned = map(get_op, asked)
     waiting = get_prefix_op(keys.prefix("once-hosts", job, "waiting"))
     control, checkpoint = get_op(keys.control(job)), get_op(keys.checkpoint(Occurrence(job, nominal)))
-    return Transaction((), (runs, holder, waiting, done, planned, control, checkpoint), (), situation)
+    cursor = get_op(keys.cursor(job))
+    return Transaction((), (runs, holder, waiting, done, planned, control, checkpoint, cursor), (), situation)
 
 
 def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
@@ -426,14 +433,12 @@ def _passed_over(keys: Keys, now: Situation, job: OnceJob) -> Iterator[RequestOp
     if (
         known is None
         or known.fingerprint != job.fingerprint
-        or job.refuses_until <= known.latest_run
+        or job.refuses_until <= (after := known.owes_after(now.cursor))
         or not job.times
     ):
         return
     reason = "no host started it, or none could reach the store"
-    for each in (
-        due(job.times, known.latest_run, job.refuses_until).not_started(reason, job.refuses_until).missed
-    ):
+    for each in due(job.times, after, job.refuses_until).not_started(reason, job.refuses_until).missed:
         if not (now.control and now.control.skips(each.nominal)):
             how = {
                 "reason": reason,

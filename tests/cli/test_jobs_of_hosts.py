@@ -1,7 +1,8 @@
 """Jobs that hosts start themselves need no beat, and no command offers what only a beat can do."""
 
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import msgspec
 import pytest
@@ -9,13 +10,22 @@ from click.testing import Result
 from flask.testing import FlaskClient
 
 from jobguard import Client
+from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs
+from jobguard.jobs.times import At
 from jobguard.observe import job_id, runs
+from jobguard.observe.health.check import HealthCheck, job_health
+from jobguard.observe.problems import Kind
 from jobguard.once import Turn
+from jobguard.operate.definition import Definition
 from jobguard.operate.manual_runs import Wanted, bad_runs
-from jobguard.runs.host_runs import OnceJob
-from jobguard.runs.keys import Keys
+from jobguard.runs.host_runs import OnceJob, OnceRun
+from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Done, Verdict
+from jobguard.runs.records.schedule import HOSTS, Cursor
+from jobguard.runs.trimming import needed
 from jobguard_webui import create_app
+from tests.harness.sample_records import done, ended, put
 
 Run = Callable[..., Result]
 
@@ -141,3 +151,111 @@ def test_a_job_that_a_host_runs_is_not_removed(client: Client, run: Run) -> None
     known = client.get(Keys(client.namespace).once("backup"))
     assert known
     assert decode(known.value, OnceJob).runs == ()
+
+
+# --- a job moves between hosts and a beat ---
+
+TODAY = datetime.now(UTC).replace(second=0, microsecond=0)
+DAILY = f"{TODAY.minute} {TODAY.hour} * * *"
+DAY, HOUR = timedelta(days=1), timedelta(hours=1)
+
+
+def ran_on_hosts(client: Client, at: datetime, **facts: Any) -> None:
+    """Write what hosts leave of a daily backup that they last ran `at` that time."""
+    times = Definition(task="./backup", cron=DAILY, zone="UTC").record("backup", by="web1", since=at)
+    known = msgspec.structs.asdict(times) | {"source": HOSTS, "started_by": "command"} | facts
+    put(client, Keys(client.namespace).once("backup"), OnceJob(**known, latest=at))
+    ended(client, Done(job="backup", nominal=at, verdict=Verdict.RAN, nonce="x", finished=at, trigger="host"))
+
+
+def moved_to_a_beat(client: Client, since: datetime, *ran: datetime) -> None:
+    keys, times = Keys(client.namespace), Definition(task="app.backup", cron=DAILY, zone="UTC")
+    put(client, keys.schedule("backup"), times.record("backup", by="ada", since=since))
+    put(client, keys.cursor("backup"), Cursor(nominal=max([since, *ran]), nonce="x"))
+    ended(
+        client, *(Done(job="backup", nominal=at, verdict=Verdict.RAN, nonce="x", finished=at) for at in ran)
+    )
+
+
+def test_a_job_that_has_moved_to_a_beat_is_only_the_beats(client: Client, run: Run) -> None:
+    ran_on_hosts(client, TODAY - 2 * DAY)
+    check = HealthCheck(client)
+    assert [each.kind for each in check.look().items] == [Kind.NO_HOST]
+    moved_to_a_beat(client, TODAY - 2 * DAY + HOUR, TODAY - DAY, TODAY)
+    (job,) = check.look().items
+    assert (job.state, job.by_hosts, job.started_by, job.due_next) == ("well", False, "", TODAY + DAY)
+    assert run("schedules", "late").stdout == ""
+
+
+def test_a_moved_job_is_late_if_the_beat_does_not_plan_it(client: Client) -> None:
+    ran_on_hosts(client, TODAY - 2 * DAY)
+    moved_to_a_beat(client, TODAY - 2 * DAY + HOUR)
+    assert [(each.kind, each.behind) for each in job_health(client).items] == [(Kind.NOT_PLANNED, 1)]
+
+
+def test_the_former_times_of_a_moved_job_need_not_be_readable(client: Client) -> None:
+    ran_on_hosts(client, TODAY, fingerprint="of a later version")
+    assert job_health(client).loose_ends.unknown_times == ["backup"]
+    moved_to_a_beat(client, TODAY)
+    assert job_health(client).loose_ends.unknown_times == []
+
+
+def test_a_run_that_was_left_out_in_the_move_is_reported_until_the_beat_has_run_the_job(
+    client: Client, run: Run
+) -> None:
+    ran_on_hosts(client, TODAY - DAY)
+    moved_to_a_beat(client, TODAY + timedelta(microseconds=1))
+    check = HealthCheck(client)
+    assert [(each.kind, each.since) for each in check.look().items] == [(Kind.NO_HOST, TODAY)]
+    told = run("status").stdout
+    assert "jobguard trigger backup" in told
+    assert "schedules remove" not in told, "that would remove the beat's schedule"
+    ended(client, done("backup", 0))
+    assert [each.state for each in check.look().items] == ["well"]
+
+
+def test_a_move_that_is_rolled_back_does_not_hide_a_run_that_was_left_out(client: Client, run: Run) -> None:
+    ran_on_hosts(client, TODAY - DAY)
+    moved_to_a_beat(client, TODAY + timedelta(microseconds=1))
+    assert run("schedules", "remove", "backup", "--reason", "back to cron").exit_code == 0
+    assert [(each.kind, each.since) for each in job_health(client).items] == [(Kind.NO_HOST, TODAY)]
+
+
+def test_a_run_that_a_host_has_abandoned_is_reported_after_the_move(client: Client, run: Run) -> None:
+    ran_on_hosts(client, TODAY - DAY, runs=(OnceRun(nominal=TODAY - DAY, holder="dead"),))
+    client.delete(Keys(client.namespace).done(Occurrence("backup", TODAY - DAY)))
+    moved_to_a_beat(client, TODAY - HOUR, TODAY)
+    assert [each.kind for each in job_health(client).items] == [Kind.ABANDONED]
+    assert run("runs", "stop", "backup", "--reason", "moved", "--yes").exit_code == 0
+    assert [each.state for each in job_health(client).items] == ["well"]
+
+
+@pytest.mark.parametrize("was_on_hosts", [False, True])
+def test_hosts_owe_no_run_that_a_beat_has_planned(client: Client, run: Run, was_on_hosts: bool) -> None:
+    if was_on_hosts:
+        ran_on_hosts(client, TODAY - 4 * DAY)
+    moved_to_a_beat(client, TODAY - 4 * DAY + HOUR, TODAY - 3 * DAY, TODAY - 2 * DAY)
+    assert run("schedules", "remove", "backup", "--reason", "back to cron").exit_code == 0
+    assert [each.since for each in job_health(client).items] == [TODAY - DAY] * was_on_hosts
+    with client.once("backup", cron=DAILY, zone="UTC"):
+        pass
+    missed = [each.nominal_time for each in runs(client).items if each.verdict != "ran"]
+    assert missed == [TODAY - DAY] * was_on_hosts
+    assert run("status").stdout.startswith("All is well.")
+
+
+def test_the_history_of_a_moved_job_is_trimmed(client: Client) -> None:
+    ran_on_hosts(client, TODAY - 2 * DAY)
+    moved_to_a_beat(client, TODAY - 2 * DAY + HOUR, TODAY - DAY, TODAY)
+    need = needed(Keys(client.namespace), "backup").send(client)
+    assert not need.prevents_duplicate(TODAY - DAY)
+    assert need.prevents_duplicate(TODAY + DAY)
+
+
+def test_an_ended_one_off_of_hosts_does_not_take_the_beats_job_with_it(client: Client, run: Run) -> None:
+    long_ago = TODAY - REMEMBERED - DAY
+    ran_on_hosts(client, long_ago, fingerprint=At(long_ago).fingerprint)
+    moved_to_a_beat(client, TODAY - HOUR, TODAY)
+    assert run("pause", "backup", "--reason", "new disks").exit_code == 0
+    forget_ended_jobs(client, TODAY)
+    assert [(each.paused, each.last_run) for each in job_health(client).items] == [(True, TODAY)]

@@ -283,8 +283,14 @@ def _steps(job: JobHealth, cause: str, *, alone: bool) -> dict[str, str]:
         repeat = f"jobguard runs list shows them; {again}" if job.by_hosts else again
     if job.subtasks:
         repeat += '. That repeats all subtasks, or only the failed ones if their task has "window": "run"'
+    if job.by_hosts:
+        no_host = "check that cron or its scheduler runs on its hosts; if they no longer start it: "
+        no_host += f"jobguard schedules remove {name}"
+    else:
+        no_host = f"wait for its next run, or start one now: jobguard trigger {name}"
     return {
         "name": name,
+        "no_host": no_host,
         "show": show if alone else "jobguard runs list shows them",
         "again": again,
         "repeat": repeat,

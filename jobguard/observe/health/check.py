@@ -97,7 +97,7 @@ class HealthCheck:
             without_job=[each for each in waiting if is_overdue(each, NOTHING, find)],
             retired=list(self._bad_ends(retired, summaries, now)),
             unreadable=self._unreadable(reader.keys, opened, runs),
-            unknown_times=[job for job, record in self.jobs.of_hosts.records.items() if record.times is None],
+            unknown_times=self._unknown_times(),
             long_names=self._long_names(),
         )
         return HealthReport(
@@ -142,16 +142,18 @@ class HealthCheck:
         jobs, failing, outstanding = self.jobs, self._failing.records, self._outstanding.records
         busy = {*runs, *late, *jobs.controls.revisions, *failing, *outstanding}
         before, self._at_rest = self._at_rest, {}
-        for job in (*jobs.schedules.revisions, *jobs.of_hosts.revisions):
+        for job in (*jobs.schedules.revisions, *jobs.by_hosts()):
             basis = summaries.get(job, _NO_SUMMARY), jobs.due_next(job), jobs.definition(job)
             known, health = before.get(job, ((), None))
             if job in busy or health is None or not all(map(is_, known, basis)):
-                at_hosts = jobs.of_hosts.records.get(job)
+                by_hosts = job not in jobs.schedules.revisions
+                at_hosts = jobs.of_hosts.records.get(job) if by_hosts else None
                 facts = JobFacts(
                     job,
                     *basis,
-                    by_hosts=job not in jobs.schedules.revisions,
+                    by_hosts=by_hosts,
                     started_by=at_hosts.started_by if at_hosts else "",
+                    left_by_hosts=jobs.left_by_hosts(job),
                     control=jobs.controls.records.get(job, _NO_CONTROL),
                     runs=runs.get(job, []),
                     late=late.get(job, []),
@@ -177,6 +179,10 @@ class HealthCheck:
             shown = {keys.open(run.occurrence) for run in runs}
             jobs |= {keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
         return sorted(jobs)
+
+    def _unknown_times(self) -> list[str]:
+        records = self.jobs.of_hosts.records
+        return [job for job in self.jobs.by_hosts() if job in records and records[job].times is None]
 
     def _long_names(self) -> list[str]:
         planned, by_hosts = self.jobs.schedules.records, self.jobs.of_hosts.records

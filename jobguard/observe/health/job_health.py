@@ -133,6 +133,7 @@ class JobFacts:
     definition: StoredSchedule | None
     by_hosts: bool
     started_by: str
+    left_by_hosts: datetime | None  # a run that no host had started when a beat took the job over
     control: Control
     runs: Sequence[Run]  # that have not ended
     late: Sequence[Late]  # those that are furthest behind first
@@ -285,6 +286,10 @@ def _problem_of_ended_runs(job: JobHealth, facts: JobFacts, find: FindRoute) -> 
     last, skips = facts.summary.last, facts.summary.blocked
     if last and not last.is_fine:
         return _ended_badly(job, last, facts.summary.bad_since, find)
+    # That run has no verdict. Like a missed run, it is a problem until the job runs again.
+    if (due := facts.left_by_hosts) and not facts.runs and (last is None or last.trigger == "host"):
+        why = f"No host started the run due at {clock(due)}, and a beat took the job over only later."
+        return job.having(Kind.NO_HOST, why, since=due, nominal_time=due)
     if skips and _is_blocked(skips) and not job.paused and not job.running:
         why = f"The last {skips.count} runs were skipped. {why_ended(skips.last)}"
         return job.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)

@@ -63,7 +63,11 @@ class Late(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PlannedJobs:
-    """The jobs' schedules and pauses as of the last reading, and when each job is due next."""
+    """The jobs' schedules and pauses as of the last reading, and when each job is due next.
+
+    If a job moves from hosts to a beat, the hosts' record stays. Only the beat's schedule counts then,
+    because hosts refuse to start a job that has one.
+    """
 
     def __init__(self, keys: Keys) -> None:
         self.schedules = RecordsByJob(keys, "schedules", StoredSchedule)
@@ -79,15 +83,31 @@ class PlannedJobs:
         cursors = self.cursors.revisions
         planned = ((job, (written, cursors.get(job))) for job, written in self.schedules.revisions.items())
         self._at_beats = _updated(self._at_beats, planned, self._due_at_beats)
-        self._at_hosts = _updated(self._at_hosts, self.of_hosts.revisions.items(), self._due_at_hosts)
+        started = ((job, (self.of_hosts.revisions[job], cursors.get(job))) for job in self.by_hosts())
+        self._at_hosts = _updated(self._at_hosts, started, self._due_at_hosts)
+
+    def by_hosts(self) -> list[str]:
+        """Return the jobs that hosts start, and no beat plans."""
+        return [job for job in self.of_hosts.revisions if job not in self.schedules.revisions]
 
     def definition(self, job: str) -> StoredSchedule | None:
-        return self.schedules.records.get(job) or self.of_hosts.records.get(job)
+        return (self.schedules if job in self.schedules.revisions else self.of_hosts).records.get(job)
 
     def due_next(self, job: str) -> datetime | None:
         """Return when a job's first run is due that is not planned yet, if that is known."""
         known = self._at_hosts.get(job) or self._at_beats.get(job)
         return known[1] if known else None
+
+    def left_by_hosts(self, job: str) -> datetime | None:
+        """Return the first run that hosts have not started, if it was due before a beat took the job over."""
+        record = self.of_hosts.records.get(job)
+        schedule, cursor = self.schedules.records.get(job), self.cursors.records.get(job)
+        moved = schedule.since if schedule else cursor.nominal if cursor else None
+        if not (moved and record and record.times):
+            return None
+        planned = next(record.times.after(record.latest_run), None)
+        due = planned and self._unpaused(job, planned)
+        return due if due and due <= moved else None
 
     def unplanned(self, leader: str, now: datetime) -> Iterator[Late]:
         """Yield the runs that the beat at `leader` should have planned, or a host should have started."""
@@ -110,8 +130,8 @@ class PlannedJobs:
         return next_look(times, max(cursor.nominal, definition.since) if cursor else definition.since)
 
     def _due_at_hosts(self, job: str) -> datetime | None:
-        record = self.of_hosts.records.get(job)
-        return next(record.times.after(record.latest_run), None) if record and record.times else None
+        record, cursor = self.of_hosts.records.get(job), self.cursors.records.get(job)
+        return next(record.times.after(record.owes_after(cursor)), None) if record and record.times else None
 
     def _unpaused(self, job: str, due: datetime) -> datetime | None:
         """Return when hosts first have to start a job that is due, because a pause may cover that time."""
