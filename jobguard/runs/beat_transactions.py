@@ -10,7 +10,7 @@ from jobguard.etcd.wire import Compare, RequestOp
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Attempt, Done, Open, Verdict
+from jobguard.runs.records.run import BY_HAND, Attempt, Done, Open, Verdict
 from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, Cursor, Deploy, Identity, StoredSchedule
 from jobguard.runs.transaction_parts import (
     Fence,
@@ -98,7 +98,7 @@ def intend(
     changed it since, and then started this run, which must not be sent with the old arguments.
     """
     record = msgspec.structs.replace(seen.record, planner=planner)
-    by_hand = schedule_mod and record.trigger in ("manual", "backfill")
+    by_hand = schedule_mod and record.trigger in BY_HAND
     current = [compare_mod(keys.schedule(record.job), schedule_mod)] if by_hand else []
     return note(keys, fence, seen, record, *current)
 

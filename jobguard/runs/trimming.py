@@ -26,7 +26,7 @@ from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.job_summary import JobDays, JobSummary, Summarised
 from jobguard.runs.keys import REPEATS, RUN_RECORDS, Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode
-from jobguard.runs.records.run import FINE, Done
+from jobguard.runs.records.run import BY_HAND, FINE, Done
 from jobguard.runs.records.schedule import Cursor
 from jobguard.runs.transaction_parts import (
     Fence,
@@ -80,7 +80,7 @@ def is_routine(done: Done) -> bool:
 
     A run that an operator started is not. Its verdict keeps a failed run from being started again twice.
     """
-    return done.verdict in FINE and done.trigger not in ("manual", "backfill")
+    return done.verdict in FINE and done.trigger not in BY_HAND
 
 
 @dataclass(frozen=True, slots=True)

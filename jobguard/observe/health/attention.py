@@ -50,11 +50,11 @@ def attention(
     sources = schedulers or Schedulers()
     beat = leading_beat(leaders)
     # If no beat leads, or it cannot reach the broker or its database, all jobs are late for that one reason.
-    blocked: tuple[Kind, ...] = ()
+    blocked: tuple[str, ...] = ()
     if not beat:
-        blocked = Kind.NOT_PLANNED, Kind.NOT_PUBLISHED
+        blocked = Kind.NOT_PLANNED.state, Kind.NOT_PUBLISHED.state
     elif sources.unsent.unreadable or sources.broker_error:
-        blocked = (Kind.NOT_PUBLISHED,)
+        blocked = (Kind.NOT_PUBLISHED.state,)
     held_up = [each for each in jobs if each.state in blocked]
     found = [
         *(_beats(beat, held_up, store_is_down=cluster.health == "down") if beat or need_beat(jobs) else ()),
@@ -207,7 +207,8 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
         return (Kind.WAITING if job.kind is Kind.WAITING else Kind.NOT_STARTED).value, *_in_the_way(job.route)
     if job.kind in (Kind.NOT_PUBLISHED, Kind.UNCONFIRMED, Kind.NEVER_SENT):
         return Kind.NOT_PUBLISHED.value, error_pattern(job.detail)
-    if job.state in (Kind.HANGING, Kind.CRASHING, Kind.BLOCKED) or (job.error and not job.detail):
+    never_shared = Kind.HANGING.state, Kind.CRASHING.state, Kind.BLOCKED.state
+    if job.state in never_shared or (job.error and not job.detail):
         return job.state, job.job
     return job.state, error_pattern(job.detail, job.job)
 

@@ -77,7 +77,7 @@ class Concern(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_trouble(self) -> bool:
         """Whether it makes `status` and `doctor` fail. No job suffers from a degraded store."""
-        return self.needs_attention and self.state != Kind.DEGRADED
+        return self.needs_attention and self.state != Kind.DEGRADED.state
 
 
 def system_concern(
@@ -138,6 +138,6 @@ def applies(record: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHea
 
 def _has_lasted(job: JobHealth, since: datetime) -> bool:
     # Other runs may succeed next to one that hangs. And a run whose subtasks fail has succeeded by itself.
-    if job.state in (Kind.HANGING, Kind.SUBTASKS_FAILED, Kind.SUBTASKS_NOT_REPORTED):
+    if job.state in (Kind.HANGING.state, Kind.SUBTASKS_FAILED.state, Kind.SUBTASKS_NOT_REPORTED.state):
         return job.since is not None and job.since <= since
     return job.kind is Kind.SLOWER or job.succeeded_at is None or job.succeeded_at <= since

@@ -21,7 +21,7 @@ from jobguard.observe.reader import KeyValues, Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.run import Open
+from jobguard.runs.records.run import BY_HAND, Open
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import attempt_text, with_send_error
 from jobguard.runs.state import RunState, states_of
@@ -34,8 +34,6 @@ HOSTS_GRACE = timedelta(minutes=2)
 
 LATE = ("not planned", "not published", "not started")
 """How a late run can stand."""
-
-_BY_HAND = ("manual", "backfill")
 
 _NextTimes = dict[str, tuple[object, datetime | None]]
 """When each job is due next, and the revisions of the records from which that follows."""
@@ -258,7 +256,7 @@ def _could_start(record: Open) -> datetime:
 
     For any other run, only the planned time counts. Otherwise it would look punctual when it is published.
     """
-    waited = record.overlap == "wait" or (record.trigger in _BY_HAND and record.requested_at is None)
+    waited = record.overlap == "wait" or (record.trigger in BY_HAND and record.requested_at is None)
     first_sent = record.published_at if record.published == 1 else None
     return first_sent if waited and first_sent else record.nominal
 

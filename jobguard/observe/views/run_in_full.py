@@ -18,7 +18,7 @@ from jobguard.observe.reader import KeyValues, Reader, last_keys, under
 from jobguard.runs.keys import REPEATS, Keys, Occurrence, moment, stamp
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Attempt, Verdict
+from jobguard.runs.records.run import BY_HAND, Attempt, Verdict
 from jobguard.runs.records.schedule import StoredSchedule
 
 _AUDITS_PAGE, _PAGES_MAX = 500, 20  # a program may have changed thousands of schedules at that time
@@ -55,7 +55,7 @@ def run_in_full(
     attempts = list(readable(claimed, Attempt))
     last = attempts[-1] if attempts and output else None
     arguments, note = _arguments(attempts, schedule, (*claimed, *opened, *done))
-    request = _request(reader, found) if found.trigger in ("manual", "backfill") else None
+    request = _request(reader, found) if found.trigger in BY_HAND else None
     repeat = latest_repeat(reader, occurrence)
     return msgspec.structs.replace(
         full,

@@ -13,6 +13,7 @@ from jobguard.runs.records.encoding import Record
 from jobguard.system.struct_types import build_decoders, structs_in
 
 RERUN_WAIT_MAX = timedelta(days=1)  # how long a rerun or retry, which blocks its job, may wait for a worker
+BY_HAND = ("manual", "backfill")  # the triggers of runs that an operator has started
 
 
 class Open(Record, frozen=True, kw_only=True):
