@@ -26,7 +26,7 @@ from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.job_summary import JobDays, JobSummary, Summarised
 from jobguard.runs.keys import REPEATS, RUN_RECORDS, Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode
-from jobguard.runs.records.run import FINE, Done
+from jobguard.runs.records.run import BY_HAND, FINE, Done
 from jobguard.runs.records.schedule import Cursor
 from jobguard.runs.transaction_parts import (
     Fence,
@@ -80,7 +80,7 @@ def is_routine(done: Done) -> bool:
 
     A run that an operator started is not. Its verdict keeps a failed run from being started again twice.
     """
-    return done.verdict in FINE and done.trigger not in ("manual", "backfill")
+    return done.verdict in FINE and done.trigger not in BY_HAND
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +108,7 @@ def needed(keys: Keys, job: str) -> Transaction[Needed]:
             once, cursor = see(first(answer, 1), OnceJob), see(first(answer, 2), Cursor)
         except msgspec.DecodeError:  # newer code wrote it
             return Needed(LONG_AGO, summarised, by_hosts=True)
-        if once:
+        if once and not first(answer, 3):  # hosts refuse to start a job that a beat plans
             return Needed(once.record.refuses_until, summarised, by_hosts=True)
         # A run that was sent while the store was down may end before it is planned.
         return Needed(cursor.record.nominal if cursor and first(answer, 3) else None, summarised)

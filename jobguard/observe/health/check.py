@@ -80,12 +80,12 @@ class HealthCheck:
     def look(self, *, stale: bool = False) -> HealthReport:
         reader = Reader(self._client, stale)
         snapshot = self._read(reader)
-        *unended, elections, mark, ended = snapshot.ranges
+        *unended, elections, mark, _ = snapshot.ranges
         opened, running, *_ = unended
         now = self._client.store_time()
         runs = open_runs(reader, unended)
         behind = late_runs(reader.keys, self.jobs, opened, running, elections, now=now)
-        late, summaries = _by_job(behind.late), self._summaries.found(mark, ended)
+        late, summaries = _by_job(behind.late), self._summaries.found(mark)
         find = self._route_finder(reader)
         items = list(self._judge_all(summaries, _by_job(runs), late, find, now))
         items.sort(key=lambda each: (not each.urgent, not each.troubled, each.job))
@@ -97,7 +97,7 @@ class HealthCheck:
             without_job=[each for each in waiting if is_overdue(each, NOTHING, find)],
             retired=list(self._bad_ends(retired, summaries, now)),
             unreadable=self._unreadable(reader.keys, opened, runs),
-            unknown_times=[job for job, record in self.jobs.of_hosts.records.items() if record.times is None],
+            unknown_times=self._unknown_times(),
             long_names=self._long_names(),
         )
         return HealthReport(
@@ -110,7 +110,7 @@ class HealthCheck:
         while True:
             wanted = [*open_ranges(reader), reader.part("elections"), *self._summaries.asked(reader)]
             snapshot = read_again(reader, [*self.jobs.records, *others], *wanted)
-            if self._summaries.continues(snapshot.cluster, snapshot.revision):
+            if self._summaries.learn(snapshot.ranges[-1], snapshot.cluster, snapshot.revision):
                 self.jobs.update_times()
                 return snapshot
 
@@ -142,16 +142,18 @@ class HealthCheck:
         jobs, failing, outstanding = self.jobs, self._failing.records, self._outstanding.records
         busy = {*runs, *late, *jobs.controls.revisions, *failing, *outstanding}
         before, self._at_rest = self._at_rest, {}
-        for job in (*jobs.schedules.revisions, *jobs.of_hosts.revisions):
+        for job in (*jobs.schedules.revisions, *jobs.by_hosts()):
             basis = summaries.get(job, _NO_SUMMARY), jobs.due_next(job), jobs.definition(job)
             known, health = before.get(job, ((), None))
             if job in busy or health is None or not all(map(is_, known, basis)):
-                at_hosts = jobs.of_hosts.records.get(job)
+                by_hosts = job not in jobs.schedules.revisions
+                at_hosts = jobs.of_hosts.records.get(job) if by_hosts else None
                 facts = JobFacts(
                     job,
                     *basis,
-                    by_hosts=job not in jobs.schedules.revisions,
+                    by_hosts=by_hosts,
                     started_by=at_hosts.started_by if at_hosts else "",
+                    left_by_hosts=jobs.left_by_hosts(job),
                     control=jobs.controls.records.get(job, _NO_CONTROL),
                     runs=runs.get(job, []),
                     late=late.get(job, []),
@@ -177,6 +179,10 @@ class HealthCheck:
             shown = {keys.open(run.occurrence) for run in runs}
             jobs |= {keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
         return sorted(jobs)
+
+    def _unknown_times(self) -> list[str]:
+        records = self.jobs.of_hosts.records
+        return [job for job in self.jobs.by_hosts() if job in records and records[job].times is None]
 
     def _long_names(self) -> list[str]:
         planned, by_hosts = self.jobs.schedules.records, self.jobs.of_hosts.records

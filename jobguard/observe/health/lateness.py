@@ -21,7 +21,7 @@ from jobguard.observe.reader import KeyValues, Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys, Occurrence
-from jobguard.runs.records.run import Open
+from jobguard.runs.records.run import BY_HAND, Open
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import attempt_text, with_send_error
 from jobguard.runs.state import RunState, states_of
@@ -34,8 +34,6 @@ HOSTS_GRACE = timedelta(minutes=2)
 
 LATE = ("not planned", "not published", "not started")
 """How a late run can stand."""
-
-_BY_HAND = ("manual", "backfill")
 
 _NextTimes = dict[str, tuple[object, datetime | None]]
 """When each job is due next, and the revisions of the records from which that follows."""
@@ -63,7 +61,11 @@ class Late(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PlannedJobs:
-    """The jobs' schedules and pauses as of the last reading, and when each job is due next."""
+    """The jobs' schedules and pauses as of the last reading, and when each job is due next.
+
+    If a job moves from hosts to a beat, the hosts' record stays. Only the beat's schedule counts then,
+    because hosts refuse to start a job that has one.
+    """
 
     def __init__(self, keys: Keys) -> None:
         self.schedules = RecordsByJob(keys, "schedules", StoredSchedule)
@@ -79,15 +81,31 @@ class PlannedJobs:
         cursors = self.cursors.revisions
         planned = ((job, (written, cursors.get(job))) for job, written in self.schedules.revisions.items())
         self._at_beats = _updated(self._at_beats, planned, self._due_at_beats)
-        self._at_hosts = _updated(self._at_hosts, self.of_hosts.revisions.items(), self._due_at_hosts)
+        started = ((job, (self.of_hosts.revisions[job], cursors.get(job))) for job in self.by_hosts())
+        self._at_hosts = _updated(self._at_hosts, started, self._due_at_hosts)
+
+    def by_hosts(self) -> list[str]:
+        """Return the jobs that hosts start, and no beat plans."""
+        return [job for job in self.of_hosts.revisions if job not in self.schedules.revisions]
 
     def definition(self, job: str) -> StoredSchedule | None:
-        return self.schedules.records.get(job) or self.of_hosts.records.get(job)
+        return (self.schedules if job in self.schedules.revisions else self.of_hosts).records.get(job)
 
     def due_next(self, job: str) -> datetime | None:
         """Return when a job's first run is due that is not planned yet, if that is known."""
         known = self._at_hosts.get(job) or self._at_beats.get(job)
         return known[1] if known else None
+
+    def left_by_hosts(self, job: str) -> datetime | None:
+        """Return the first run that hosts have not started, if it was due before a beat took the job over."""
+        record = self.of_hosts.records.get(job)
+        schedule, cursor = self.schedules.records.get(job), self.cursors.records.get(job)
+        moved = schedule.since if schedule else cursor.nominal if cursor else None
+        if not (moved and record and record.times):
+            return None
+        planned = next(record.times.after(record.latest_run), None)
+        due = planned and self._unpaused(job, planned)
+        return due if due and due <= moved else None
 
     def unplanned(self, leader: str, now: datetime) -> Iterator[Late]:
         """Yield the runs that the beat at `leader` should have planned, or a host should have started."""
@@ -110,8 +128,8 @@ class PlannedJobs:
         return next_look(times, max(cursor.nominal, definition.since) if cursor else definition.since)
 
     def _due_at_hosts(self, job: str) -> datetime | None:
-        record = self.of_hosts.records.get(job)
-        return next(record.times.after(record.latest_run), None) if record and record.times else None
+        record, cursor = self.of_hosts.records.get(job), self.cursors.records.get(job)
+        return next(record.times.after(record.owes_after(cursor)), None) if record and record.times else None
 
     def _unpaused(self, job: str, due: datetime) -> datetime | None:
         """Return when hosts first have to start a job that is due, because a pause may cover that time."""
@@ -238,7 +256,7 @@ def _could_start(record: Open) -> datetime:
 
     For any other run, only the planned time counts. Otherwise it would look punctual when it is published.
     """
-    waited = record.overlap == "wait" or (record.trigger in _BY_HAND and record.requested_at is None)
+    waited = record.overlap == "wait" or (record.trigger in BY_HAND and record.requested_at is None)
     first_sent = record.published_at if record.published == 1 else None
     return first_sent if waited and first_sent else record.nominal
 
