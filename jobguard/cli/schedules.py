@@ -172,6 +172,11 @@ def remove(call: Invocation, job: str, reason: str) -> None:
     A job that hosts start themselves is removed until one of them starts it again.
     """
     removed = with_masks(operations.remove(call.client, job, actor=by_cli(reason)))
+    if call.client.get(Keys(call.client.namespace).schedule(job)):
+        call.answer(
+            {"job": job, "removed": removed}, f"{job} is no longer a job of hosts. The beat keeps it."
+        )
+        return
     call.answer({"job": job, "removed": removed}, f"{job} is no longer planned.")
     _warn_of_open_runs(call, job)
 

@@ -308,6 +308,12 @@ class Kind(StrEnum):
         text="This host cannot tell when {names} is due, so it does not notice if no host starts a run.",
         fix="update the time zone database (tzdata) and jobguard on this host",
     )
+    SHARED_NAME = KindRow(
+        "shared name", SCHEDULE, UNDONE, "Hosts refuse a job, because a beat has one of the same name",
+        text="Hosts used to start {names}, and no longer can.",
+        fix="if it is another job, rename one of the two; then, or if it has moved to the beat: "
+        "jobguard schedules remove {quoted} (the beat keeps its job)",
+    )
 
     # --- the store. Its facts say if a problem is more urgent than its row
     DOWN = KindRow(

@@ -148,12 +148,15 @@ def remove(client: Client, job: str, *, actor: Actor, revision: int | None = Non
 
     Runs that are already planned still start. Raises NotFound, and ScheduleChanged if the schedule is not at
     `revision` any more. A job that hosts start themselves is forgotten until one of them starts it again.
+    If a beat has a job of that name in its code, the beat keeps it.
     """
     keys = Keys(client.namespace)
     stored = client.get(keys.schedule(job))
-    if not stored and (once := see(client.get(keys.once(job)), OnceJob)):
-        return _forget(client, once, actor, revision)
-    if stored and revision is None and not first_readable([stored], StoredSchedule):
+    record = first_readable([stored], StoredSchedule)
+    is_beats = record is not None and not record.made_at_run_time
+    if (is_beats or not stored) and (once := see(client.get(keys.once(job)), OnceJob)):
+        return _forget(client, once, actor, revision, keep_pause=is_beats)
+    if stored and revision is None and not record:
         return _discard(client, job, stored, actor)
     seen = _made_at_run_time(client, job, revision)
     audit = actor.audit("remove", f"schedule {job}", before=_text(seen.record))
@@ -180,7 +183,9 @@ def _discard(client: Client, job: str, stored: KeyValue, actor: Actor) -> Defini
     return Definition(task="")
 
 
-def _forget(client: Client, seen: Seen[OnceJob], actor: Actor, revision: int | None) -> Definition:
+def _forget(
+    client: Client, seen: Seen[OnceJob], actor: Actor, revision: int | None, *, keep_pause: bool
+) -> Definition:
     """Remove what hosts have said of a job. Runs that a dead host has left end as lost."""
     record, keys = seen.record, Keys(client.namespace)
     job, hosts = record.job, keys.prefix("once-hosts", record.job)
@@ -204,7 +209,7 @@ def _forget(client: Client, seen: Seen[OnceJob], actor: Actor, revision: int | N
         )
         for run in record.runs
     ]
-    writes = [delete_op(keys.once(job)), delete_op(keys.control(job))]
+    writes = [delete_op(keys.once(job))] + ([] if keep_pause else [delete_op(keys.control(job))])
     writes += [put_op(keys.done(each.occurrence), encode(each)) for each in left]
     unchanged = [compare_mod(keys.once(job), seen.mod_revision), compare_none(hosts, prefix_end(hosts))]
     # The action is not called "remove", because no beat could bring the job back.

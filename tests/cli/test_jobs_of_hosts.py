@@ -22,7 +22,7 @@ from jobguard.runs.host_runs import OnceJob, OnceRun
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
-from jobguard.runs.records.schedule import HOSTS, Cursor
+from jobguard.runs.records.schedule import CODE, HOSTS, RUN_TIME, Cursor
 from jobguard.runs.trimming import needed
 from jobguard_webui import create_app
 from tests.harness.sample_records import done, ended, put
@@ -168,9 +168,10 @@ def ran_on_hosts(client: Client, at: datetime, **facts: Any) -> None:
     ended(client, Done(job="backup", nominal=at, verdict=Verdict.RAN, nonce="x", finished=at, trigger="host"))
 
 
-def moved_to_a_beat(client: Client, since: datetime, *ran: datetime) -> None:
+def moved_to_a_beat(client: Client, since: datetime, *ran: datetime, source: str = RUN_TIME) -> None:
     keys, times = Keys(client.namespace), Definition(task="app.backup", cron=DAILY, zone="UTC")
-    put(client, keys.schedule("backup"), times.record("backup", by="ada", since=since))
+    record = times.record("backup", by="ada", since=since)
+    put(client, keys.schedule("backup"), msgspec.structs.replace(record, source=source))
     put(client, keys.cursor("backup"), Cursor(nominal=max([since, *ran]), nonce="x"))
     ended(
         client, *(Done(job="backup", nominal=at, verdict=Verdict.RAN, nonce="x", finished=at) for at in ran)
@@ -185,6 +186,22 @@ def test_a_job_that_has_moved_to_a_beat_is_only_the_beats(client: Client, run: R
     (job,) = check.look().items
     assert (job.state, job.by_hosts, job.started_by, job.due_next) == ("well", False, "", TODAY + DAY)
     assert run("schedules", "late").stdout == ""
+
+
+def test_a_deploy_that_takes_the_name_of_a_job_of_hosts_is_reported_until_that_is_removed(
+    client: Client, run: Run
+) -> None:
+    ran_on_hosts(client, TODAY - 2 * DAY)
+    moved_to_a_beat(client, TODAY - 2 * DAY + HOUR, TODAY - DAY, TODAY, source=CODE)
+    assert run("pause", "backup", "--reason", "new disks").exit_code == 0
+    told = run("status").stdout
+    assert "Hosts used to start backup, and no longer can." in told
+    assert "jobguard schedules remove backup" in told
+    removed = run("schedules", "remove", "backup", "--reason", "moved")
+    assert removed.stdout == "backup is no longer a job of hosts. The beat keeps it.\n"
+    report = job_health(client)
+    assert ([each.paused for each in report.items], report.loose_ends.shared_names) == ([True], [])
+    assert "comes from the code" in run("schedules", "remove", "backup", "--reason", "again").stderr
 
 
 def test_a_moved_job_is_late_if_the_beat_does_not_plan_it(client: Client) -> None:

@@ -242,6 +242,7 @@ CASES = {
     Kind.LONG_NAMES: advice(lambda s: s.job("é" * 501)),
     Kind.UNREADABLE_RECORDS: Case(lambda s: s.client.put(s.keys.schedule("digest"), b'{"v":2}')),
     Kind.UNKNOWN_TIMES: advice(lambda s: s.host_job("cron 0 2 * * * Mars/Olympus once")),
+    Kind.SHARED_NAME: Case(lambda s: (s.host_job(), s.job("backup")), urgent=False),
     Kind.DOWN: Case(lambda s: s.nodes({"errors": ("memberID:1 alarm:NOSPACE ",)}), exit_code=6),
     Kind.SPLIT: Case(lambda s: s.nodes({}, {}, {"cluster": 7, "leader": 0})),
     Kind.SLOW_STORE: advice(lambda s: s.nodes({}, None, None), alarm=True),

@@ -137,6 +137,9 @@ def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
         yield system_concern(Kind.UNREADABLE_RECORDS, names=named(found.unreadable))
     if found.unknown_times:
         yield system_concern(Kind.UNKNOWN_TIMES, names=named(found.unknown_times))
+    if found.shared_names:
+        names = found.shared_names
+        yield system_concern(Kind.SHARED_NAME, names=named(names), quoted=quote(names[0]))
     if found.long_names:
         yield system_concern(
             Kind.LONG_NAMES, names=named(map(_shortened, found.long_names)), most=NAME_BYTES_MAX

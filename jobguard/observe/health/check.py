@@ -12,6 +12,7 @@ from operator import is_
 from typing import Any, TypeVar
 
 from jobguard.client import Client
+from jobguard.history.one_offs import has_ended
 from jobguard.jobs.policy import NOTHING
 from jobguard.observe.facts.audit import schedule_changes
 from jobguard.observe.facts.runs import Run, open_ranges, open_runs
@@ -55,6 +56,7 @@ class LooseEnds:
     retired: Sequence[BadEnd] = ()  # the recent bad runs of jobs that are gone or disabled
     unreadable: Sequence[str] = ()  # the jobs whose schedule, pause or open run cannot be read
     unknown_times: Sequence[str] = ()  # the jobs of hosts whose times cannot be read here
+    shared_names: Sequence[str] = ()  # the jobs of hosts whose name is also in a beat's code or table
     long_names: Sequence[str] = ()
 
 
@@ -98,6 +100,7 @@ class HealthCheck:
             retired=list(self._bad_ends(retired, summaries, now)),
             unreadable=self._unreadable(reader.keys, opened, runs),
             unknown_times=self._unknown_times(),
+            shared_names=self._shared_names(),
             long_names=self._long_names(),
         )
         return HealthReport(
@@ -183,6 +186,15 @@ class HealthCheck:
     def _unknown_times(self) -> list[str]:
         records = self.jobs.of_hosts.records
         return [job for job in self.jobs.by_hosts() if job in records and records[job].times is None]
+
+    def _shared_names(self) -> list[str]:
+        """A deploy may take a name by accident. An operator who adds a schedule has chosen that name."""
+        planned = self.jobs.schedules.records
+        return sorted(
+            job
+            for job, record in self.jobs.of_hosts.records.items()
+            if job in planned and not planned[job].made_at_run_time and not has_ended(record)
+        )
 
     def _long_names(self) -> list[str]:
         planned, by_hosts = self.jobs.schedules.records, self.jobs.of_hosts.records
