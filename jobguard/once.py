@@ -27,7 +27,7 @@ from jobguard.locking.blocks import check_arguments, in_own_thread, refuse_gener
 from jobguard.runs import host_runs
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.run import Verdict
-from jobguard.system.local_zone import local_zone, same_zone
+from jobguard.system.clock import local_zone, same_zone
 
 __all__ = ["Ended", "Once", "Turn"]
 

@@ -24,7 +24,7 @@ from weakref import WeakKeyDictionary
 
 from jobguard.errors import JobguardError, LeaseExpired
 from jobguard.etcd.client import EtcdClient
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.system.threads import green, native_thread, write_log
 
 log = logging.getLogger("jobguard.session")

@@ -10,7 +10,7 @@ from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.etcd.txn import get_op
 from jobguard.system import beat_pulse
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 STORE_TIMEOUT_S = 2.0
 

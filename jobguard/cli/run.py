@@ -36,7 +36,7 @@ from jobguard.jobs.policy import NOTHING, About
 from jobguard.lock import Lock, holders
 from jobguard.once import Once, Turn
 from jobguard.runs.records.run import Verdict
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 _REVOKE_S = 2.0
 _OUTPUT_KEPT = 4096

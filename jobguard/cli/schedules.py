@@ -38,7 +38,7 @@ from jobguard.operate.definition import Definition, likely_slips
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks
 from jobguard.runs.keys import Keys
-from jobguard.system.local_zone import host_zone
+from jobguard.system.clock import host_zone
 
 _CRONTAB_BYTES_MAX = 2**20
 _DAEMONS = (Path("/usr/sbin/crond"), Path("/usr/sbin/cron"), Path("/usr/bin/crond"))

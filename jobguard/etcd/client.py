@@ -49,7 +49,7 @@ from jobguard.etcd.txn import namespaced_key, prefix_end, to_bytes
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
 from jobguard.inputs.harmful_text import escape_our_log_records
 from jobguard.inputs.urls import UrlLogin, endpoints_and_login
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.system.struct_types import build_decoders
 from jobguard.system.threads import write_log
 

@@ -18,7 +18,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.etcd import wire
 from jobguard.etcd.endpoints import Endpoints, Node
 from jobguard.etcd.http import AnswerLost, Endpoint, NotConnected
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.system.threads import write_log
 
 log = logging.getLogger("jobguard.client")

@@ -18,7 +18,7 @@ from threading import Thread
 
 from jobguard.hosts import command_watchdog
 from jobguard.hosts.command_watchdog import LEASE, TIMEOUT, Group
-from jobguard.system.boot_clock import CLOCK, boottime
+from jobguard.system.clock import CLOCK, boottime
 
 NOT_EXECUTABLE, NOT_FOUND = 126, 127
 """The exit codes of shells and `env` for a command that cannot be run."""

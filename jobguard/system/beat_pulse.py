@@ -19,7 +19,7 @@ from typing import Literal
 
 import msgspec
 
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.system.mapped_file import MappedRecord
 
 STALLED_S = 30.0

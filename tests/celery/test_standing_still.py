@@ -19,7 +19,7 @@ from jobguard.client import Client
 from jobguard.etcd.txn import put_op
 from jobguard.etcd.wire import TxnRequest, encode
 from jobguard.settings import Settings
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from tests.celery.stage import Stage
 from tests.harness.beats import campaigning
 from tests.harness.workers import until

@@ -21,7 +21,7 @@ from tests.harness.stores import eventually
 PROGRAM = """
 import sys
 from jobguard.cli.foreground_command import Foreground, environment, exit_like
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 ttl, began = float(sys.argv[1]), boottime()
 until = (lambda: boottime() + ttl) if sys.argv[2] == "True" else (lambda: began + ttl)

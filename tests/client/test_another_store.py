@@ -10,7 +10,7 @@ from jobguard.config import Config
 from jobguard.errors import Compacted, LockLost, Unavailable, WrongCluster
 from jobguard.etcd.client import RESTART_S
 from jobguard.etcd.http import HttpAnswer, NotConnected
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from tests.harness.stores import eventually, running
 
 OLD, NEW, THIRD, SILENT = 1, 2, 3, None

@@ -14,7 +14,7 @@ from jobguard.lock import holders, root
 from jobguard.locking import lock_queue
 from jobguard.locking.lock_queue import Contender, Place
 from jobguard.session import spare_sessions
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.watch import Watch
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually

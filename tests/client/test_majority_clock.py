@@ -13,7 +13,7 @@ from jobguard.etcd import wire
 from jobguard.etcd.endpoints import Node
 from jobguard.etcd.http import HttpAnswer, NotConnected
 from jobguard.etcd.wire import int64
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 URLS = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]
 BALANCER = "http://127.0.0.1:4"

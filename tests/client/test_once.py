@@ -27,7 +27,6 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.schedules import Actor, Definition, add, pause
-from jobguard.system import local_zone
 from tests.harness.stores import eventually
 
 NIGHTLY = {"cron": "0 2 * * *", "zone": "Europe/Berlin"}
@@ -415,7 +414,7 @@ def test_a_start_long_after_the_one_that_ran_says_so(client: Client) -> None:
 def test_tz_may_be_anything_that_libc_reads(
     client: Client, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, zone: str
 ) -> None:
-    monkeypatch.setattr(local_zone, "_LINK", tmp_path / "none")  # a host in UTC
+    monkeypatch.setattr("jobguard.system.clock._LINK", tmp_path / "none")  # a host in UTC
     with client.once("backup", every="1d", zone="UTC"):
         pass
     monkeypatch.setenv("TZ", zone.replace("/etc/localtime", str(tmp_path / "localtime")))

@@ -8,7 +8,7 @@ import pytest
 from jobguard.client import Client
 from jobguard.errors import LeaseExpired
 from jobguard.session import Session, State
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from tests.harness.proxy import proxied
 from tests.harness.stores import Cluster, eventually
 

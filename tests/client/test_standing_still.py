@@ -20,7 +20,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.lock import holders, root
 from jobguard.locking.lock_queue import Kind, Place
 from jobguard.session import Session, State
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from tests.client.test_transport import answering
 from tests.harness.stores import eventually
 

@@ -15,7 +15,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CODE
 from jobguard.settings import Settings
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 logger = get_logger("jobguard.beat")
 

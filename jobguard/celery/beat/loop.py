@@ -39,7 +39,7 @@ from jobguard.runs.recovery import PACE
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 from jobguard.system.beat_pulse import Pulse, Role
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.system.threads import BackgroundWork
 
 logger = get_logger("jobguard.beat")

@@ -21,7 +21,7 @@ from jobguard.jobs.policy import Policy
 from jobguard.jobs.polled import PollAnswer, Polled
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.jobs.times import DAY, At, Cron, Every, Times, a_date_exists
-from jobguard.system.local_zone import host_zone, local_zone
+from jobguard.system.clock import host_zone, local_zone
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 _PLANNABLE = "use a crontab, an interval or a subclass of celery.schedules.BaseSchedule"

@@ -41,7 +41,7 @@ from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.schedule import StoredSchedule, digest_of
 from jobguard.runs.transaction_parts import TOGETHER, Transaction, only_if
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 logger = get_logger("jobguard.beat")
 

@@ -33,8 +33,7 @@ from jobguard.celery.compat import Context, Task
 from jobguard.celery.task import body_end, resend, saved_results
 from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.call_limit_option import CallLimitOption
-from jobguard.celery.task.delivery import notes_of
-from jobguard.celery.task.dropped import Dropped
+from jobguard.celery.task.delivery import Dropped, notes_of
 from jobguard.celery.task.message_fate import LATER_S
 from jobguard.celery.task.pool_process import HOST, PoolProcess
 from jobguard.celery.task.shared_files import Activity, WorkerLease
@@ -47,7 +46,7 @@ from jobguard.runs.keys import Occurrence, stamp, task_id
 from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.subtasks import SUBTASK, read_subtask
 from jobguard.runs.transaction_parts import Seen
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.watch import Watch
 
 logger = get_logger(__name__)

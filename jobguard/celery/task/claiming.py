@@ -13,8 +13,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from jobguard.celery.task import resend
 from jobguard.celery.task.body_end import How, how_of
 from jobguard.celery.task.call_limit_option import OPTION
-from jobguard.celery.task.delivery import Delivery
-from jobguard.celery.task.dropped import Dropped
+from jobguard.celery.task.delivery import Delivery, Dropped
 from jobguard.celery.task.message_fate import Callers, NotRun
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import reject, reject_other_namespace
@@ -30,7 +29,7 @@ from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.run import Attempt, Done, Open
 from jobguard.runs.recovery import is_last
 from jobguard.runs.transaction_parts import Seen
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 # Reasons that may be gone a moment later. A process's incarnation ends with the worker's lease, and another
 # lease has taken its place by then.

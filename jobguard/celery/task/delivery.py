@@ -4,15 +4,15 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 from celery.app.task import Context as CeleryContext
+from celery.exceptions import Ignore
 from celery.utils.log import get_logger
 
 from jobguard.body import current
 from jobguard.celery.compat import Context, Task
-from jobguard.celery.task.dropped import Dropped
 from jobguard.celery.task.message_fate import Death, Fate, MessageFacts, NotRun, Spread, decide
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.task.shared_files import WorkerLease
@@ -26,6 +26,28 @@ from jobguard.runs.subtasks import Subtask
 from jobguard.runs.transaction_parts import Transaction
 
 logger = get_logger(__name__)
+
+
+class Dropped(Ignore):  # type: ignore[misc]
+    """Drops a delivery, because another one has this task id, or will.
+
+    Celery sends `task-started` for each delivery, but no event after `Ignore`. So `event` ends it for
+    monitors such as Flower. All copies of a message share one state there. That stays, because this event
+    ranks below STARTED.
+    """
+
+    event: ClassVar[dict[str, Any]] = {"type": "task-rejected", "requeue": False}
+
+
+class Revoked(Dropped):
+    """No delivery will give this task id a result. A monitor that saw SUCCESS or FAILURE keeps that."""
+
+    event: ClassVar[dict[str, Any]] = {
+        "type": "task-revoked",
+        "terminated": False,
+        "signum": None,
+        "expired": False,
+    }
 
 
 @dataclass(frozen=True, slots=True)

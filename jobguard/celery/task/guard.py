@@ -31,8 +31,7 @@ from jobguard.celery.task import body_end, resend, saved_results, stacks, subtas
 from jobguard.celery.task.body_end import BodyEnd, How
 from jobguard.celery.task.body_output import BodyOutput
 from jobguard.celery.task.claiming import Claim, claim
-from jobguard.celery.task.delivery import Delivery, noted, notes_of
-from jobguard.celery.task.dropped import Dropped, Revoked
+from jobguard.celery.task.delivery import Delivery, Dropped, Revoked, noted, notes_of
 from jobguard.celery.task.message_fate import NotRun
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import replay
@@ -51,7 +50,7 @@ from jobguard.runs.recovery import DEADLINE_GRACE
 from jobguard.runs.restore import RESTORED, is_from_backup
 from jobguard.runs.transaction_parts import Transaction, Written, kvs
 from jobguard.settings import Settings
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 T = TypeVar("T")
 

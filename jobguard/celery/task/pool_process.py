@@ -34,7 +34,7 @@ from jobguard.jobs.policy import policy_of
 from jobguard.runs.keys import Keys
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 T = TypeVar("T")
 logger = get_logger(__name__)

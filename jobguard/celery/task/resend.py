@@ -13,8 +13,7 @@ from celery.utils.log import get_logger
 
 from jobguard.celery.compat import confirm_option
 from jobguard.celery.message_header import header_kept, set_header
-from jobguard.celery.task.delivery import Delivery
-from jobguard.celery.task.dropped import Dropped, Revoked
+from jobguard.celery.task.delivery import Delivery, Dropped, Revoked
 from jobguard.celery.task.message_fate import Action, Callers, Fate
 from jobguard.celery.task.saved_results import store_revoked
 from jobguard.celery.task.stopping import without_soft_limit

@@ -19,7 +19,7 @@ from dataclasses import astuple, dataclass
 from enum import IntEnum
 from pathlib import Path
 
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.system.mapped_file import MappedRecord
 
 ENVIRONMENT = "JOBGUARD_WORKER_DIRECTORY"

@@ -25,7 +25,7 @@ from types import FrameType
 from typing import Any
 
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 RESEND_S = 0.25
 

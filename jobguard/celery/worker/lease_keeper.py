@@ -40,7 +40,7 @@ from jobguard.runs.records.encoding import first_readable, readable
 from jobguard.runs.records.run import Active, Open
 from jobguard.runs.restore import is_from_backup
 from jobguard.session import Session, State
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.system.threads import AGAIN_S, LOOK_S, Work, native_thread, write_log
 
 logger = get_logger(__name__)

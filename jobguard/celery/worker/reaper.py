@@ -39,7 +39,7 @@ from jobguard.runs.records.header import Header
 from jobguard.runs.records.run import Active, Attempt, Verdict
 from jobguard.runs.state import Standing, reads, state_of
 from jobguard.runs.transaction_parts import see
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.system.threads import AGAIN_S
 
 logger = get_logger(__name__)

@@ -31,8 +31,7 @@ from jobguard.celery.compat import (
 from jobguard.celery.message_header import clear_if_inherited
 from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit_option import OPTION
-from jobguard.celery.task.delivery import Delivery
-from jobguard.celery.task.dropped import Dropped, Revoked
+from jobguard.celery.task.delivery import Delivery, Dropped, Revoked
 from jobguard.celery.task.message_fate import Action, Callers, Death, Fate
 from jobguard.celery.task.saved_results import is_settled
 from jobguard.celery.worker import remote_control

@@ -22,7 +22,7 @@ from celery.utils.log import get_logger
 from celery.worker.state import revoked
 
 from jobguard.celery.compat import context_of
-from jobguard.celery.task.dropped import Dropped, Revoked
+from jobguard.celery.task.delivery import Dropped, Revoked
 from jobguard.celery.task.subtasks import Counter, leads_to, locked, read_counter
 from jobguard.celery.worker.shared import Shared
 from jobguard.errors import JobguardError, Skipped

@@ -30,8 +30,7 @@ from jobguard.celery.compat import Context, Task
 from jobguard.celery.message_header import header_kept, hide_from_subtasks, set_header
 from jobguard.celery.task import call_limits, other_libraries, subtasks
 from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.delivery import Notes, noted, notes_of
-from jobguard.celery.task.dropped import Dropped
+from jobguard.celery.task.delivery import Dropped, Notes, noted, notes_of
 from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request

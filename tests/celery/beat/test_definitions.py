@@ -20,7 +20,7 @@ from jobguard.observe import NotFound, schedule_changes
 from jobguard.observe.facts.beats import schedulers
 from jobguard.operate.audited import Actor
 from jobguard.schedules import Definition, ScheduleChanged, ScheduleExists
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from tests.celery.stage import Stage, job, operators
 from tests.harness.workers import until
 

@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 
 from jobguard.cli import main
 from jobguard.system import beat_pulse
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from tests.harness.beats import beats
 from tests.harness.stores import Node
 from tests.harness.workers import Bench, until

@@ -20,7 +20,7 @@ from jobguard.celery.task import call_limits as in_worker
 from jobguard.celery.task import resend
 from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.call_limits import HeldKey, LimitedCall
-from jobguard.celery.task.dropped import Dropped
+from jobguard.celery.task.delivery import Dropped
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
 from jobguard.client import Client
@@ -35,7 +35,7 @@ from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.subtasks import SUBTASK, Origin, Subtask
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.watch import Watch
 from tests.celery.stage import Stage
 from tests.harness.workers import until

@@ -31,7 +31,7 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, header
 from jobguard.runs.records.run import Active, Attempt, Verdict
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from tests.harness.workers import Bench, until
 
 

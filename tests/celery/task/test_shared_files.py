@@ -19,7 +19,7 @@ from jobguard.celery.task.shared_files import (
     WorkerDirectory,
     WorkerLease,
 )
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.system.mapped_file import MappedRecord
 
 

@@ -13,7 +13,7 @@ import pytest
 from jobguard.celery.task import stopping
 from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory, WorkerLease
 from jobguard.celery.task.stopping import RunAborted, StoppableBody, Stopper, without_soft_limit
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 
 pytestmark = pytest.mark.covers("C6")
 

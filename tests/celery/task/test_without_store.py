@@ -32,7 +32,7 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import header
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.settings import Settings
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from tests.celery.beat.test_processes import assert_every_second_once, runs_per_occurrence
 from tests.celery.stage import START, Stage, finish, job, operators
 from tests.celery.worker.test_deaths import silent

@@ -18,7 +18,7 @@ from jobguard.celery.task.shared_files import LeaseFile, WorkerDirectory, Worker
 from jobguard.fencing.sqlalchemy import advance, create_guards
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Attempt, Done, Verdict
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from tests.harness.clocks import HOUR_S
 from tests.harness.redis_broker import is_running
 from tests.harness.stores import Node

@@ -49,7 +49,7 @@ from jobguard.runs.records.run import Attempt, Done, Outcome, Verdict
 from jobguard.runs.transaction_parts import see
 from jobguard.session import State
 from jobguard.settings import Settings
-from jobguard.system.boot_clock import boottime
+from jobguard.system.clock import boottime
 from jobguard.system.threads import BackgroundWork
 from tests.harness.ports import refusing_port
 from tests.harness.workers import Bench, until

@@ -466,7 +466,7 @@ _BUGS = [
         "forgets_that_its_host_slept",
         "A host was suspended until its leases expired. `check()` passes, and another worker has the run.",
         "",
-        "jobguard.system.boot_clock",
+        "jobguard.system.clock",
         "boottime",
         r"""
 -    return time.clock_gettime(CLOCK)

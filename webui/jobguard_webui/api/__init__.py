@@ -9,7 +9,6 @@ from jobguard_webui.api import (
     config,
     locks,
     openapi,
-    rejected_deliveries,
     runs,
     schedule_version,
     schedules,
@@ -17,17 +16,6 @@ from jobguard_webui.api import (
 )
 
 bp = Blueprint("api", __name__, url_prefix=openapi.PREFIX)
-for part in (
-    locks,
-    runs,
-    rejected_deliveries,
-    schedules,
-    schedule_version,
-    config,
-    cluster,
-    audit,
-    workers,
-    alarms,
-    openapi,
-):
+for part in (locks, runs, schedules, schedule_version, config, cluster, audit, workers, alarms, openapi):
     bp.register_blueprint(part.bp)
+bp.register_blueprint(workers.refusals)

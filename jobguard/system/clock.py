@@ -1,7 +1,8 @@
-"""Find the name of the time zone of this process, and of its host."""
+"""The clock of this machine: its time since boot, by which leases are counted, and its time zone."""
 
 import os
 import re
+import time
 from pathlib import Path
 
 from jobguard.errors import ConfigurationError
@@ -12,6 +13,14 @@ _RULE = re.compile(r"(?:[A-Za-z]{3,}|<[\w+-]+>)(?P<west>[+-]?\d[\d:]*)(?P<summer
 """A zone that POSIX spells out, such as CET-1CEST."""
 
 _NAMED_RULES = re.compile(r"EST5EDT|CST6CDT|MST7MDT|PST8PDT|GMT[+-]?0|UTC[+-]\d\d:\d\d(:\d\d)?")
+
+CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""The number of the leases' clock, for `time.clock_gettime`."""
+
+
+def boottime() -> float:
+    """Read a clock that never jumps. On systems with CLOCK_BOOTTIME it also runs while the machine sleeps."""
+    return time.clock_gettime(CLOCK)
 
 
 def local_zone() -> str:
