@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import get_args
 
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 from tests.harness.folders import ON_DISK, prefer_memory
 from tests.harness.leftovers import process_restored, threads_ended
@@ -33,9 +33,10 @@ os.environ.setdefault("GOGC", "400")
 prefer_memory()
 seed_hypothesis()
 
-# Click before 8.2 would show tests stderr as a part of stdout.
+# Since Click 8.2, `stdout` and `stderr` are separate, and `output` has both. Make older versions match.
 if "mix_stderr" in signature(CliRunner).parameters:
     CliRunner.__init__ = partialmethod(CliRunner.__init__, mix_stderr=False)  # type: ignore[assignment]
+    Result.output = property(lambda self: self.stdout + self.stderr)  # type: ignore[assignment]
 
 TESTS = Path(__file__).parent
 LOG_LINES = 30
