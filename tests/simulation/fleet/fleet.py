@@ -47,7 +47,6 @@ for _name in (
     "celery.loaders.app",
     "celery.worker.autoscale",
     "celery.worker.consumer",
-    "celery.worker.consumer.delayed_delivery",
     "celery.worker.heartbeat",
     "celery.worker.pidbox",
     "celery.worker.strategy",
@@ -57,6 +56,8 @@ for _name in (
     "jobguard.doctor.store",
 ):
     import_module(_name)
+if celery.VERSION >= (5, 5):
+    import_module("celery.worker.consumer.delayed_delivery")
 for _name in ("celery.beat_schedulers", "celery.result_backends"):
     load_extension_class_names(_name)  # it reads the metadata of all packages, and remembers the result
 
