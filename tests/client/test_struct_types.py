@@ -58,7 +58,11 @@ def decoded(module: str) -> Iterator[type]:
 
 def holds_others(kind: type[msgspec.Struct]) -> bool:
     """Whether msgspec has to analyse other types for this one. Only then do other threads run meanwhile."""
-    return any("Type(cls=" in repr(field.type) for field in msgspec.inspect.type_info(kind).fields)  # type: ignore[attr-defined]
+    try:
+        fields = msgspec.inspect.type_info(kind).fields  # type: ignore[attr-defined]
+    except TypeError:  # msgspec 0.20 can decode a Literal of both strings and numbers, but cannot describe it
+        return True
+    return any("Type(cls=" in repr(field.type) for field in fields)
 
 
 def test_all_decoders_are_built_on_import() -> None:
