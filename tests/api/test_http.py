@@ -67,9 +67,9 @@ def test_many_new_clients_are_accepted_in_a_few_rounds_of_the_event_loop(inside:
     connections = inside.server._server.server_state.connections
 
     async def rounds() -> int:
-        before, count = len(connections), 0
+        before, count = set(connections), 0  # an earlier test's connection may still be closing
         clients = [socket.create_connection((address.hostname, address.port)) for _ in range(64)]
-        while len(connections) < before + len(clients) and count < 1000:
+        while len(connections - before) < len(clients) and count < 1000:
             await asyncio.sleep(0)
             count += 1
         for client in clients:
