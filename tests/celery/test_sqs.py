@@ -35,6 +35,16 @@ def server() -> Iterator[sqs.Sqs]:
         yield running
 
 
+@pytest.fixture(autouse=True)
+def empty_kombu_caches(server: sqs.Sqs) -> None:
+    """Older versions of kombu cache a queue's URL and client per process, even if they lead to a proxy."""
+    from kombu.transport.SQS import Channel  # only now, because it imports boto3, which takes seconds
+
+    for name in ("_queue_cache", "_predefined_queue_clients"):
+        if isinstance(cache := getattr(Channel, name, None), dict):
+            cache.clear()
+
+
 @pytest.fixture
 def queue(server: sqs.Sqs) -> Iterator[str]:
     url = server.client.create_queue(QueueName="celery")["QueueUrl"]
