@@ -126,12 +126,12 @@ class StockBeat:
     def _end_if_replaced(self, leading: LeadingSchedule) -> None:
         try:
             entries = entries_of(self._scheduler)
+            shared = shared_entries(entries if entries is not None else _configured(self._scheduler), leading)
         except Exception:
             # The scheduler's database may be down. This beat must continue as if jobguard were not installed.
             logger.exception("jobguard: the entries of this beat cannot be read")
             return
         known = entries is not None
-        shared = shared_entries(entries if entries is not None else _configured(self._scheduler), leading)
         kind = f"{type(self._scheduler).__module__}.{type(self._scheduler).__qualname__}"
         if known and shared.is_complete:
             logger.warning(
@@ -215,4 +215,7 @@ def entries_of(scheduler: Any) -> dict[str, str] | None:
 
 
 def _configured(scheduler: Any) -> dict[str, str]:
-    return {name: entry["task"] for name, entry in scheduler.app.conf.beat_schedule.items()}
+    return {
+        name: entry.task if isinstance(entry, celery.beat.ScheduleEntry) else entry["task"]
+        for name, entry in scheduler.app.conf.beat_schedule.items()
+    }

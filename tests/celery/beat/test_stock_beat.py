@@ -80,6 +80,8 @@ def test_a_scheduler_that_may_hide_entries_runs_on(app: Celery, caplog: pytest.L
     class DueOnly(celery.beat.Scheduler):  # type: ignore[misc]
         schedule = property(lambda self: {}, lambda self, value: None)
 
+    report = celery.beat.ScheduleEntry("report", "news.report", schedule=3600.0, app=app)
+    app.conf.beat_schedule["report"] = report  # Celery takes this instead of a dict, too
     beat = StockBeat(DueOnly(app), Settings())
     assert entries_of(beat._scheduler) is None
     beat._leading = LeadingSchedule("h1 pid 7", {"digest": "news.digest", "report": "news.report"})
