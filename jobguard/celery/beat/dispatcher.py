@@ -28,7 +28,8 @@ logger = get_logger("jobguard.beat")
 
 MessageKey = tuple[str, datetime, int, int]  # job, planned time, attempt, retry
 
-_WITHOUT_BROKER = timedelta(seconds=5)
+_WITHOUT_BROKER = timedelta(seconds=5)  # until the next message is tried, because each try may take seconds
+_NOT_YET = timedelta(seconds=5)
 
 
 class Sent(Enum):
@@ -67,7 +68,7 @@ class Forbidden:
 
 
 SendResult = Sent | SentAs | Unclaimable | Forbidden
-Publish = Callable[[Open, Job], SendResult]
+PublishRun = Callable[[Open, Job], SendResult]
 
 
 def has_left(sent: SendResult) -> bool:
@@ -75,12 +76,17 @@ def has_left(sent: SendResult) -> bool:
     return sent is Sent.YES or isinstance(sent, SentAs | Unclaimable)
 
 
+def may_be_out(sent: SendResult) -> bool:
+    """Return whether sending the run again could make a second message."""
+    return sent not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED)
+
+
 @dataclass
 class Dispatcher:
     """Sends runs through `publish` during one term of leadership, and pauses after a failure."""
 
     definitions: Definitions
-    publish: Publish
+    publish: PublishRun
     queues: Mapping[str, str] = field(default_factory=dict)  # by job, where its last message went
     errors: Mapping[str, str] = field(default_factory=dict)  # by job, why its last message failed
     nonce: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -181,12 +187,12 @@ class Dispatcher:
 
     def _remember(self, message: MessageKey, sent: SendResult) -> None:
         """Remember whether a message may be out, and for how long to pause it, or all messages."""
-        if sent in (Sent.NO, Sent.UNANSWERED):
-            self._broker_down_until = self.store.clock() + _WITHOUT_BROKER  # each try may take seconds
-        if sent is Sent.NOT_YET:
-            self._paused[message] = self.store.clock() + _WITHOUT_BROKER
-        elif sent not in (Sent.NO, Sent.REJECTED):
+        if may_be_out(sent):
             self._attempted.add(message)
+        if sent in (Sent.NO, Sent.UNANSWERED):
+            self._broker_down_until = self.store.clock() + _WITHOUT_BROKER
+        if sent is Sent.NOT_YET:
+            self._paused[message] = self.store.clock() + _NOT_YET
         if sent in (Sent.REJECTED, Sent.MAYBE, Sent.UNANSWERED):
             self._paused[message] = self.store.clock() + AFTER_FAILURE
 

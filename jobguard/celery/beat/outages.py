@@ -21,7 +21,7 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.celery.ask_workers import ANSWER_S, ask, can_be_asked
-from jobguard.celery.beat.dispatcher import Dispatcher, Publish, Sent
+from jobguard.celery.beat.dispatcher import Dispatcher, PublishRun, may_be_out
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.job import Job, occurrence_text
 from jobguard.celery.beat.leader_store import AFTER_FAILURE, LeadershipEnded, LeaderStore, log_postponed
@@ -106,8 +106,8 @@ class CutOffWorkers:
         self._wanted: dict[str, _Question] = {}  # in this round
         self._is_asking = False
 
-    def may_still_run(self, run: Occurrence | None, claim: Active, *, has_rerun: bool = False) -> bool:
-        """Return whether the body of a lapsed attempt may be running. If so, `ask` asks its worker."""
+    def keep_asking(self, run: Occurrence | None, claim: Active, *, has_rerun: bool = False) -> bool:
+        """Have `ask` ask about a lapsed attempt. Return False once its body must have stopped."""
         # The worker knew of this beat when it lost the store, so a body with a rerun has stopped in time.
         if has_rerun and self._quiet_s() > 2 * claim.spared_s and claim.nonce not in self._asked:
             return False
@@ -120,7 +120,7 @@ class CutOffWorkers:
     def ask(self, stops: Iterable[wire.KeyValue]) -> None:
         """End a round. `stops` are the keys of released attempts."""
         for claim in readable(stops, Active):
-            if not self.may_still_run(None, claim):
+            if not self.keep_asking(None, claim):
                 self._client.txn(success=(delete_op(self._keys.stop(claim.nonce)),))
         self._asked, self._wanted = self._wanted, {}
         if self._asked and not self._is_asking:
@@ -184,7 +184,7 @@ class OfflineSender:
     that reaches the store starts each run once. A worker that does not reach it runs every message it gets.
     """
 
-    def __init__(self, dispatcher: Dispatcher, publish: Publish, sent: dict[str, set[datetime]]) -> None:
+    def __init__(self, dispatcher: Dispatcher, publish: PublishRun, sent: dict[str, set[datetime]]) -> None:
         self._publish, self._sent = publish, sent
         self._nonce, self._clock = dispatcher.nonce, dispatcher.store.clock
         definitions = dispatcher.definitions
@@ -225,5 +225,5 @@ class OfflineSender:
     def _send(self, job: Job, record: Open) -> None:
         run = occurrence_text(record.occurrence)
         logger.warning("jobguard: %s is sent without the store, unguarded", run)
-        if self._publish(record, job) not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED):
+        if may_be_out(self._publish(record, job)):
             self._sent.setdefault(job.name, set()).add(record.nominal)

@@ -1,7 +1,8 @@
 """Look after the open runs while this beat leads: rerun lost ones, resend messages, end those that are late.
 
-Each round reads all open runs at one revision, and `runs.recovery` decides what each of them needs. If it
-gives an attempt up, `CallerNotifier` later gives an error to those who wait for its result.
+Each round reads all open runs at one revision. A run is left alone while its worker may still report. For the
+others, `runs.recovery` decides the next step. If that gives an attempt up, `CallerNotifier` later gives an
+error to those who wait for its result.
 
 Invariant: a step is written only if the records on which it was decided are unchanged, because workers may
 have changed them meanwhile.
@@ -33,7 +34,7 @@ from jobguard.jobs.times import DAY
 from jobguard.runs import beat_transactions, checkpoints
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Attempt, Open, Outcome, Unanswered, Verdict
+from jobguard.runs.records.run import Attempt, Checkpoint, Open, Outcome, Unanswered, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     PACE,
@@ -190,15 +191,9 @@ class Recovery:
             state = state.with_attempt(first(answer, 0))
             checkpoint = checkpoints.of_run(first(answer, 1), opened.create_revision)
         attempt = state.attempt.record if state.attempt else None
-        if attempt is not None and not attempt.outcome:
-            cut_off = self.cut_off if attempt.spared_s else None
-            has_rerun = not is_last(opened.record, checkpoint)
-            is_asked = cut_off and cut_off.may_still_run(occurrence, attempt.as_active(), has_rerun=has_rerun)
-            if is_asked or self._after_outage:
-                return
+        if self._awaits_report(opened.record, attempt, checkpoint):
+            return
         if opened.record.waiting:
-            if self._after_outage:  # workers are about to report its subtasks
-                return
             tally = see(self.store.client.get(keys.subtasks(occurrence)), Tally)
         workers = self.lost_messages.state_for(opened.record, job)
         if workers is Workers.RECEIVED:
@@ -223,6 +218,15 @@ class Recovery:
             ended, error = attempt.ended or self.store.clock(), attempt.error or LEASE_EXPIRED
             attempt = msgspec.structs.replace(attempt, outcome=Outcome.LOST, ended=ended, error=error)
         self._carry_out(step, opened, attempt)
+
+    def _awaits_report(self, run: Open, attempt: Attempt | None, checkpoint: Checkpoint | None) -> bool:
+        """Return whether a worker may be about to say how a lapsed attempt, or the run's subtasks, ended."""
+        has_lapsed = attempt is not None and not attempt.outcome
+        if attempt and has_lapsed and attempt.spared_s and self.cut_off:
+            has_rerun = not is_last(run, checkpoint)
+            if self.cut_off.keep_asking(run.occurrence, attempt.as_active(), has_rerun=has_rerun):
+                return True
+        return self._after_outage and (has_lapsed or bool(run.waiting))
 
     def _read(self) -> OpenRuns:
         keys = self.store.keys

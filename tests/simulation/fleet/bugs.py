@@ -540,7 +540,7 @@ _BUGS = [
         "A beat calls a run lost whose worker has only lost the store. The next run starts alongside it.",
         "",
         "jobguard.celery.beat.outages",
-        "CutOffWorkers.may_still_run",
+        "CutOffWorkers.keep_asking",
         r"""
 -        return question.silent_s < claim.spared_s
 +        return False
