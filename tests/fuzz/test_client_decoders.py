@@ -108,6 +108,7 @@ def test_what_is_no_text_is_another_programs(value: bytes) -> None:
         decode(value, Cursor)
 
 
+@pytest.mark.long
 @given(
     st.one_of(st.dictionaries(st.text(max_size=8), st.text(max_size=30)), st.text(), st.none(), st.integers())
 )

@@ -119,6 +119,7 @@ def test_every_message_is_read_back_wherever_the_stream_is_cut(which: list[int],
     assert not frames.closed
 
 
+@pytest.mark.long
 @given(damaged(st.sampled_from(FRAMES)), st.lists(st.integers(0, 5000), max_size=3))
 @fuzzed(1000)
 def test_a_damaged_frame_is_a_message_or_the_end(data: bytes, cuts: list[int]) -> None:

@@ -114,6 +114,7 @@ def test_every_path_refuses_what_is_no_request_of_it(
     victim.is_well()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", sorted(path for path in UNARY if path.startswith("/v3/")))
 def test_every_path_meets_every_odd_value(victim: Victim, gateway: Gateway, path: str) -> None:
     names = asked(path) or {"ID": 1}
@@ -135,6 +136,7 @@ def test_streams_end_with_what_is_no_request(victim: Victim, path: str, data: st
     victim.is_well()
 
 
+@pytest.mark.long
 @given(
     st.lists(
         st.recursive(st.text(max_size=5), lambda inner: st.dictionaries(st.text(max_size=3), inner)),

@@ -131,6 +131,7 @@ odd = st.one_of(
 )
 
 
+@pytest.mark.long
 @given(st.sampled_from(COLUMNS), st.integers(0, 30), odd)
 @fuzzed(150)
 def test_any_value_in_any_column(

@@ -1,11 +1,14 @@
 """The harness finds no difference between two real etcds, and does find one that is made."""
 
+import pytest
+
 from tests.harness.gateway import Gateway, b64
 from tests.parity.agreement import check
 from tests.parity.replay import At, Call, Watch, replay, replay_on_both
 from tests.parity.requests import long_sequence
 
 
+@pytest.mark.long
 def test_two_etcds_agree(oracle: Gateway, other_oracle: Gateway) -> None:
     other_oracle.put("elsewhere")  # absolute revisions differ from here on, as ours will
 

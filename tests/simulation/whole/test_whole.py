@@ -37,6 +37,7 @@ def test_answers_stay_true_in_drawn_histories() -> None:
         live(seed)
 
 
+@pytest.mark.long
 def test_the_same_seed_is_the_same_history() -> None:
     assert live(1).trace == live(1).trace
 
