@@ -311,8 +311,8 @@ class Kind(StrEnum):
     SHARED_NAME = KindRow(
         "shared name", SCHEDULE, UNDONE, "Hosts refuse a job, because a beat has one of the same name",
         text="Hosts used to start {names}, and no longer can.",
-        fix="if it is another job, rename one of the two; then, or if it has moved to the beat: "
-        "jobguard schedules remove {quoted} (the beat keeps its job)",
+        fix="rename one of the two, unless the job has moved to the beat; then remove the hosts' record, "
+        "which leaves the beat's job alone: jobguard schedules remove {quoted}",
     )
 
     # --- the store. Its facts say if a problem is more urgent than its row
