@@ -7,7 +7,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from subprocess import PIPE
 
@@ -114,8 +114,8 @@ class Etcdctl:
             watchdog.start()
             assert process.stdin is not None
             assert process.stdout is not None
-            process.stdin.write(typed.replace("/", "\n") + "\n")
-            process.stdin.close()
+            with suppress(BrokenPipeError), process.stdin:  # a command that reads nothing may have ended
+                process.stdin.write(typed.replace("/", "\n") + "\n")
             printed = []
             for each in process.stdout:
                 if not each.startswith('{"level"'):  # its log
