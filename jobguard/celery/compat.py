@@ -78,6 +78,7 @@ def check() -> None:
     import celery.app.trace
     import celery.beat
     import celery.worker.request
+    import kombu.pidbox
 
     request, needed = celery.worker.request.Request, ["_context", "_already_revoked", "_already_cancelled"]
     needed += ["_eta_timer_entry"] if celery.VERSION >= (5, 7) else []
@@ -88,6 +89,7 @@ def check() -> None:
         ("Signal", celery.utils.dispatch.Signal, ("_clear_dead_receivers",)),
         ("celery.app.trace", celery.app.trace, ("send_prerun", "send_postrun")),
         ("Scheduler", celery.beat.Scheduler, ("_ensure_connected",)),
+        ("Mailbox", kombu.pidbox.Mailbox, ("_publish_reply",)),
         ("crontab", celery.schedules.crontab(), _CRONTAB),
         ("celery._state", sys.modules.get("celery._state"), ("_tls", "default_app", "_task_stack")),
     )
@@ -182,6 +184,16 @@ def finish_reading_results(hub: Any) -> None:
                 for _ in reading:
                     if not wait([fd], timeout=1.0):
                         break
+
+
+def give_up_answers(app: Any) -> None:
+    """Let a worker drop an answer to remote control if the broker has gone since the question.
+
+    Kombu would try forever, in the event loop, so the worker would not even stop. Beats ask so often that an
+    outage of the broker meets that moment, and they wait only a second for the answer.
+    """
+    mailbox, briefly = app.control.mailbox, {"max_retries": 2, "interval_start": 0, "interval_step": 0.2}
+    mailbox._publish_reply = partial(mailbox._publish_reply, retry_policy=briefly)
 
 
 # --- errors at start-up ---

@@ -10,6 +10,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from celery import Celery
 
 from tests.harness import redis_broker
 from tests.harness.beats import beats
@@ -44,3 +45,25 @@ def test_they_stop_without_waiting_for_a_broker_and_a_store_that_are_gone(tmp_pa
         for process in processes:
             process.wait(PATIENCE_S)
         assert bench.shared_files("*") == []
+
+
+def test_a_worker_stops_although_the_broker_has_died_before_it_could_answer_a_question(
+    tmp_path: Path,
+) -> None:
+    """Beats ask often. Celery would try to send the answer forever, and do nothing else meanwhile."""
+    with (
+        redis_broker.running(tmp_path / "broker") as server,
+        nodes() as (node,),
+        closing(Bench(tmp_path, node, server.url)) as bench,
+        Celery(broker=server.url, set_as_current=False) as asking,
+    ):
+        worker = bench.worker("-Q", "other", **PATIENT)
+        until(lambda: asking.control.ping(limit=1), "the worker has a connection for its answers")
+        os.kill(worker.process.pid, signal.SIGSTOP)
+        asking.control.ping(timeout=0.2)
+        os.kill(server.pid, signal.SIGKILL)
+        os.kill(worker.process.pid, signal.SIGCONT)
+        log, signs = tmp_path / "w1.log", ("Control command error", "Connection to broker lost")
+        until(lambda: any(each in log.read_text() for each in signs), "it notices that the broker is gone")
+        worker.process.terminate()
+        worker.process.wait(PATIENCE_S)
