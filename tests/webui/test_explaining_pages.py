@@ -100,7 +100,9 @@ def test_a_failure_is_marked_once_a_repeat_of_it_has_succeeded(client: Client, p
     assert pages.get("/runs/went-wrong", follow_redirects=True).text.count("fixed by a repeat") == 2
 
 
-@pytest.mark.parametrize(("typed", "hours"), [("", 2), (f"{NOW + timedelta(hours=50):%Y-%m-%dT%H:%M}", 50)])
+@pytest.mark.parametrize(
+    ("typed", "hours"), [("", 2), (f"{NOW + timedelta(hours=50):%Y-%m-%dT%H:%M}", 50)], ids=["empty", "typed"]
+)
 def test_enter_pauses_until_the_typed_time(
     client: Client, pages: FlaskClient, typed: str, hours: int
 ) -> None:
