@@ -18,6 +18,11 @@ def steps(block: str) -> list[list[str]]:
     return [step.splitlines() for step in block.removeprefix("$ ").split("\n$ ")]
 
 
+def shows(printed: str, lines: list[str]) -> bool:
+    """Whether all `lines` of the manual were printed. In them, `…` stands for any text."""
+    return all(re.search(".*".join(map(re.escape, line.split("…"))), printed) for line in lines)
+
+
 class Shell:
     """One shell for all commands, because later ones use the variables and jobs of earlier ones."""
 
@@ -47,7 +52,7 @@ class Shell:
     def says(self, command: str, lines: list[str]) -> bool:
         """Run `command`, and return whether it prints each of `lines`."""
         _, printed = self.run(command)
-        return all(line in printed for line in lines)
+        return shows(printed, lines)
 
     def running(self) -> list[int]:
         """Return the processes that the shell has started, at any depth, and that have not ended."""

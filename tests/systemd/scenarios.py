@@ -1,4 +1,4 @@
-"""Follow docs/django.md and each recipe of docs/day-two.md, under real systemd. `make systemd` runs this.
+"""Follow docs/django.md and each recipe of the manual, under real systemd. `make systemd` runs this.
 
 The commands are read from the pages. The name of this file keeps it out of the other targets.
 """
@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.test_django_guide import blocks
+from tests.harness.pages import blocks, shows
 from tests.systemd.container import pristine_root
-from tests.systemd.server import Server, section, shows
+from tests.systemd.server import Server, section
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -95,8 +95,6 @@ def test_an_upgrade_from_the_former_release_and_back(server: Server) -> None:
 
 
 def test_the_guide_and_the_recipes_on_postgresql(server: Server) -> None:
-    create = "CREATE ROLE shop LOGIN PASSWORD 'PASSWORD'; CREATE DATABASE shop OWNER shop"
-    server.run(f'echo "{create}" | sudo -u postgres psql')
     go_to_production(server, postgresql=True)
     reboot_during_a_job(server)
     server.recipe("Upgrade with PostgreSQL")
@@ -120,23 +118,35 @@ def test_the_guide_and_the_recipes_on_postgresql(server: Server) -> None:
     assert_removed(server)
 
 
+def test_a_move_from_postgresql_to_our_own_store_and_back(server: Server) -> None:
+    go_to_production(server, postgresql=True)
+    server.run("jobguard schedules pause report --reason 'kept by both stores'")
+    move(server, "From PostgreSQL to jobguard's own store", "jobguard-store.service")
+    server.run('sudo -u postgres psql shop -c "DROP SCHEMA jobguard CASCADE"')
+    server.assert_healthy()
+    move(server, "From jobguard's own store to PostgreSQL", "postgresql.service")
+    server.run("! systemctl is-active jobguard-store")
+
+
 # --- the steps ------------------------------------------------------------------------------------
 
 
 def go_to_production(server: Server, *, postgresql: bool = False) -> None:
     production = section("django.md", "2. Go to production")
-    start_the_store, switch_on = blocks(production, "console")
     if postgresql:
-        server.stand_ins |= {"After=jobguard-store": "After=postgresql", "[notify]": "[postgres,notify]"}
+        create = "CREATE ROLE shop LOGIN PASSWORD 'PASSWORD'; CREATE DATABASE shop OWNER shop"
+        server.run(f'echo "{create}" | sudo -u postgres psql')
+        production = production.replace("After=jobguard-store", "After=postgresql")
+        production = production.replace("[notify]", "[postgres,notify]")
         server.follow(*blocks(section("django.md", "With PostgreSQL as the store"), "console"))
     else:
-        server.follow(start_the_store)
+        server.follow(blocks(production, "console")[0])
         server.run("mv /etc/jobguard/admin /root")  # where the recipes have it copied to
     server.append("/etc/jobguard/app/settings.toml", server.filled_in(*blocks(production, "toml")))
     server.append("/root/override", server.filled_in(*blocks(production, "ini")))
     for service in ("shop-worker", "shop-beat"):  # systemctl edit wants a terminal, which `script` gives it
         server.run(f"SYSTEMD_EDITOR='cp /root/override' script -qec 'systemctl edit {service}' /dev/null")
-    server.follow(switch_on)
+    server.follow(blocks(production, "console")[1])
     server.wait_until(server.subjects, "the test mail arrived")
     calls = server.path("/var/log/nginx/access.log")
     server.wait_until(lambda: "GET /ping/jobs" in calls.read_text(), "the heartbeat was called")
@@ -193,6 +203,13 @@ def restore(server: Server, steps: list[str], placeholder: str) -> None:
     server.follow(*steps)
     server.wait_for_a_mail("The store was restored")
     server.assert_healthy()
+
+
+def move(server: Server, heading: str, unit: str) -> None:
+    server.follow(*blocks(section("postgresql.md", heading), "console"))
+    server.assert_healthy()
+    assert unit in server.run("systemctl show shop-worker --property After")
+    assert "kept by both stores" in server.run("jobguard schedules list -o json | grep kept")
 
 
 def switch_off_and_on_again(server: Server) -> None:

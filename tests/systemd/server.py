@@ -12,13 +12,14 @@ from email.header import decode_header, make_header
 from pathlib import Path
 
 from tests.harness import releases
+from tests.harness.pages import blocks, shows, steps
 from tests.harness.releases import ROOT
-from tests.processes.test_django_guide import EXAMPLE, blocks, steps
+from tests.processes.test_django_guide import EXAMPLE
 from tests.systemd.container import PATIENCE_S, Container
 
 FORMER = "a3c88172"
 PROJECT = ("django<6", "django-celery-beat", "celery[redis]")
-CHECKS = re.compile(r"jobguard (status|doctor|notify test)\b")
+CHECKS = re.compile(r"jobguard (status|doctor|notify test|store import .* --from)\b")
 """The commands that the manual says to repeat. All others must work the first time."""
 ONLY_HELD_UP = re.compile(r"Nothing is urgent\. One thing can wait\.(?=.*The schedule: held up)", re.DOTALL)
 """What `status` says for a day after an outage. The manual counts that as healthy."""
@@ -55,11 +56,6 @@ def section(page: str, heading: str) -> str:
     """Return the text of a page from this heading to the next one of any level."""
     _, text = re.split(rf"^#+ {re.escape(heading)}\n", (ROOT / "docs" / page).read_text(), flags=re.MULTILINE)
     return re.split(r"^#+ ", text, flags=re.MULTILINE)[0]
-
-
-def shows(printed: str, lines: list[str]) -> bool:
-    """Whether all `lines` of the manual were printed. In them, `…` stands for any text."""
-    return all(re.search(".*".join(map(re.escape, line.split("…"))), printed) for line in lines)
 
 
 def collect_wheels(folder: Path) -> None:
