@@ -291,6 +291,7 @@ def _first_report(
         cause=concern.cause,
         subject=concern.subject,
         state=concern.state,
+        kind=concern.kind.value,
         headline=concern.headline,
         began=min([now, *(each.began for each in replaced)]),
         at=now,

@@ -111,7 +111,7 @@ class Writer:
         if isinstance(report, Recovery):
             seen = report.alarm.jobs
             by_operator = any(name in jobs and is_closed(jobs[name], seen[name].at) for name in seen)
-            if by_operator or report.alarm.state in NEVER_RECOVER:
+            if by_operator or _never_recovers(report.alarm):
                 return self.closed(report.alarm, now, by_operator=by_operator)
             ending = "Recovered" if _has_succeeded(report.alarm, jobs) else "Disabled or removed"
             title = f"{ending}: {report.alarm.headline}"
@@ -131,7 +131,7 @@ class Writer:
         lines = ["This alarm has ended, or another one has taken its place."]
         if by_operator:
             lines = ["An operator has closed this problem."]
-        if by_operator or alarm.state in NEVER_RECOVER:
+        if by_operator or _never_recovers(alarm):
             lines.append("That does not mean that the work was done.")
         return self._message(alarm.cause, "success", f"Closed: {alarm.headline}", lines, now)
 
@@ -228,6 +228,10 @@ class Writer:
     def _link(self, label: str, job: str = "", run_id: str = "") -> Iterator[str]:
         if self.ui_url:
             yield f"{label}: {link(self.ui_url, job, run_id)}"
+
+
+def _never_recovers(alarm: Alarm) -> bool:
+    return (alarm.kind or alarm.state) in NEVER_RECOVER
 
 
 def _has_succeeded(alarm: Alarm, jobs: Mapping[str, JobHealth]) -> bool:

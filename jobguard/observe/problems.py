@@ -414,7 +414,7 @@ WORST = (Kind.DOWN, Kind.SPLIT, *DATA_LOST, Kind.NO_LEADER, Kind.NO_BROKER, Kind
 CLOSABLE = (Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST, Kind.SUBTASKS_NOT_REPORTED)
 """The problems that an operator can close, because their task may never be sent again."""
 
-NEVER_RECOVER = (Kind.UNGUARDED, Kind.WITHOUT_JOB, Kind.ENDED_WITHOUT_JOB)
+NEVER_RECOVER = (Kind.UNGUARDED, Kind.WITHOUT_JOB, Kind.ENDED_WITHOUT_JOB, Kind.RESTORED)
 """The problems about runs that also disappear if the work was not done."""
 
 KINDS = {kind.row.name: kind for kind in Kind}

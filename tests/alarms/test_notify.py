@@ -30,11 +30,12 @@ from jobguard.operate.acknowledge import acknowledge
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Open, Verdict
+from jobguard.runs.restore import RESTORED
 from jobguard.settings import Settings
 from tests.alarms.desk import ANN, TOKEN, Desk, chat_texts, chat_url, titles, work
 from tests.harness.mailbox import Mailbox
 from tests.harness.receiver import Receiver
-from tests.harness.sample_records import ended, occurrence
+from tests.harness.sample_records import done, ended, occurrence
 from tests.harness.stores import eventually, running
 from tests.processes.changes import data_dir
 
@@ -449,4 +450,19 @@ def test_a_run_that_is_dropped_after_its_job_was_removed_is_no_recovery(
     waiting = "Waiting although the job is gone: a run of digest"
     dropped = "Ended badly after the job was removed or disabled: a run of digest"
     assert titles(service) == [waiting, f"Closed: {waiting}", dropped, f"Closed: {dropped}"]
+    assert "does not mean that the work was done" in chat_texts(service)[-1]
+
+
+def test_a_later_success_does_not_settle_a_run_that_a_restore_left_in_doubt(
+    desk: Desk, service: Receiver
+) -> None:
+    desk.add("invoices")
+    beat = desk.sender(notify=(chat_url(service),))
+    ended(desk.client, replace(done("invoices", 2000, Verdict.MISSED), reason=RESTORED))
+    work(beat, beat)
+    desk.succeed("invoices")
+    work(beat, beat)
+    assert observe.status(desk.client).state == "well"
+    in_doubt = "The store was restored, and it is unknown whether invoices ran"
+    assert titles(service) == [in_doubt, f"Closed: {in_doubt}"]
     assert "does not mean that the work was done" in chat_texts(service)[-1]

@@ -33,6 +33,7 @@ class Alarm(Record, frozen=True, kw_only=True):
     cause: str
     subject: str
     state: str
+    kind: str = ""  # several kinds share a state; 0.3.0 and earlier store only that
     headline: str
     began: datetime  # when it was first reported
     at: datetime  # when it was last reported
