@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import urllib3
 
 from jobguard import Client, observe
 from jobguard.inputs.masking import MASK
@@ -138,6 +139,7 @@ def test_without_the_setting_only_the_arguments_are_stored(bench: Bench) -> None
 @pytest.mark.parametrize("release", releases.OF_0_1)  # which stored no arguments, and showed no stacks
 @pytest.mark.long
 @pytest.mark.of_nodes  # no release knows PostgreSQL
+@pytest.mark.skipif(urllib3.__version__.startswith("1."), reason="these releases require urllib3 2")
 def test_a_released_worker_is_left_alone_and_its_build_reads_our_records(bench: Bench, release: str) -> None:
     old = bench.environment(PYTHONSAFEPATH="1", PYTHONPATH=f"{releases.build(release)}:{releases.ROOT}")
     command = [sys.executable, "-m", "celery", "-A", APP, "worker", "-n", "old@test", "-c", "1", "-l", "INFO"]
