@@ -49,7 +49,7 @@ def import_keys(
                 f"nothing was written, because {found.differing} would be replaced: --overwrite does it"
             )
         count = found.missing + len(found.differ)
-        with click.progressbar(length=count, label=prefix, file=sys.stderr) as bar:
+        with click.progressbar(length=count, label=f"Copying {prefix}", file=sys.stderr) as bar:
             for written in copy_keys(source, target, prefix, overwrite=overwrite):
                 bar.update(written)
     call.answer(found, lambda: _print(found, yes))

@@ -49,9 +49,10 @@ _FIX_DATABASE = (
     "max_connections or the CONNECTION LIMIT of the role, or use PgBouncer"
 )
 
+_IF_JUST_SET = "If you have just done that, repeat this check once a beat has started"
 _SET_HEARTBEAT = (
     "set JOBGUARD_HEARTBEAT for all beats to the URL of a monitor on another machine, such as Healthchecks "
-    "(docs/alarms.md)"
+    f"(docs/alarms.md). {_IF_JUST_SET}"
 )
 
 _AS_ADMIN = "have an administrator run:"
@@ -480,7 +481,8 @@ def _check_notify(client: Client) -> Iterator[Finding]:
     found = alarms(client)
     if not found.receivers and not found.older_beat:
         fix = "set JOBGUARD_NOTIFY or JOBGUARD_WEBHOOK for the beats and the web UI (docs/alarms.md)"
-        yield warned("notify", "no running process sends alarms, so a failed job alerts nobody", fix)
+        text = "no running process sends alarms, so a failed job alerts nobody"
+        yield warned("notify", text, f"{fix}. {_IF_JUST_SET}")
     elif found.receivers and not any(each.error for each in found.receivers):
         yield passed("notify", f"alarms go to {named(each.name for each in found.receivers)}")
     for each in found.receivers:

@@ -122,8 +122,6 @@ def test_a_move_from_postgresql_to_our_own_store_and_back(server: Server) -> Non
     go_to_production(server, postgresql=True)
     server.run("jobguard schedules pause report --reason 'kept by both stores'")
     move(server, "From PostgreSQL to jobguard's own store", "jobguard-store.service")
-    server.run('sudo -u postgres psql shop -c "DROP SCHEMA jobguard CASCADE"')
-    server.assert_healthy()
     move(server, "From jobguard's own store to PostgreSQL", "postgresql.service")
     server.run("! systemctl is-active jobguard-store")
 

@@ -111,7 +111,7 @@ def backup(
         raise StartupError(f"--endpoints: {error}.") from None
     spelled = [each if "://" in each else f"{scheme}://{each}" for each in named.urls]
     urls = list(parse_urls("--endpoints", ",".join(spelled)))
-    with click.progressbar(length=1, label=f"{file}", file=sys.stderr) as bar:
+    with click.progressbar(length=1, label=f"Downloading to {file}", file=sys.stderr) as bar:
 
         def progress(received: int, remaining: int) -> None:
             bar.length = bar.pos + received + remaining
