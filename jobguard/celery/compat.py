@@ -161,6 +161,19 @@ def finish_reading_results(hub: Any) -> None:
                         break
 
 
+def finish_reading_before_reset(hub: Any) -> None:
+    """Before 5.6, Celery resets the hub as the event loop ends, and the hub forgets half-read results."""
+    reset = hub.reset
+
+    def finish_and_reset() -> None:
+        try:
+            finish_reading_results(hub)
+        finally:
+            reset()
+
+    hub.reset = finish_and_reset
+
+
 def give_up_answers(app: Any) -> None:
     """Let a worker drop an answer to remote control if the broker has gone since the question.
 
@@ -198,6 +211,7 @@ REPLACED = {
     "celery.utils.dispatch:Signal": ("_clear_dead_receivers",),
     "celery.worker.consumer:Consumer": ("update_strategies",),
     "celery.worker.request:Request": ("execute_using_pool", "on_success"),
+    "kombu.asynchronous:Hub": ("reset",),
     "kombu.pidbox:Mailbox": ("_publish_reply",),
 }
 """What jobguard replaces, by owner. To set a name that Celery has dropped would silently do nothing."""

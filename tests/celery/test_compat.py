@@ -7,6 +7,7 @@ import pickle
 import pkgutil
 import tomllib
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -19,6 +20,7 @@ from celery.worker import WorkController
 from celery.worker import state as worker_state
 from celery.worker.control import Panel
 from celery.worker.request import Request
+from kombu.asynchronous import Hub
 
 import jobguard
 from jobguard.celery import compat
@@ -229,17 +231,25 @@ def test_a_beat_or_worker_without_one_says_what_to_do(monkeypatch: pytest.Monkey
             start()
 
 
-def test_a_stopping_worker_reads_the_rest_of_a_result() -> None:
+@pytest.mark.parametrize("is_reset", [True, False], ids=["as in Celery 5.4", "as in Celery 5.6"])
+def test_a_stopping_worker_reads_the_rest_of_a_result(is_reset: bool) -> None:
     """Before 5.7, Celery would take that rest for a new message, and wait for its end forever."""
-    result, received = pickle.dumps("handed over"), []
+    result, received, hub = pickle.dumps("handed over"), [], Hub()
+    main = SimpleNamespace(start=lambda _: None, broker_calls=set(), shared=None)
+    worker = SimpleNamespace(hub=hub, app=SimpleNamespace(), jobguard_main=main)
+    step = KeepLease(worker)
+    step.start(worker)
     reader, writer = os.pipe()
-    with open(reader, "rb"), open(writer, "wb", buffering=0) as pool_process:
+    with closing(hub), open(reader, "rb"), open(writer, "wb", buffering=0) as pool_process:
         os.set_blocking(reader, False)
         pool_process.write(len(result).to_bytes(4))
         handler = SimpleNamespace(handle_event=None)
-        reading = ResultHandler._recv_message(handler, lambda *_: None, reader, received.append)
+        reading = ResultHandler._recv_message(handler, hub.add_reader, reader, received.append)
         next(reading)  # the event loop's last round
+        hub.add_reader(reader, reading)
         pool_process.write(result)
-        worker = SimpleNamespace(hub=SimpleNamespace(readers={reader: (reading, ())}))
-        KeepLease(worker).close(worker)
+        if is_reset:
+            hub.reset()
+            assert not hub.readers
+        step.close(worker)
     assert received == ["handed over"]

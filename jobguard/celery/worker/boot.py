@@ -152,6 +152,8 @@ class KeepLease(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def start(self, worker: Any) -> None:
         hub, main = worker.hub, getattr(worker, _MAIN)
+        if hub is not None:
+            compat.finish_reading_before_reset(hub)
         main.start(hub.call_soon if hub is not None else None)
         main.broker_calls.add(self_check(worker.app, main.shared))
 
