@@ -14,6 +14,8 @@ from typing import get_args
 import pytest
 from click.testing import CliRunner, Result
 
+from jobguard import Client
+from jobguard.inputs.urls import is_database
 from tests.harness.folders import ON_DISK, prefer_memory
 from tests.harness.leftovers import process_restored, threads_ended
 from tests.harness.members import run
@@ -204,6 +206,10 @@ def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Kind]
         def store(kind: Kind) -> Cluster:
             if kind in ("etcd", "etcd-now"):
                 return Cluster(kind, stack.enter_context(etcd(kind=kind, extra=MOSTLY_IDLE)))
-            return stack.enter_context(running(kind, tmp_path_factory.mktemp(kind), extra=MOSTLY_IDLE))
+            cluster = stack.enter_context(running(kind, tmp_path_factory.mktemp(kind), extra=MOSTLY_IDLE))
+            if is_database(cluster.endpoints[0]):  # or else the first test's request would find no schema
+                with Client(cluster.endpoints, timeout=60) as client:
+                    client.get("/")
+            return cluster
 
         yield store

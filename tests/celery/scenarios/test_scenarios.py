@@ -94,9 +94,11 @@ class Real:
         queue, ttl_s = self.bench.namespace, str(self.ttl_s)
         return {"TEST_FOLDER": str(self.folder), "TEST_QUEUE": queue, "TEST_TTL": ttl_s}
 
+    def name_of_worker(self, number: int) -> str:
+        return f"w{number}@{self.bench.namespace.replace(' ', '-')}"
+
     def start_worker(self) -> None:
-        name = f"w{len(self.bench.workers)}@{self.bench.namespace.replace(' ', '-')}"
-        options = ("-n", name, "-c", str(2 * AT_ONCE))
+        options = ("-n", self.name_of_worker(len(self.bench.workers)), "-c", str(2 * AT_ONCE))
         self.bench.worker(*options, app=APP, ready=False, TEST_STORE=self.proxy.url, **self.environment)
 
     def start_beat(self) -> None:
@@ -117,6 +119,9 @@ class Real:
         return directory_of(pid)
 
     def kill(self, pid: int) -> None:
+        # Until the main process has heard who has accepted a task, it would just pass it to another process.
+        latest = self.name_of_worker(len(self.bench.workers) - 1)
+        assert self.app.control.ping([latest], timeout=PATIENCE_S)
         os.kill(pid, signal.SIGKILL)
 
     def kill_beat(self) -> None:
