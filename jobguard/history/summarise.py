@@ -89,7 +89,7 @@ def _count_stored(client: EtcdClient, may_continue: Callable[[], bool]) -> tuple
     keys = Keys(client.namespace)
     counted: _Mark | None = see(client.get(keys.summarised()), Summarised) or Seen(Summarised(revision=0), 0)
     while counted and may_continue():
-        asked = ended_after(keys, counted.record.revision, limit=_PAGE)
+        asked = ended_after(keys, counted.record.until(counted.mod_revision), limit=_PAGE)
         answer = client.txn(success=[RequestOp(request_range=asked)])
         if len(page := kvs(answer, 0)) < _PAGE:
             return _count(client, counted, page), answer.revision

@@ -175,4 +175,4 @@ class JobSummaries:
 
 def _revision(mark: KeyValues) -> int:
     found = first_readable(mark, Summarised)
-    return found.revision if found else 0
+    return found.until(mark[0].mod_revision) if found else 0

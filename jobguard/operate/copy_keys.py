@@ -1,6 +1,7 @@
 """Copy the keys of a prefix from one store into another, such as from a real etcd into ours.
 
 Keys that belong to leases stay behind. They are locks and the like, whose holders live in the old store.
+The mark of the job summaries is a revision, which means nothing in another store, so it is set again.
 """
 
 from collections.abc import Iterator, Sequence
@@ -9,9 +10,12 @@ import msgspec
 
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, NotPermitted, Unavailable
-from jobguard.etcd.txn import compare_mod, get_op, prefix_end, put_op, to_bytes
-from jobguard.etcd.wire import KeyValue
-from jobguard.runs.transaction_parts import TOGETHER, first
+from jobguard.etcd.txn import compare_mod, get_op, name_of, prefix_end, put_op, to_bytes
+from jobguard.etcd.wire import KeyValue, RequestOp
+from jobguard.runs.job_summary import Summarised, ended_after
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode, first_readable
+from jobguard.runs.transaction_parts import TOGETHER, first, kvs
 
 _PART_BYTES = 1 << 20
 """A store takes 1.5 MiB in one request, and JSON needs a third more than the bytes themselves."""
@@ -53,7 +57,7 @@ def compare_stores(source: Client, client: Client, prefix: str) -> Comparison:
         for kv, here in zip(staying, _here(client, staying), strict=True):
             if here is None:
                 missing += 1
-            elif here.value == kv.value:
+            elif here.value == kv.value or _namespace_of_mark(kv, prefix):
                 same += 1
             else:
                 differ.append(kv.key.decode(errors="backslashreplace"))
@@ -66,7 +70,30 @@ def copy_keys(source: Client, client: Client, prefix: str, *, overwrite: bool) -
     Keys with another value here are replaced if `overwrite` is set. Otherwise they raise ConfigurationError.
     """
     for part in _parts(source, prefix):
-        yield _copy(client, [kv for kv in part if not kv.lease], overwrite)
+        marks = {kv.key: keys for kv in part if (keys := _namespace_of_mark(kv, prefix))}
+        yield _copy(client, [kv for kv in part if not kv.lease and kv.key not in marks], overwrite)
+        for keys in marks.values():  # whose verdicts have been copied, because their keys come first
+            if overwrite or client.get(keys.summarised()) is None:
+                _set_mark(source, client, keys)
+                yield 1
+
+
+def _namespace_of_mark(kv: KeyValue, prefix: str) -> Keys | None:
+    """If this is the mark of a namespace whose verdicts are copied too, return that namespace's keys."""
+    parts = kv.key.decode(errors="replace").split("/")
+    keys = Keys(name_of(parts[-2])) if len(parts) > 1 else Keys()
+    return keys if kv.key == keys.summarised() and keys.prefix("done").startswith(to_bytes(prefix)) else None
+
+
+def _set_mark(source: Client, client: Client, keys: Keys) -> None:
+    """Mark the copied verdicts as counted. Write those again that the source has not counted yet."""
+    kv = source.get(keys.summarised())
+    mark = first_readable([kv], Summarised)
+    asked = ended_after(keys, mark.until(kv.mod_revision) if kv and mark else 0, limit=0)
+    copied = client.range(keys.summarised()).revision
+    for verdict in kvs(source.txn(success=[RequestOp(request_range=asked)]), 0):
+        client.txn_until_known([], [put_op(verdict.key, verdict.value)])
+    client.txn_until_known([], [put_op(keys.summarised(), encode(Summarised(revision=int(copied))))])
 
 
 def _copy(client: Client, part: Sequence[KeyValue], overwrite: bool) -> int:

@@ -98,6 +98,10 @@ class Summarised(Record, frozen=True, kw_only=True):
 
     revision: int
 
+    def until(self, written_at: int) -> int:
+        """Return that revision. An import by 0.3.0 has kept the former store's, which may lie far ahead."""
+        return min(self.revision, written_at)
+
 
 def add(summary: JobSummary, done: Done) -> JobSummary:
     """Return the summary with one more verdict. Add verdicts in the order of their revisions.

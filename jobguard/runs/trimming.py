@@ -97,7 +97,7 @@ class Needed:
 def needed(keys: Keys, job: str) -> Transaction[Needed]:
     def read(answer: TxnResponse) -> Needed:
         mark = see(first(answer, 0), Summarised)
-        summarised = mark.record.revision if mark else 0
+        summarised = mark.record.until(mark.mod_revision) if mark else 0
         try:
             once, cursor = see(first(answer, 1), OnceJob), see(first(answer, 2), Cursor)
         except msgspec.DecodeError:  # newer code wrote it

@@ -5,9 +5,14 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from jobguard import Client
+from jobguard import Client, observe, schedules
+from jobguard.history.summarise import catch_up
+from jobguard.runs.job_summary import Summarised
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.run import Verdict
 from tests.cli.conftest import Run
 from tests.harness.ports import free_ports
+from tests.harness.sample_records import NOT_SOON, done, ended, put
 from tests.harness.stores import Cluster, Kind
 
 
@@ -50,6 +55,48 @@ def test_keys_come_over_after_a_preview(source: Client, client: Client, run: Run
         "leased": 0,
         "differ": [],
     }
+
+
+def add_digest(client: Client) -> None:
+    actor = schedules.Actor(by="ann", via="test", reason="asked for")
+    schedules.add(client, "digest", schedules.Definition(task="t", cron=NOT_SOON), actor=actor)
+
+
+def digest(client: Client) -> tuple[str, dict[str, int]]:
+    job = observe.health_of(client, "digest")
+    return job.state, job.ended
+
+
+@pytest.mark.parametrize("is_ahead", [True, False], ids=["from higher revisions", "to higher revisions"])
+def test_after_a_move_each_verdict_counts_once(
+    source: Client, client: Client, run: Run, is_ahead: bool
+) -> None:
+    with Client(source.urls, namespace=client.namespace, timeout=30) as old:
+        higher, lower = (old, client) if is_ahead else (client, old)
+        for _ in range(lower.put("/ahead", "").revision - higher.put("/ahead", "").revision + 30):
+            higher.put("/ahead", "")
+        add_digest(old)
+        ended(old, done("digest", 50))
+        catch_up(old)
+        ended(old, done("digest", 40, Verdict.FAILED))  # the beat stops before it has counted this one
+    command = ("store", "import", "--from", ",".join(source.urls), "--prefix", client.key() + "/", "--yes")
+    for _ in range(2):  # it may be repeated
+        assert run(*command).exit_code == 0
+        assert digest(client) == ("failed", {"ran": 1, "failed": 1})
+    catch_up(client)
+    ended(client, done("digest", 30, Verdict.LOST))
+    assert digest(client) == ("lost", {"ran": 1, "failed": 1, "lost": 1})
+    assert "digest: lost since" in run("status").stdout
+
+
+def test_verdicts_count_in_a_store_to_which_a_former_release_has_copied(client: Client) -> None:
+    add_digest(client)
+    put(client, Keys(client.namespace).summarised(), Summarised(revision=10**15))
+    ended(client, done("digest", 40, Verdict.FAILED))
+    assert digest(client) == ("failed", {"failed": 1})
+    catch_up(client)
+    assert client.get(Keys(client.namespace).summary("digest"))
+    assert digest(client) == ("failed", {"failed": 1})
 
 
 def test_a_store_is_not_copied_into_itself(client: Client, run: Run) -> None:

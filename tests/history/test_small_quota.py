@@ -63,8 +63,7 @@ def was_full(node: Node) -> bool:
 def fill(client: Client, *, summarised: bool) -> None:
     """Write verdicts until the store is full, as a release without the budget did."""
     keys, at = Keys(client.namespace), datetime(2020, 1, 1, tzinfo=UTC)
-    if summarised:
-        client.put(keys.summarised(), encode(Summarised(revision=10_000)))
+    mark = [put_op(keys.summarised(), encode(Summarised(revision=10_000)))] if summarised else []
 
     def is_full() -> bool:
         nonlocal at
@@ -72,7 +71,7 @@ def fill(client: Client, *, summarised: bool) -> None:
         facts = {"verdict": Verdict.RAN, "nonce": "x", "finished": at, "output": "x" * 500}
         dones = [Done(job=f"old {number}", nominal=at, **facts) for number in range(20)]  # type: ignore[arg-type]
         try:
-            client.txn(success=[put_op(keys.done(each.occurrence), encode(each)) for each in dones])
+            client.txn(success=[*mark, *(put_op(keys.done(each.occurrence), encode(each)) for each in dones)])
         except ServerError as error:
             assert "space exceeded" in error.text  # noqa: PT017
             return True
