@@ -195,7 +195,8 @@ class Kind(StrEnum):
     RESTORED = _job(
         "restored", URGENT, "missed", "The store was restored, and it is unknown whether {job} ran",
         several="The store was restored, and it is unknown whether {jobs} ran",
-        fix=f"look in your own logs or data whether the run took place; {_ONLY_IF_NOT}",
+        fix="jobguard runs list --verdict missed shows the runs in doubt; look in your own logs or data "
+        f"whether a run took place; {_ONLY_IF_NOT}",
         state="missed",
     )
     EXPIRED = _job("expired", UNDONE, "missed", "{job} did not run", "{jobs} did not run")

@@ -34,9 +34,8 @@ SECRET = "s3cr3t"
 # --- the commands ---------------------------------------------------------------------------------
 
 _AS_A_NAME = "".join(f"(?<!{word} )" for word in ("with", "without", "switch", "upgrade", "and"))
-_ARGUMENT = (
-    r"""(?:--reason \w+|--[\w-]+|[A-Z]+\b|"[^"]+"|[\w:-]*\d[\w:-]*|digest|backup|old|removed|emptied)"""
-)
+_OPTION = r"--(?:reason|verdict) \w+|--[\w-]+"
+_ARGUMENT = rf"""(?:{_OPTION}|[A-Z]+\b|"[^"]+"|[\w:-]*\d[\w:-]*|digest|backup|old|removed|emptied)"""
 _SHOWING = (["runs", "show"], ["locks", "list"], ["workers"], ["leaders"])
 
 
