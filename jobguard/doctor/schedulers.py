@@ -49,7 +49,9 @@ _LATEST = 20  # verdicts looked at, of each job
 _SKIPPED_MIN = 3
 _OFTEN = 0.25
 _NO_JOBS = warned(
-    "schedule", "the schedule has no jobs", "check that the beats run with the right app and scheduler"
+    "schedule",
+    "the schedule has no jobs",
+    "wait until a beat leads. If one does, check that the beats run with the right app and scheduler",
 )
 
 
@@ -150,7 +152,7 @@ def of_scheduler(
         yield passed("schedule", f"the jobs come from {scheduler}: {len(planned)}")
     else:
         yield _NO_JOBS
-    if unknown := set(with_policy) - planned.keys() - {DEFAULTS}:
+    if planned and (unknown := set(with_policy) - planned.keys() - {DEFAULTS}):
         text = f"jobguard_jobs names {named(unknown)}, but {scheduler} has no such job at present"
         yield warned("schedule", text, "correct the name, unless the job is only disabled")
     latest = {done.job: done for done in reversed(list(latest_first)) if done.job in planned}
