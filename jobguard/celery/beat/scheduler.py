@@ -87,7 +87,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         """Delay beat's own signal handler until the leader has published the runs that it has planned."""
         # The next leader could not tell whether their messages had left, and might not send them.
         handler = signal.getsignal(signal.SIGTERM)
-        if not callable(handler) or green() or threading.current_thread() is not threading.main_thread():
+        if not callable(handler) or threading.current_thread() is not threading.main_thread():
             return
 
         def signal_again() -> None:
@@ -97,7 +97,12 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         def delay(*arguments: Any) -> None:
             signal.signal(signal.SIGTERM, handler)
             self._closed_at = time.monotonic()
-            if self._loop.status.role.action is not Action.LEAD or self._tick_ended.is_set():
+            if green():
+                # The interrupted greenlet may hold a lock of gevent's own. If it ended or waited now, the
+                # next greenlet that needs that lock would block the whole process.
+                gevent = sys.modules["gevent"]
+                gevent.get_hub().loop.run_callback_threadsafe(gevent.spawn, handler, *arguments)
+            elif self._loop.status.role.action is not Action.LEAD or self._tick_ended.is_set():
                 handler(*arguments)
             else:
                 threading.Thread(target=signal_again, name="jobguard-sigterm", daemon=True).start()

@@ -19,7 +19,7 @@ from jobguard.runs.records.run import Verdict
 from jobguard.system import beat_pulse
 from tests.celery.kept_scheduler.conftest import Project
 from tests.harness.celery_version import SPAWNED
-from tests.harness.workers import CeleryProcess, until
+from tests.harness.workers import PATIENCE_S, CeleryProcess, until
 
 Make = Callable[..., Project]
 
@@ -150,6 +150,14 @@ def test_a_beat_that_gevent_has_patched_resigns_at_sigterm(project: Make, schedu
     beat = shop.leading_beat(CELERY_BEAT_SCHEDULER=scheduler)
     assert beat.stop() == 0, beat.log
     assert candidates(shop) == 0
+
+
+def test_under_gevent_sigterm_waits_until_the_running_greenlet_yields(project: Make) -> None:
+    """That greenlet may hold a lock of gevent's own, which would block all others forever."""
+    shop = project("plain", TEST_GEVENT="1", PYTHONPATH=str(Path(__file__).parents[3]))
+    beat = shop.beat(CELERY_BEAT_SCHEDULER="tests.celery.kept_scheduler.projects.plain:Signalled")
+    assert beat.process.wait(PATIENCE_S) == 0, beat.log
+    assert "the code that the signal has interrupted continues" in beat.log
 
 
 def test_a_project_that_has_not_opted_in_is_untouched(project: Make) -> None:

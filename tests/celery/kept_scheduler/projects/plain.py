@@ -1,6 +1,7 @@
 """A project with its schedule in the code."""
 
 import os
+import signal
 
 from celery import beat
 
@@ -15,6 +16,13 @@ if os.environ.get("TEST_GEVENT"):
 class Kept(beat.Scheduler):
     def setup_schedule(self):
         self.merge_inplace(self.app.conf.beat_schedule)
+
+
+class Signalled(Kept):
+    def tick(self):
+        signal.raise_signal(signal.SIGTERM)
+        beat.info("the code that the signal has interrupted continues")
+        return super().tick()
 
 
 app = make_app()
