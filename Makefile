@@ -35,7 +35,7 @@ help:
 	@echo "  make test-long     run the other tests: repetitions on real etcd, endurance tests, and upgrades from each release"
 	@echo "  make test-postgres run the tests of parity, the plugin and the locks on PostgreSQL, directly and through PgBouncer"
 	@echo "                     (JOBGUARD_TEST_POSTGRES=DIR takes the server's programs from there, for all targets)"
-	@echo "  make systemd       follow docs/django.md and docs/day-two.md under real systemd, in a container without a network"
+	@echo "  make systemd       follow docs/django.md and the recipes under real systemd, in a container without a network"
 	@echo "                     (needs root on a Debian host with cgroups and wget, and 3 GB of disk; ARGS=\"-k upgrade\" for a part)"
 	@echo "  make setups        play an ordinary day with each release of Celery, pool, broker, exchange and scheduler, in pairs"
 	@echo "                     (ARGS=\"5.3 gevent\" for the set-ups that have these values)"
