@@ -213,7 +213,7 @@ def _intervals(seen: Seen, difference: Difference) -> bool:
 TABLE = (
     Row("overlap", "A run is skipped while the previous one", {"overlap": "allow"}, _overlap),
     Row("late", "A run is dropped as *late*", {"start_deadline": 604800}, _late),
-    Row("aborted", "A worker that has lost the store", {"on_suspect": "continue"}, _aborted),
+    Row("aborted", "A worker that cannot reach the store", {"on_suspect": "continue"}, _aborted),
     Row(
         "store down",
         "While the store is down",
@@ -222,7 +222,5 @@ TABLE = (
         _store_down_anyway,
     ),
     Row("published again", "A run's message is [published again]", {}, _published_again),
-    Row(
-        "times", "Times no longer depend on the beat", {}, lambda *both: _intervals(*both) or _expires(*both)
-    ),
+    Row("times", "Intervals in `beat_schedule`", {}, lambda *both: _intervals(*both) or _expires(*both)),
 )
