@@ -87,11 +87,11 @@ def _print_nodes(seen: observe.Cluster) -> None:
             click.echo(f"fix: {step}")
 
 
-@cluster.command(epilog='Example: jobguard cluster sql | psql --single-transaction "$DATABASE_URL"')
+@cluster.command(epilog='Example: jobguard cluster sql | psql "$DATABASE_URL"')
 def sql() -> None:
-    """Print the SQL that creates a store in PostgreSQL.
+    """Print the SQL that creates or upgrades a store in PostgreSQL.
 
-    jobguard runs it by itself at first use. To do that yourself, run it as jobguard's own role.
+    jobguard runs it by itself, if its role may. You can run it at any time, also while jobs are running.
     """
     click.echo(schema_sql(), nl=False)
 

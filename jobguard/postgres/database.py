@@ -1,4 +1,4 @@
-"""Send a request to the database in one round trip, and create the schema if it is missing.
+"""Send a request to the database in one round trip, and create or upgrade the schema if it needs that.
 
 The whole request is one message, which the server carries out without hearing from the client again. The
 answer is sent only after the commit. So a client that freezes or dies holds no lock, and a pooler in
@@ -22,28 +22,30 @@ from jobguard.postgres.facts import SERVER_QUERY
 from jobguard.postgres.link import Failed, Parameters
 from jobguard.postgres.pool import Pool
 from jobguard.postgres.requests import Request
-from jobguard.postgres.schema import VERSION, WRITE_LOCK, schema_sql
+from jobguard.postgres.schema import APPLY, EDITION, INSTALLED_QUERY, VERSION, Installed, schema_sql
 
 # Upkeep commits by itself, so that a read can have a snapshot that is taken after it. A SELECT would send its
 # row before the commit, and would wait with the lock for a client that does not read. So the answer is kept
 # in a setting until then. From that SELECT's small row on, an error may have come after the commit.
+# With SET, each timeout would get an entry of its own in pg_stat_statements.
 _REQUEST = b"""\
 BEGIN ISOLATION LEVEL READ COMMITTED;
-SET LOCAL statement_timeout = %(timeout_ms)d;
-SELECT jobguard.require_version(%(version)d);
+SELECT FROM set_config('statement_timeout', '%(timeout_ms)d', true);
+SELECT jobguard.require_version(%(version)d, %(edition)d);
 SELECT jobguard.upkeep(%(cluster)d, %(revision)d, %(witness)s, %(writes)s);
 COMMIT;
 BEGIN ISOLATION LEVEL %(isolation)s;
-SET LOCAL statement_timeout = %(timeout_ms)d;
+SELECT FROM set_config('statement_timeout', '%(timeout_ms)d', true);
 SELECT set_config('jobguard.answer', jobguard.answer('%(kind)s', %(body)s, %(writes)s), false) IS NOT NULL;
 COMMIT;
 SHOW jobguard.answer;
 RESET jobguard.answer"""
 
-_CREATE = b"""\
+# The server finishes this even if the caller stops waiting. Otherwise a large index would never be built.
+_INSTALL = b"""\
 BEGIN ISOLATION LEVEL READ COMMITTED;
-SET LOCAL statement_timeout = %d;
-SELECT FROM pg_advisory_xact_lock(%d);
+SELECT FROM set_config('lock_timeout', '%d', true);
+SELECT FROM set_config('statement_timeout', '5min', true);
 %s
 COMMIT"""
 
@@ -51,7 +53,7 @@ WITNESS_PAUSE_S = 30.0
 """A process that has paused for longer between two tries cannot tell what a failover has lost."""
 
 # SQLSTATEs
-_NO_SCHEMA = ("3F000", "42883")  # it is missing, or has no functions yet
+_NO_SCHEMA = ("3F000", "42883", "JG002")  # it is missing, lacks a function, or has an older edition
 _EXISTS = ("42P06", "42P07")
 _NOT_PERMITTED = "42501"
 _NEWER_SCHEMA = "JG000"
@@ -130,7 +132,7 @@ class Database:
         except Failed as error:
             if error.state not in _NO_SCHEMA:
                 raise
-        self._create_schema(parameters, deadline)
+        self._install(parameters, deadline)
         return self._send(parameters, request, deadline)
 
     def _send(self, parameters: Parameters, request: Request, deadline: float) -> bytes:
@@ -139,6 +141,7 @@ class Database:
             values = {
                 b"timeout_ms": _ms_until(deadline),
                 b"version": VERSION,
+                b"edition": EDITION,
                 b"cluster": seen.cluster_id,
                 b"revision": seen.revision,
                 b"witness": b"true" if time.monotonic() < self._witness_until else b"false",
@@ -149,18 +152,27 @@ class Database:
             }
             return link.run(_REQUEST % values, deadline)
 
-    def _create_schema(self, parameters: Parameters, deadline: float) -> None:
+    def _install(self, parameters: Parameters, deadline: float) -> None:
+        """Create or upgrade the schema. Raises ServerError, NotConnected or Failed."""
         try:
             with self.pool.borrowed(parameters, deadline) as link:
-                link.run(_CREATE % (_ms_until(deadline), WRITE_LOCK, schema_sql().encode()), deadline)
+                found = msgspec.json.decode(link.run(INSTALLED_QUERY, deadline), type=Installed)
+                if found.edition < EDITION and found.may_upgrade:
+                    link.run(_INSTALL % (_ms_until(deadline), schema_sql().encode()), deadline)
         except AnswerLost as error:  # the request itself was not sent
-            raise NotConnected(f"{error}, while creating the schema") from None
+            raise NotConnected(f"{error}, while creating or upgrading the schema") from None
         except Failed as error:
             if error.state == _NOT_PERMITTED:
                 fix = "have an administrator run CREATE SCHEMA jobguard AUTHORIZATION with this role's name"
                 raise ServerError(7, f"the schema cannot be created ({error}): {fix}") from None
-            if error.state not in _EXISTS:  # otherwise another host was faster
+            if error.state not in _EXISTS:  # otherwise a host with 0.4.0 was faster
                 raise
+        if found.edition < EDITION and not found.may_upgrade:
+            raise ServerError(
+                7,
+                "the schema jobguard is older than this program, and this role may not upgrade it: "
+                f"as the role {found.owner}, run {APPLY}",
+            )
 
 
 def _ms_until(deadline: float) -> int:

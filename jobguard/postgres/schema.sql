@@ -1,26 +1,22 @@
--- The tables and functions of jobguard, version 1. They need no extension and no superuser.
---
--- jobguard creates them at first use. To do that yourself, run this file as the role that jobguard logs in
--- with, in one transaction:  jobguard cluster sql | psql --single-transaction "$DATABASE_URL"
+-- The tables and functions of jobguard. install.sql runs this file as a part of one block of PL/pgSQL.
 --
 -- They make a key-value store in which each write has a number, its revision. For each request a client calls
 -- require_version, upkeep and answer, in one round trip. Requests and answers are the JSON of etcd's v3 API.
 --
 -- Writers take turns on one transaction-level advisory lock, so revisions commit in order. Readers do not
 -- wait for it. Nothing runs in the background: requests expire the leases and delete old changes.
-
-DO $$ BEGIN
-    -- CREATE SCHEMA IF NOT EXISTS would need the right to create a schema even if this one exists.
-    IF NOT EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = 'jobguard') THEN
-        CREATE SCHEMA jobguard;
-    END IF;
-END $$;
+--
+-- The same text creates the schema and upgrades it, while older programs use it. So whoever changes it must:
+--   * raise EDITION in schema.py;
+--   * keep each released function, with its arguments and its result. Other arguments make a second function;
+--   * add a table instead of a column, because ALTER TABLE waits for a running pg_dump, and so would all jobs;
+--   * put a statement that locks a table behind an IF, so that it runs only once.
 
 -- === Tables ================================================================================================
 
 -- One row, which seldom changes. The current revision is not in it, because a long transaction of the
 -- application keeps vacuum from removing old versions of a row, and every request would have to skip them.
-CREATE TABLE jobguard.store (
+CREATE TABLE IF NOT EXISTS jobguard.store (
     version       integer NOT NULL,            -- of this schema
     cluster_id    bigint  NOT NULL,            -- a new one tells clients that writes may have been lost
     former_id     bigint,                      -- the cluster before this one, if there was one
@@ -31,29 +27,31 @@ CREATE TABLE jobguard.store (
     skipped_from  bigint  NOT NULL DEFAULT 1,  -- the revision jumped from here ...
     skipped_to    bigint  NOT NULL DEFAULT 1   -- ... to here at the last restart
 );
-ALTER TABLE jobguard.store REPLICA IDENTITY FULL;  -- a publication of all tables would forbid updates
+IF (SELECT relreplident FROM pg_class WHERE oid = 'jobguard.store'::regclass) <> 'f' THEN
+    ALTER TABLE jobguard.store REPLICA IDENTITY FULL;  -- a publication of all tables would forbid updates
+END IF;
 
 -- One row that says when the last request was served. A crash or a failover empties it.
-CREATE UNLOGGED TABLE jobguard.pulse (
+CREATE UNLOGGED TABLE IF NOT EXISTS jobguard.pulse (
     at    timestamptz NOT NULL,
     boot  text        NOT NULL
 );
 
 -- One row while it is undecided whether a failover has lost writes. See the function `is_decided`.
-CREATE UNLOGGED TABLE jobguard.doubt (
+CREATE UNLOGGED TABLE IF NOT EXISTS jobguard.doubt (
     until    timestamptz NOT NULL,
     vouched  boolean     NOT NULL,
     boot     text        NOT NULL
 );
 
-CREATE TABLE jobguard.leases (
+CREATE TABLE IF NOT EXISTS jobguard.leases (
     id       bigint      PRIMARY KEY,
     ttl_s    bigint      NOT NULL,
     expires  timestamptz NOT NULL,
     excused  boolean     NOT NULL DEFAULT false  -- it got more time after a silence, with no renewal since
 );
 
-CREATE TABLE jobguard.keys (
+CREATE TABLE IF NOT EXISTS jobguard.keys (
     key              bytea  PRIMARY KEY,
     create_revision  bigint NOT NULL,
     mod_revision     bigint NOT NULL,
@@ -61,10 +59,12 @@ CREATE TABLE jobguard.keys (
     lease            bigint NOT NULL,  -- 0 if it has none
     value            bytea  NOT NULL
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
-CREATE INDEX keys_by_lease ON jobguard.keys (lease) WHERE lease <> 0;
+IF to_regclass('jobguard.keys_by_lease') IS NULL THEN
+    CREATE INDEX keys_by_lease ON jobguard.keys (lease) WHERE lease <> 0;
+END IF;
 
 -- The writes of the last five minutes, for watches and for reads at a past revision.
-CREATE TABLE jobguard.changes (
+CREATE TABLE IF NOT EXISTS jobguard.changes (
     revision  bigint      NOT NULL,
     position  bigint      GENERATED ALWAYS AS IDENTITY,
     at        timestamptz NOT NULL DEFAULT now(),
@@ -76,8 +76,10 @@ CREATE TABLE jobguard.changes (
 
 -- === Small parts ===========================================================================================
 
--- Every later version of the schema keeps this function, so that older clients get a clear refusal.
-CREATE FUNCTION jobguard.require_version(known integer) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.edition() RETURNS integer LANGUAGE sql STABLE AS $$ SELECT {edition} $$;
+
+-- Every later version of the schema keeps these two functions, so that older clients get a clear refusal.
+CREATE OR REPLACE FUNCTION jobguard.require_version(known integer) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     stored integer := (SELECT version FROM jobguard.store);
 BEGIN
@@ -87,13 +89,22 @@ BEGIN
     END IF;
 END $$;
 
+CREATE OR REPLACE FUNCTION jobguard.require_version(known integer, needed_edition integer) RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM jobguard.require_version(known);
+    IF jobguard.edition() < needed_edition THEN
+        RAISE 'the schema jobguard needs an upgrade' USING ERRCODE = 'JG002';
+    END IF;
+END $$;
+
 -- The number of the writers' advisory lock: "jobguard" in ASCII.
-CREATE FUNCTION jobguard.write_lock() RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+CREATE OR REPLACE FUNCTION jobguard.write_lock() RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
     SELECT 7669456886925718116
 $$;
 
 -- Wait for the other writers. The commit is durable even where synchronous_commit is off.
-CREATE FUNCTION jobguard.begin_writing() RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.begin_writing() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM pg_advisory_xact_lock(jobguard.write_lock());
     IF current_setting('synchronous_commit') = 'off' THEN
@@ -101,31 +112,33 @@ BEGIN
     END IF;
 END $$;
 
-CREATE FUNCTION jobguard.revision() RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION jobguard.revision() RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 BEGIN
     RETURN greatest((SELECT skipped_to FROM jobguard.store), (SELECT max(revision) FROM jobguard.changes));
 END $$;
 
 -- Undo the request, and answer with this gRPC code and text.
-CREATE FUNCTION jobguard.refuse(code integer, reason text) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.refuse(code integer, reason text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     RAISE USING ERRCODE = 'JG001', MESSAGE = reason, DETAIL = code;
 END $$;
 
-CREATE FUNCTION jobguard.number(message jsonb, field text) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+CREATE OR REPLACE FUNCTION jobguard.number(message jsonb, field text) RETURNS bigint
+LANGUAGE sql IMMUTABLE AS $$
     SELECT coalesce((message ->> field)::bigint, 0)
 $$;
 
-CREATE FUNCTION jobguard.bytes(message jsonb, field text) RETURNS bytea LANGUAGE sql IMMUTABLE AS $$
+CREATE OR REPLACE FUNCTION jobguard.bytes(message jsonb, field text) RETURNS bytea
+LANGUAGE sql IMMUTABLE AS $$
     SELECT decode(coalesce(message ->> field, ''), 'base64')
 $$;
 
-CREATE FUNCTION jobguard.base64(data bytea) RETURNS text LANGUAGE sql IMMUTABLE AS $$
+CREATE OR REPLACE FUNCTION jobguard.base64(data bytea) RETURNS text LANGUAGE sql IMMUTABLE AS $$
     SELECT replace(encode(data, 'base64'), chr(10), '')
 $$;
 
 -- The first key after those that a message names.
-CREATE FUNCTION jobguard.range_end(message jsonb) RETURNS bytea LANGUAGE sql IMMUTABLE AS $$
+CREATE OR REPLACE FUNCTION jobguard.range_end(message jsonb) RETURNS bytea LANGUAGE sql IMMUTABLE AS $$
     SELECT CASE coalesce(message ->> 'range_end', '')
         WHEN '' THEN jobguard.bytes(message, 'key') || decode('00', 'hex')
         WHEN 'AA==' THEN decode(repeat('ff', 2049), 'hex')  -- no end: keys have at most 2048 bytes
@@ -133,7 +146,8 @@ CREATE FUNCTION jobguard.range_end(message jsonb) RETURNS bytea LANGUAGE sql IMM
     END
 $$;
 
-CREATE FUNCTION jobguard.as_json(k jobguard.keys, keys_only boolean) RETURNS jsonb LANGUAGE sql STABLE AS $$
+CREATE OR REPLACE FUNCTION jobguard.as_json(k jobguard.keys, keys_only boolean) RETURNS jsonb
+LANGUAGE sql STABLE AS $$
     SELECT jsonb_build_object(
         'key', jobguard.base64(k.key), 'create_revision', k.create_revision, 'mod_revision', k.mod_revision,
         'version', k.version, 'lease', k.lease,
@@ -143,7 +157,7 @@ $$;
 -- === Keys ==================================================================================================
 
 -- The keys of a range as they were at a past revision.
-CREATE FUNCTION jobguard.keys_at(low bytea, high bytea, past bigint) RETURNS SETOF jobguard.keys
+CREATE OR REPLACE FUNCTION jobguard.keys_at(low bytea, high bytea, past bigint) RETURNS SETOF jobguard.keys
 LANGUAGE sql STABLE AS $$
     SELECT * FROM jobguard.keys WHERE key >= low AND key < high AND mod_revision <= past
     UNION ALL
@@ -152,7 +166,8 @@ LANGUAGE sql STABLE AS $$
 $$;
 
 -- `latest` is the revision at which the request began.
-CREATE FUNCTION jobguard.read_range(request jsonb, latest bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.read_range(request jsonb, latest bigint) RETURNS jsonb
+LANGUAGE plpgsql AS $$
 DECLARE
     low       bytea   := jobguard.bytes(request, 'key');
     high      bytea   := jobguard.range_end(request);
@@ -209,7 +224,8 @@ BEGIN
     RETURN jsonb_build_object('count', total, 'kvs', kvs);
 END $$;
 
-CREATE FUNCTION jobguard.put(request jsonb, new_revision bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.put(request jsonb, new_revision bigint) RETURNS jsonb
+LANGUAGE plpgsql AS $$
 DECLARE
     wanted   bytea := jobguard.bytes(request, 'key');
     previous jobguard.keys := (SELECT k FROM jobguard.keys k WHERE key = wanted);
@@ -231,7 +247,8 @@ BEGIN
     RETURN '{}';
 END $$;
 
-CREATE FUNCTION jobguard.delete_range(request jsonb, new_revision bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.delete_range(request jsonb, new_revision bigint) RETURNS jsonb
+LANGUAGE plpgsql AS $$
 DECLARE
     low     bytea := jobguard.bytes(request, 'key');
     high    bytea := jobguard.range_end(request);
@@ -246,7 +263,7 @@ END $$;
 -- === Transactions ==========================================================================================
 
 -- Whether a compare holds for every key in its range. A missing key has the numbers 0, and no value.
-CREATE FUNCTION jobguard.holds(compare jsonb) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.holds(compare jsonb) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     low    bytea := jobguard.bytes(compare, 'key');
     high   bytea := jobguard.range_end(compare);
@@ -274,13 +291,14 @@ BEGIN
         FROM jobguard.keys WHERE key >= low AND key < high), btint8cmp(0, operand) = ANY (signs));
 END $$;
 
-CREATE FUNCTION jobguard.branch(txn jsonb, succeeded boolean) RETURNS jsonb LANGUAGE sql IMMUTABLE AS $$
+CREATE OR REPLACE FUNCTION jobguard.branch(txn jsonb, succeeded boolean) RETURNS jsonb
+LANGUAGE sql IMMUTABLE AS $$
     SELECT coalesce(txn -> CASE WHEN succeeded THEN 'success' ELSE 'failure' END, '[]')
 $$;
 
 -- Choose the branch of a transaction, and of those inside it. As in etcd, compares see none of its writes.
 -- The result is an array: whether it has succeeded, and then the choice of each operation, or null.
-CREATE FUNCTION jobguard.choose(txn jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.choose(txn jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     compares  jsonb   := coalesce(txn -> 'compare', '[]');
     succeeded boolean := true;
@@ -307,7 +325,7 @@ END $$;
 
 -- Carry out the chosen operations. All their writes get the revision after `latest`. `reached` is that
 -- revision once something has been written.
-CREATE FUNCTION jobguard.apply(
+CREATE OR REPLACE FUNCTION jobguard.apply(
     txn jsonb, choices jsonb, latest bigint, INOUT reached bigint, OUT answer jsonb
 ) LANGUAGE plpgsql AS $$
 DECLARE
@@ -345,7 +363,7 @@ END $$;
 
 -- === Leases ================================================================================================
 
-CREATE FUNCTION jobguard.require_lease(put jsonb) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.require_lease(put jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     wanted bigint := jobguard.number(put, 'lease');
 BEGIN
@@ -354,7 +372,8 @@ BEGIN
     END IF;
 END $$;
 
-CREATE FUNCTION jobguard.grant_lease(wanted bigint, asked_s bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.grant_lease(wanted bigint, asked_s bigint) RETURNS jsonb
+LANGUAGE plpgsql AS $$
 DECLARE
     granted_s bigint := greatest(asked_s, 2);
 BEGIN
@@ -369,7 +388,7 @@ BEGIN
     RETURN jsonb_build_object('ID', wanted, 'TTL', granted_s);
 END $$;
 
-CREATE FUNCTION jobguard.renew_lease(wanted bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.renew_lease(wanted bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     granted_s bigint;
 BEGIN
@@ -380,7 +399,7 @@ BEGIN
     RETURN jsonb_build_object('ID', wanted, 'TTL', coalesce(granted_s, 0));
 END $$;
 
-CREATE FUNCTION jobguard.revoke_lease(wanted bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.revoke_lease(wanted bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     new_revision bigint := jobguard.revision() + 1;
 BEGIN
@@ -393,7 +412,8 @@ BEGIN
     RETURN '{}';
 END $$;
 
-CREATE FUNCTION jobguard.describe_lease(wanted bigint, with_keys boolean) RETURNS jsonb LANGUAGE sql AS $$
+CREATE OR REPLACE FUNCTION jobguard.describe_lease(wanted bigint, with_keys boolean) RETURNS jsonb
+LANGUAGE sql AS $$
     SELECT jsonb_build_object('ID', wanted) || coalesce((
         SELECT jsonb_build_object(
             'TTL', greatest(floor(extract(epoch FROM expires - clock_timestamp())), 0)::bigint,
@@ -406,7 +426,7 @@ $$;
 -- === Watches and compaction ================================================================================
 
 -- The changes of a range from a revision on: about a thousand at most, and never a part of a revision.
-CREATE FUNCTION jobguard.changes_since(request jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.changes_since(request jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     low    bytea  := jobguard.bytes(request, 'key');
     high   bytea  := jobguard.range_end(request);
@@ -431,7 +451,7 @@ BEGIN
 END $$;
 
 -- Delete the changes before a revision.
-CREATE FUNCTION jobguard.compact(kept bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.compact(kept bigint) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     oldest bigint := (SELECT compacted FROM jobguard.store);
 BEGIN
@@ -446,7 +466,7 @@ BEGIN
 END $$;
 
 -- About once a minute, delete the changes that are older than five. Small steps keep other writers moving.
-CREATE FUNCTION jobguard.compact_old_changes() RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.compact_old_changes() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     oldest bigint := (SELECT compacted FROM jobguard.store);
 BEGIN
@@ -463,14 +483,14 @@ END $$;
 -- === Restarts, failovers and copies ========================================================================
 
 -- Differs after a restart, and in a copy of these tables on the same server. It is cheap to read.
-CREATE FUNCTION jobguard.boot() RETURNS text LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION jobguard.boot() RETURNS text LANGUAGE plpgsql STABLE AS $$
 BEGIN
     RETURN concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), current_database(),
                      'jobguard.store'::regclass::oid);
 END $$;
 
 -- Differs after a failover, a point-in-time recovery, and in a copy. Null if the server does not tell.
-CREATE FUNCTION jobguard.origin() RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.origin() RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
     RETURN format('system %s, timeline %s, database %s, table %s',
         (SELECT system_identifier FROM pg_control_system()), left(pg_walfile_name(pg_current_wal_lsn()), 8),
@@ -479,13 +499,13 @@ EXCEPTION WHEN insufficient_privilege OR feature_not_supported OR object_not_in_
     RETURN NULL;
 END $$;
 
-CREATE FUNCTION jobguard.random_id() RETURNS bigint LANGUAGE sql AS $$
+CREATE OR REPLACE FUNCTION jobguard.random_id() RETURNS bigint LANGUAGE sql AS $$
     SELECT ('x' || left(md5(gen_random_uuid()::text), 15))::bit(60)::bigint + 1
 $$;
 
 -- Raise the revision to the microseconds since 1970. Writes are slower than that clock, so the result exceeds
 -- every fencing token that was given out, also one whose write is lost. Give all leases their full TTL.
-CREATE FUNCTION jobguard.resume() RETURNS void LANGUAGE sql AS $$
+CREATE OR REPLACE FUNCTION jobguard.resume() RETURNS void LANGUAGE sql AS $$
     DELETE FROM jobguard.doubt;
     UPDATE jobguard.store SET origin = jobguard.origin(), term = term + 1, skipped_from = jobguard.revision(),
         skipped_to = greatest(jobguard.revision(), (extract(epoch FROM clock_timestamp()) * 1000000)::bigint);
@@ -494,7 +514,7 @@ $$;
 
 -- Tell the clients that writes may have been lost. They treat that as a restore from a backup.
 -- Call it yourself after you have put the server's disk back to a snapshot, which looks like a mere crash.
-CREATE FUNCTION jobguard.start_new_cluster() RETURNS void LANGUAGE sql AS $$
+CREATE OR REPLACE FUNCTION jobguard.start_new_cluster() RETURNS void LANGUAGE sql AS $$
     SELECT jobguard.begin_writing();
     SELECT jobguard.resume();
     UPDATE jobguard.store
@@ -503,7 +523,7 @@ CREATE FUNCTION jobguard.start_new_cluster() RETURNS void LANGUAGE sql AS $$
 $$;
 
 -- Whether a client has seen a revision of this cluster that the tables know nothing of.
-CREATE FUNCTION jobguard.has_lost(seen_cluster bigint, seen_revision bigint) RETURNS boolean
+CREATE OR REPLACE FUNCTION jobguard.has_lost(seen_cluster bigint, seen_revision bigint) RETURNS boolean
 LANGUAGE plpgsql AS $$
 BEGIN
     RETURN (SELECT cluster_id = seen_cluster AND (seen_revision > jobguard.revision()
@@ -514,7 +534,7 @@ END $$;
 -- A witness was at work until the old server fell silent, and `has_lost` has found none of its writes
 -- missing. A copy has no witness. So wait 20 s for one, and then 5 s for a client that contradicts it.
 -- Without a lease nothing was running, and there is no client to wait for.
-CREATE FUNCTION jobguard.is_decided(by_witness boolean) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION jobguard.is_decided(by_witness boolean) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     second interval := CASE WHEN EXISTS (SELECT FROM jobguard.leases) THEN '1 s' ELSE '0 s' END;
 BEGIN
@@ -537,7 +557,7 @@ END $$;
 -- Notice a restart, expire leases and delete old changes, at most twice a second. The arguments are the
 -- latest that the client has seen, whether it has kept asking since, and whether its request will wait for
 -- other writers anyway.
-CREATE FUNCTION jobguard.upkeep(seen_cluster bigint, seen_revision bigint, witness boolean, writes boolean)
+CREATE OR REPLACE FUNCTION jobguard.upkeep(seen_cluster bigint, seen_revision bigint, witness boolean, writes boolean)
 RETURNS void
 LANGUAGE plpgsql SET search_path = pg_catalog SET enable_seqscan = off SET enable_bitmapscan = off
 SET jit = off SET plan_cache_mode = force_generic_plan AS $$
@@ -590,7 +610,7 @@ END $$;
 
 -- Answer one request. If it `writes`, its transaction is READ COMMITTED, and otherwise REPEATABLE READ.
 -- The settings keep cached plans on the indexes, also if they were made while the tables were small.
-CREATE FUNCTION jobguard.answer(kind text, request jsonb, writes boolean) RETURNS text
+CREATE OR REPLACE FUNCTION jobguard.answer(kind text, request jsonb, writes boolean) RETURNS text
 LANGUAGE plpgsql SET search_path = pg_catalog SET enable_seqscan = off SET enable_bitmapscan = off
 SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -632,5 +652,7 @@ EXCEPTION WHEN SQLSTATE 'JG001' THEN
     RETURN jsonb_build_object('code', code::integer, 'message', SQLERRM);
 END $$;
 
-INSERT INTO jobguard.store (version, cluster_id, origin) VALUES (1, jobguard.random_id(), jobguard.origin());
-INSERT INTO jobguard.pulse VALUES (clock_timestamp(), jobguard.boot());
+IF NOT EXISTS (SELECT FROM jobguard.store) THEN
+    INSERT INTO jobguard.store (version, cluster_id, origin) VALUES (1, jobguard.random_id(), jobguard.origin());
+    INSERT INTO jobguard.pulse VALUES (clock_timestamp(), jobguard.boot());
+END IF;
