@@ -35,7 +35,7 @@ from jobguard.jobs.host_times import seconds_in
 from jobguard.jobs.policy import NOTHING, About
 from jobguard.lock import Lock, holders
 from jobguard.once import Once, Turn
-from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.run import Ground, Verdict
 from jobguard.system.clock import boottime
 
 _REVOKE_S = 2.0
@@ -282,8 +282,9 @@ def _finish(
         failure = "; ".join(filter(None, (failure, CUT_SHORT)))
         ended = replace(ended, exit_code=OUR_FAILURE, signal=0)
     output, stays = ended.output.decode(errors="replace"), not foreground.ending_signals
+    ground = Ground.OTHER if ended.error else Ground.EXIT_CODE  # with an error, it could not be started
     with _recording_the_end():
-        return ended, turn.finish(error=failure, output=output, stays=stays, final=final)
+        return ended, turn.finish(error=failure, ground=ground, output=output, stays=stays, final=final)
 
 
 def _run(foreground: Foreground, command: Sequence[str], env: dict[str, str], turn: Turn) -> CommandEnded:

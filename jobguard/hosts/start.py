@@ -52,7 +52,7 @@ from jobguard.jobs.policy import NOTHING, About
 from jobguard.locking.blocks import Wait, in_own_thread
 from jobguard.runs import host_runs
 from jobguard.runs.keys import Keys, Occurrence, run_key
-from jobguard.runs.records.run import Done
+from jobguard.runs.records.run import Done, Ground
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.session import Session, State, borrow, give_back
 from jobguard.watch import Watch
@@ -318,7 +318,15 @@ class Turn:
         self._start.survived = self.progress.commits.is_closed = True
         self.session.close()
 
-    def finish(self, *, error: str = "", output: str = "", stays: bool = False, final: bool = False) -> bool:
+    def finish(
+        self,
+        *,
+        error: str = "",
+        ground: Ground = Ground.OTHER,
+        output: str = "",
+        stays: bool = False,
+        final: bool = False,
+    ) -> bool:
         """Record the run's outcome. Returns whether it is left to another try, because it failed.
 
         `stays` says that this process would `take` it again, and `final` that no host may. Raises LockLost if
@@ -333,7 +341,7 @@ class Turn:
             self.lose()  # probably `checkpoint` has raised LockLost, and the rest of the work is still to do
             return True
         try:
-            again = self._write_end(kept_text(error), masked(output), stays=stays, final=final)
+            again = self._write_end(kept_text(error), ground, masked(output), stays=stays, final=final)
             trim_after_run(self._start.client, self._start.name)
         except BaseException:
             self.session.discard()
@@ -341,13 +349,21 @@ class Turn:
         give_back(self.session)
         return again
 
-    def _write_end(self, error: str, output: str, *, stays: bool, final: bool) -> bool:
+    def _write_end(self, error: str, ground: Ground, output: str, *, stays: bool, final: bool) -> bool:
         start, until, sent = self._start, time.monotonic() + _STORE_WAIT_S, False
         while True:
             try:
                 now, at = start.read(self.planned), start.client.store_time()
                 end = host_runs.end(
-                    start.keys, now, self._me, at, error=error, output=output, stays=stays, final=final
+                    start.keys,
+                    now,
+                    self._me,
+                    at,
+                    error=error,
+                    ground=ground,
+                    output=output,
+                    stays=stays,
+                    final=final,
                 )
                 if end is None and not (sent and error):  # else an earlier sending has left it to others
                     raise LockLost(

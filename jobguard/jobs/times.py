@@ -445,6 +445,8 @@ class Missed:
     until: datetime
     count: int  # 0 if there are too many to count
     reason: str
+    detail: str | None = None  # as in Done
+    is_ruled_out: bool = False  # by `Due.not_started`; otherwise no beat led in time
 
 
 @dataclass(frozen=True, slots=True)
@@ -461,8 +463,11 @@ class Due:
 
     def not_started(self, reason: str, until: datetime) -> "Due":
         """Return a copy in which all times up to `until` are `missed`, for this `reason`."""
-        late = (Missed(each, each, 1, reason) for each in self.starts if each <= until)
-        before = (replace(each, reason=reason) if each.until <= until else each for each in self.missed)
+        late = (Missed(each, each, 1, reason, is_ruled_out=True) for each in self.starts if each <= until)
+        before = (
+            replace(each, reason=reason, detail=None, is_ruled_out=True) if each.until <= until else each
+            for each in self.missed
+        )
         return Due(tuple(each for each in self.starts if each > until), (*before, *late))
 
 
@@ -493,12 +498,17 @@ def _missed(
 ) -> Iterator[Missed]:
     policy = {0: "none", 1: "last"}.get(catch_up, f"all, {catch_up}")
     reason = f"no beat led when it was due; catch_up is {policy}"
+    detail = f"no beat led when it was due, and the job's catch_up policy ({policy}) does not include it"
     single, merged = rest[-_KEEP:], rest[:-_KEEP]
     if merged:
         first = merged[0] if complete else next(times.after(cursor))
-        yield Missed(first, merged[-1], len(merged) if complete else 0, reason)
+        yield Missed(first, merged[-1], len(merged) if complete else 0, reason, detail)
     for each in single:
-        yield Missed(each, each, 1, (each is rest[-1] and late) or reason)
+        yield (
+            Missed(each, each, 1, late)
+            if each is rest[-1] and late
+            else Missed(each, each, 1, reason, detail)
+        )
 
 
 def _newest(times: Times, cursor: datetime, now: datetime, want: int) -> tuple[list[datetime], bool]:

@@ -101,7 +101,7 @@ def why_ended(done: Done) -> str:
             error = done.error or done.reason or "no error recorded"
             return f"Failed{at} as attempt {done.n}{lost}: {error}."
         case Verdict.SKIPPED if blocking := done.run_in_the_way:
-            how = detail.partition(" ")[2] if ground is Ground.IN_THE_WAY else "in its way"
+            how = detail if ground is Ground.IN_THE_WAY else "in its way"
             return f"Not started: the run due at {clock(blocking.nominal)} was {how}."
         case Verdict.SKIPPED if done.until:
             return f"No run was started until {clock(done.until)}{because}."
@@ -119,8 +119,7 @@ def why_ended(done: Done) -> str:
         case Verdict.LOST:
             return sentence(done.reason) if done.reason else "Lost."
         case Verdict.RELEASED:
-            _, named, operator = done.reason.partition("released by ")
-            who = operator if named else f"an operator{because}"
+            who = detail if ground is Ground.OPERATOR else f"an operator{because}"
             return f"Stopped{at} by {who}." if done.host else f"Ended while it was waiting, by {who}."
         case Verdict.UNCLAIMED if done.is_broadcast:
             return f"Sent to all workers{because}."

@@ -25,7 +25,7 @@ from jobguard.runs import claim_endings, host_runs
 from jobguard.runs.call_limits import KEY_OF_RUN
 from jobguard.runs.keys import Keys, Occurrence, cluster_name, stamp
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
+from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict, released_by
 from jobguard.runs.records.schedule import HOSTS
 from jobguard.runs.transaction_parts import Seen, see
 
@@ -162,7 +162,7 @@ def _take_from_host(client: Client, lock: observe.Lock, audit: Audit, then: Then
         now = look.read(client.txn(look.compare, look.success, look.failure))
         if not now.holder or now.holder.create_revision != lock.revision:
             return False
-        step = host_runs.release(keys, now, _reason(audit), audit.at, end=then is Then.END)
+        step = host_runs.release(keys, now, audit, end=then is Then.END)
         if commit(client, audit, step.compare, step.success):
             client.revoke(int(lock.lease_id, 16))  # nothing else is on it, and so the process notices
             return True
@@ -178,21 +178,17 @@ def _free_key(client: Client, keys: Keys, nonce: str) -> list[RequestOp]:
     return [delete_op(each.key) for each in places if each.key.endswith(end)]
 
 
-def _reason(audit: Audit) -> str:
-    return f"released by {audit.by}: {audit.reason}"
-
-
 def _verdict(record: Open, lock: observe.Lock, audit: Audit, nonce: str) -> Done:
     return record.ended(
         Verdict.RELEASED,
         nonce=nonce,
         finished=audit.at,
-        reason=_reason(audit),
         token=lock.fencing_token,
         host=lock.host,
         pid=lock.pid,
         worker=lock.worker,
         started=lock.since,
+        **released_by(audit),
     )
 
 
@@ -256,7 +252,7 @@ def _end_for_workers(client: Client, run: Occurrence, audit: Audit) -> bool:
     seen = see(client.get(keys.open(run)), Open)
     if seen is None:
         return False
-    done = seen.record.ended(Verdict.RELEASED, nonce=nonce, finished=audit.at, reason=_reason(audit))
+    done = seen.record.ended(Verdict.RELEASED, nonce=nonce, finished=audit.at, **released_by(audit))
     claim = client.get(keys.running(run)) if seen.record.waiting else None
     token = claim.mod_revision if claim else 0
     step = claim_endings.release(keys, seen, token=token, audit=audit, nonce=nonce, done=done)
@@ -268,5 +264,5 @@ def _end_for_hosts(client: Client, run: Occurrence, audit: Audit) -> bool:
     now = host_runs.read(keys, run.job, run.nominal).send(client, COMMIT_TIMEOUT_S)
     if not now.has_open(run.nominal) or now.holder_of(run.nominal):
         return False
-    step = host_runs.end_waiting(keys, now, run.nominal, _reason(audit), audit.at)
+    step = host_runs.end_waiting(keys, now, run.nominal, audit)
     return commit(client, audit, step.compare, step.success)

@@ -201,7 +201,7 @@ def _forget(
     _check_revision(client, job, seen, revision)
     now = store_time(client)
     left = [
-        Done(
+        Done.new(
             job=job,
             nominal=run.nominal,
             verdict=Verdict.LOST,

@@ -26,7 +26,17 @@ from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import RERUN_WAIT_MAX, Active, Attempt, Done, Open, Outcome, Verdict, Waiting
+from jobguard.runs.records.run import (
+    RERUN_WAIT_MAX,
+    Active,
+    Attempt,
+    Done,
+    Ground,
+    Open,
+    Outcome,
+    Verdict,
+    Waiting,
+)
 from jobguard.runs.records.subtasks import OpenAccount
 from jobguard.runs.transaction_parts import (
     Ops,
@@ -137,7 +147,8 @@ def _without_claim(done: Done) -> Done:
     """Return the verdict of a run whose worker had lost the claim. The result of a body does not count."""
     if done.verdict not in (Verdict.RAN, Verdict.FAILED):
         return done
-    return msgspec.structs.replace(done, verdict=Verdict.UNRECORDED, reason=f"{done.verdict}, but too late")
+    reason = f"{done.verdict}, but too late"
+    return msgspec.structs.replace(done, verdict=Verdict.UNRECORDED, reason=reason, ground=Ground.OTHER)
 
 
 def _without_lease(keys: Keys, occurrence: Occurrence, attempt: Attempt, writes: Ops) -> RequestOp:

@@ -35,7 +35,8 @@ from jobguard.inputs.masking import masked_command
 from jobguard.jobs.times import FromMidnight, due, times_of, upcoming
 from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import Record, encode, first_readable
-from jobguard.runs.records.run import Checkpoint, Done, Verdict
+from jobguard.runs.records.operator import Audit
+from jobguard.runs.records.run import Checkpoint, Done, Ground, Verdict, released_by
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import RESUMES_MAX
 from jobguard.runs.transaction_parts import Ops, Seen, Transaction, first, kvs, only_if, see
@@ -68,6 +69,7 @@ class OnceRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     lost: int = 0
     survived: int = 0  # how many of the hosts that lost it have come back
     error: str = ""  # of the last failure
+    ground: str = ""  # likewise; as in Done
     work: str = ""  # a digest of what the job's `task` does not say about a Python call: script and arguments
 
     @property
@@ -333,9 +335,8 @@ def _retry(keys: Keys, now: Situation, done: Done, me: Candidate) -> Write | Non
         return None
     if now.control and now.control.skips(me.holder.since):
         return None
-    run = OnceRun(
-        nominal=me.nominal, failed=done.n - done.lost, lost=done.lost, error=done.error, work=me.work
-    )
+    last: dict[str, Any] = {"error": done.error, "ground": done.read_reason()[0]}
+    run = OnceRun(nominal=me.nominal, failed=done.n - done.lost, lost=done.lost, work=me.work, **last)
     return Write(_take(keys, now, msgspec.structs.replace(_with_my_times(known, me), runs=(run,)), me))
 
 
@@ -348,7 +349,7 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
     if known and not me.again and me.nominal <= known.refuses_until:
         return Leave(f"a later run has begun, {stamp(known.latest_run)}")
     if now.control and now.control.skips(me.nominal) and not me.again:
-        return Write(_skip(keys, now, known, me, reason=now.control.skip_reason))
+        return Write(_skip(keys, now, known, me, reason=now.control.skip_reason, ground=Ground.PAUSED))
     if known is None or not known.runs:
         if now.holder:  # a restored backup has it, until its lease ends
             return StandBy(now.holder.record)
@@ -362,7 +363,8 @@ def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) ->
     reason = f"{stamp(head.nominal)} is {where}"
     if me.again:
         return Leave(reason)
-    return Write(_skip(keys, now, known, me, reason=reason, blocked_by=head.nominal))
+    why = {"reason": reason, "ground": Ground.IN_THE_WAY, "detail": where, "blocked_by": head.nominal}
+    return Write(_skip(keys, now, known, me, **why))
 
 
 def _name_is_taken(me: Candidate) -> Refuse:
@@ -498,6 +500,7 @@ def _end_as_lost(keys: Keys, now: Situation, known: OnceJob, me: Candidate) -> T
     else:
         reason = "the hosts that waited for its turn have gone"
     how = {"reason": reason, "n": run.tries + 1, "lost": lost, "error": run.error, "work": run.work}
+    how["ground"] = run.ground if verdict is Verdict.FAILED else Ground.OTHER
     done = _put_verdict(keys, known, run.nominal, verdict, me.nonce, me.holder.since, **how)
     ended = _change(keys, now, msgspec.structs.replace(known, runs=known.runs[1:]), done)
     if is_given_up:
@@ -515,7 +518,7 @@ def _put_verdict(
     keys: Keys, job: OnceJob, nominal: datetime, verdict: Verdict, nonce: str, at: datetime, **how: Any
 ) -> RequestOp:
     how |= {"task": job.task, "trigger": "host"}
-    done = Done(job=job.job, nominal=nominal, verdict=verdict, nonce=nonce, finished=at, **how)
+    done = Done.new(job=job.job, nominal=nominal, verdict=verdict, nonce=nonce, finished=at, **how)
     return put_op(keys.done(done.occurrence), encode(done))
 
 
@@ -538,6 +541,7 @@ def end(
     at: datetime,
     *,
     error: str = "",
+    ground: Ground = Ground.OTHER,
     output: str = "",
     stays: bool,
     final: bool = False,
@@ -558,19 +562,19 @@ def end(
     # If the lease has ended and nobody has taken the run since, it is still this process's to end.
     left, rest = delete_op(holder_key(keys, known.job)), known.runs[1:]
     if error and not final and run.tries + 1 < me.tries and (stays or _others_wait(now, me)):
-        failed = msgspec.structs.replace(run, gave_up=True, failed=run.failed + 1, error=error)
+        failed = msgspec.structs.replace(run, gave_up=True, failed=run.failed + 1, error=error, ground=ground)
         changed = msgspec.structs.replace(known, runs=(failed, *rest))
         return Ending(_change(keys, now, changed, left), again=True)
     verdict = Verdict.FAILED if error else Verdict.RAN
     how = {"n": run.tries + 1, "lost": run.lost, "token": me.token, "error": error, "output": output}
-    how |= {"retryable": bool(error) and not final, "work": me.work}
+    how |= {"retryable": bool(error) and not final, "work": me.work, "ground": ground}
     done = _put_verdict(keys, me.job, run.nominal, verdict, me.nonce, at, **how, **_ran_on(me.holder))
     spent = () if error else (delete_op(keys.checkpoint(Occurrence(known.job, run.nominal))),)
     changed = msgspec.structs.replace(known, runs=rest)
     return Ending(_change(keys, now, changed, left, done, *spent), again=False)
 
 
-def release(keys: Keys, now: Situation, reason: str, at: datetime, *, end: bool) -> Transaction[bool]:
+def release(keys: Keys, now: Situation, by: Audit, *, end: bool) -> Transaction[bool]:
     """Take the first run from its holder, and `end` it, or else leave it to a host that waits for it."""
     assert now.job, "somebody has its first run"
     assert now.holder, "somebody has its first run"
@@ -579,22 +583,20 @@ def release(keys: Keys, now: Situation, reason: str, at: datetime, *, end: bool)
     writes = [delete_op(holder_key(keys, known.job))]
     if end:
         how = {"n": holder.record.n, "lost": run.lost, "token": int(holder.create_revision)}
-        how |= _ran_on(holder.record) | {"work": run.work}
+        how |= _ran_on(holder.record) | {"work": run.work} | released_by(by)
         # It has no nonce, because no process may take this verdict for its own.
-        writes.append(_put_verdict(keys, known, run.nominal, Verdict.RELEASED, "", at, reason=reason, **how))
+        writes.append(_put_verdict(keys, known, run.nominal, Verdict.RELEASED, "", by.at, **how))
     else:
-        rest.insert(0, msgspec.structs.replace(run, gave_up=True, error=reason))
+        rest.insert(0, msgspec.structs.replace(run, gave_up=True, error=released_by(by)["reason"], ground=""))
     return _change(keys, now, msgspec.structs.replace(known, runs=tuple(rest)), *writes)
 
 
-def end_waiting(
-    keys: Keys, now: Situation, nominal: datetime, reason: str, at: datetime
-) -> Transaction[bool]:
+def end_waiting(keys: Keys, now: Situation, nominal: datetime, by: Audit) -> Transaction[bool]:
     """End a run that no process has, on behalf of an operator."""
     assert now.job, "the run is open"
     known = now.job.record
     rest = tuple(run for run in known.runs if run.nominal != nominal)
-    verdict = _put_verdict(keys, known, nominal, Verdict.RELEASED, "", at, reason=reason)
+    verdict = _put_verdict(keys, known, nominal, Verdict.RELEASED, "", by.at, **released_by(by))
     return _change(keys, now, msgspec.structs.replace(known, runs=rest), verdict)
 
 

@@ -131,6 +131,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
             encrypted_result=None,
             error=done.error[:_TEXT_MAX],
             reason=done.reason[:_TEXT_MAX],
+            detail=done.detail and done.detail[:_TEXT_MAX],
         ),
         succeeded_at=done.finished if ran else summary.succeeded_at,
         succeeded_for=max(filter(None, (summary.succeeded_for, done.nominal if ran else None)), default=None),
@@ -145,7 +146,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
 
 
 def _blocked(before: Blocked | None, done: Done) -> Blocked | None:
-    if done.read_reason()[0] is Ground.NOT_WANTED:
+    if done.read_reason()[0] in (Ground.PAUSED, Ground.NOT_WANTED):
         return None
     count, since = (before.count, before.since) if before else (0, done.finished.replace(microsecond=0))
     return Blocked(

@@ -28,7 +28,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from jobguard.runs.records.run import RERUN_WAIT_MAX, Attempt, Checkpoint, Open, Verdict, Waiting
+from jobguard.runs.records.run import RERUN_WAIT_MAX, Attempt, Checkpoint, Ground, Open, Verdict, Waiting
 from jobguard.runs.records.subtasks import Series, Tally
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.restore import RESTORED
@@ -125,6 +125,8 @@ class End:
     error: str = ""
     at: datetime | None = None  # when its work has ended, if that was earlier
     workers: str = ""  # as in Done
+    ground: Ground = Ground.OTHER  # likewise
+    detail: str | None = None  # likewise
 
 
 Step = DoNothing | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | End
@@ -162,7 +164,7 @@ def decide(state: RunState, facts: RunFacts) -> Step:
     if state.phase is Phase.RUNNING or facts.may_still_run or (facts.after_outage and lacks_outcome):
         return DoNothing()
     if facts.from_backup:
-        return End(Verdict.MISSED, RESTORED)
+        return End(Verdict.MISSED, RESTORED, ground=Ground.RESTORED)
     # A task that asks for a retry is not lost. The run is then open at that retry, which has no `attempt`.
     # But the worker writes this after the delivery (`after_delivery` in celery/task/guard.py), and Celery has
     # sent the retry before. If the process dies in between, the attempt counts as lost.
@@ -202,12 +204,11 @@ def _after_waiting(record: Open, waiting: Waiting, tally: Tally, now: datetime) 
         if now < (until := max((quiet_since + timedelta(seconds=waiting.timeout_s), *patience_ends))):
             return DoNothing(until)
     if tally.waiting:
-        what = (
-            counting.text(tally, is_overdue=True)
-            if waiting.subtasks
-            else f"{_REPLACED}, whose end is not known"
-        )
-        return End(Verdict.LOST, f"{what}; the run ended after {waiting.timeout_s:,.0f} s without a report")
+        silence = f"the run ended after {waiting.timeout_s:,.0f} s without a report"
+        if not waiting.subtasks:
+            return End(Verdict.LOST, f"{_REPLACED}, whose end is not known; {silence}")
+        counts = counting.text(tally, is_overdue=True)
+        return End(Verdict.LOST, f"{counts}; {silence}", ground=Ground.SUBTASKS, detail=counts)
     if now < quiet_since + _ALL_REPORTED:
         return DoNothing(quiet_since + _ALL_REPORTED)
     return _by_subtasks(tally, last, is_cut_short=waiting.workflow and not end)
@@ -216,8 +217,11 @@ def _after_waiting(record: Open, waiting: Waiting, tally: Tally, now: datetime) 
 def _by_subtasks(tally: Tally, last: datetime, *, is_cut_short: bool) -> End:
     """Return the verdict of a run that has no subtask to wait for, whose workflow may have ended early."""
     if counting.has_too_many_failed(tally) or (is_cut_short and tally.lost):
-        why = f"{counting.text(tally)}: {counting.reasons(tally)[0].error}"
-        return End(Verdict.LOST, why) if counting.is_loss(tally) else End(Verdict.FAILED, "", why, last)
+        counts = counting.text(tally)
+        why = f"{counts}: {counting.reasons(tally)[0].error}"
+        if counting.is_loss(tally):
+            return End(Verdict.LOST, why, ground=Ground.SUBTASKS, detail=counts)
+        return End(Verdict.FAILED, "", why, last, ground=Ground.SUBTASKS, detail=counts)
     is_on_purpose = is_cut_short and not (tally.unreported or tally.cut)
     return End(Verdict.RAN, f"{_REPLACED}, which a step has ended early" if is_on_purpose else "", at=last)
 
@@ -237,7 +241,7 @@ def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: da
         stalled, allowed = record.lost - checkpoint.lost, record.reruns or RERUNS
     if stalled >= allowed:
         again = f" after {record.lost} rerun{'s' * (record.lost > 1)}" if record.lost else ""
-        return End(Verdict.LOST, f"{lost}{again}: {why}")
+        return End(Verdict.LOST, f"{lost}{again}: {why}", detail=why)
     return Rerun(now + _pause(_RERUN_S, stalled), f"{lost}: {why}")
 
 
@@ -248,9 +252,10 @@ def is_last(record: Open, checkpoint: Checkpoint | None) -> bool:
 
 def _late(record: Open, workers: Workers) -> Step:
     if record.published == 0 and not record.unguarded:
-        waited = record.overlap == "wait" and not record.send_error
-        why = "its turn did not come" if waited else NOT_PUBLISHED
-        return End(Verdict.LATE, with_send_error(f"{why} before its start_deadline", record))
+        if record.overlap == "wait" and not record.send_error:
+            return End(Verdict.LATE, "its turn did not come before its start_deadline")
+        why = with_send_error(f"{NOT_PUBLISHED} before its start_deadline", record)
+        return End(Verdict.LATE, why, ground=Ground.NOT_PUBLISHED, detail=record.send_error)
     return _unstarted(record, workers, Verdict.LATE, NO_WORKER)
 
 
@@ -275,6 +280,8 @@ def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) ->
         return AskWorkers()
     elif workers is Workers.NONE:
         reason += ", unless a worker without jobguard did and was too busy to answer"
+    if verdict is Verdict.LATE:
+        return End(verdict, with_send_error(reason, record), ground=Ground.NO_WORKER, detail="")
     return End(verdict, with_send_error(reason, record))
 
 

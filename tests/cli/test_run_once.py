@@ -17,7 +17,7 @@ from jobguard.observe.facts.runs import runs
 from jobguard.runs import host_runs
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
-from jobguard.runs.records.run import Done
+from jobguard.runs.records.run import Done, Ground
 from tests.harness.commands import Start, start
 from tests.harness.ports import free_ports
 from tests.harness.proxy import Proxy, proxied
@@ -99,6 +99,8 @@ def test_a_run_that_fails_is_tried_again(client: Client, jobguard_run: Start, tm
     (shown,) = runs(client).items
     assert (shown.verdict, shown.attempts, shown.error) == ("failed", 2, "the command ended with exit code 3")
     assert "hunter2" not in output(client)
+    (stored,) = client.prefix(client.key("done")).kvs
+    assert decode(stored.value, Done).ground == Ground.EXIT_CODE
 
 
 @on_our_store

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from jobguard.runs.records.run import Active, Attempt, Open, Verdict
+from jobguard.runs.records.run import Active, Attempt, Ground, Open, Verdict
 from jobguard.runs.recovery import (
     LEASE_EXPIRED,
     AskWorkers,
@@ -178,7 +178,9 @@ def test_a_run_that_no_worker_starts_in_time_is_late() -> None:
     assert needs(record, 3601, workers=Workers.GUARDED) == DoNothing(after(3620))
     assert needs(record, 3603) == AskWorkers()
     late = needs(record, 3603, workers=Workers.GUARDED)
-    assert late == End(Verdict.LATE, "no worker started it before its start_deadline")
+    assert late == End(
+        Verdict.LATE, "no worker started it before its start_deadline", ground=Ground.NO_WORKER, detail=""
+    )
 
 
 def test_the_verdict_says_if_an_unguarded_worker_may_have_run_it() -> None:
@@ -200,13 +202,18 @@ def test_the_verdict_says_if_no_worker_has_answered() -> None:
     ended = needs(opened(published=1, published_at=DUE), 3603, workers=Workers.NONE)
     text = "no worker started it before its start_deadline"
     text += ", unless a worker without jobguard did and was too busy to answer"
-    assert ended == End(Verdict.LATE, text)
+    assert ended == End(Verdict.LATE, text, ground=Ground.NO_WORKER, detail="")
 
 
 @pytest.mark.covers("B4")
 def test_a_run_that_could_never_be_published_is_late_without_a_question() -> None:
     ended = needs(opened(), 3603)
-    assert ended == End(Verdict.LATE, "it could not be published before its start_deadline")
+    assert ended == End(
+        Verdict.LATE,
+        "it could not be published before its start_deadline",
+        ground=Ground.NOT_PUBLISHED,
+        detail="",
+    )
 
 
 def test_a_message_with_an_eta_is_not_missed_before_then() -> None:
@@ -237,7 +244,9 @@ def test_a_run_that_is_going_on_is_left_alone_however_late_it_is() -> None:
 def test_a_run_from_a_backup_is_missed_as_soon_as_its_lease_has_expired() -> None:
     record, active = opened(published=1, reruns=3), attempt().as_active()
     assert needs(record, 100, active=active, attempt=attempt(), from_backup=True) == DoNothing()
-    assert needs(record, 100, attempt=attempt(), from_backup=True) == End(Verdict.MISSED, RESTORED)
+    assert needs(record, 100, attempt=attempt(), from_backup=True) == End(
+        Verdict.MISSED, RESTORED, ground=Ground.RESTORED
+    )
 
 
 def test_a_lost_attempt_is_followed_at_once_then_later_and_later_then_never() -> None:
@@ -246,12 +255,14 @@ def test_a_lost_attempt_is_followed_at_once_then_later_and_later_then_never() ->
         step = needs(opened(published=1, reruns=3, lost=lost), 100, attempt=attempt())
         pauses.append((step.not_before - after(100)).seconds if isinstance(step, Rerun) else step)
     assert pauses[:3] == [0, 10, 60]
-    assert pauses[3] == End(Verdict.LOST, f"attempt 1 on h1 pid 7 was lost after 3 reruns: {LEASE_EXPIRED}")
+    assert pauses[3] == End(
+        Verdict.LOST, f"attempt 1 on h1 pid 7 was lost after 3 reruns: {LEASE_EXPIRED}", detail=LEASE_EXPIRED
+    )
 
 
 def test_a_job_that_must_not_repeat_is_lost_with_the_reason() -> None:
     ended = needs(opened(published=1), 5, attempt=attempt(error="signal 9"))
-    assert ended == End(Verdict.LOST, "attempt 1 on h1 pid 7 was lost: signal 9")
+    assert ended == End(Verdict.LOST, "attempt 1 on h1 pid 7 was lost: signal 9", detail="signal 9")
 
 
 def test_a_rerun_waits_for_its_pause_and_has_no_latest_start() -> None:

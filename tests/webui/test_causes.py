@@ -14,7 +14,7 @@ from jobguard.observe.health.attention import attention
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.run import BROADCAST, Active, Open, Verdict
+from jobguard.runs.records.run import BROADCAST, Active, Ground, Open, Verdict
 from jobguard.runs.records.schedule import Unsent
 from jobguard.runs.records.worker import Worker, task_digests
 from jobguard.runs.recovery import NO_WORKER, NOT_PUBLISHED, with_send_error
@@ -230,7 +230,9 @@ def test_a_dropped_run_keeps_its_cause_and_stays_urgent(client: Client) -> None:
     worker(client, "w1", ("celery",), "t")
     record, before = waits(client), trouble(client)
     client.delete(Keys(client.namespace).open(record.occurrence))
-    ended(client, record.ended(Verdict.LATE, reason=NO_WORKER, finished=NOW, nonce="n"))
+    ended(
+        client, record.ended(Verdict.LATE, reason=NO_WORKER, ground=Ground.NO_WORKER, finished=NOW, nonce="n")
+    )
     after = trouble(client)
     assert (after.cause, after.urgent, after.headline) == (before.cause, True, "digest did not run")
     assert after.text.endswith("No worker consumes queue 'reports'.")
@@ -242,7 +244,17 @@ def test_a_dropped_run_keeps_its_cause_and_stays_urgent(client: Client) -> None:
 def test_a_run_that_the_broker_never_took_keeps_its_cause(client: Client) -> None:
     record, before = waits(client, published=0, published_at=None), trouble(client)
     client.delete(Keys(client.namespace).open(record.occurrence))
-    ended(client, record.ended(Verdict.LATE, reason=NOT_PUBLISHED, finished=NOW, nonce="n"))
+    ended(
+        client,
+        record.ended(
+            Verdict.LATE,
+            reason=NOT_PUBLISHED,
+            ground=Ground.NOT_PUBLISHED,
+            detail="",
+            finished=NOW,
+            nonce="n",
+        ),
+    )
     assert (trouble(client).cause, "broker" in trouble(client).fix) == (before.cause, True)
 
 
@@ -297,8 +309,8 @@ def test_runs_that_cannot_be_sent_have_one_cause_for_each_error(client: Client) 
     assert "sending failed with TypeError: no such argument" in before["digest"].text
     assert "sending failed with QueueNotFound: 'tools'" in before["other"].text
     client.delete(Keys(client.namespace).open(record.occurrence))
-    reason = with_send_error(NOT_PUBLISHED, record)
-    ended(client, record.ended(Verdict.LATE, reason=reason, finished=NOW, nonce="n"))
+    why = {"reason": with_send_error(NOT_PUBLISHED, record), "detail": record.send_error}
+    ended(client, record.ended(Verdict.LATE, **why, ground=Ground.NOT_PUBLISHED, finished=NOW, nonce="n"))
     after = {each.job: each for each in observe.status(client).attention}
     assert (after["digest"].state, after["digest"].cause) == ("late", before["digest"].cause)
 

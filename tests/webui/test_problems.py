@@ -43,7 +43,7 @@ from jobguard.runs.job_summary import JobSummary, Pace, add
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.alarm import NOTIFY, Emptied
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import BROADCAST, Active, Attempt, Checkpoint, Ground, Open, Verdict, Waiting
+from jobguard.runs.records.run import Active, Checkpoint, Ground, Open, Verdict, Waiting
 from jobguard.runs.records.schedule import (
     CLEAN_UP,
     HOSTS,
@@ -623,7 +623,12 @@ def test_a_problem_keeps_its_start_while_its_runs_wait_and_are_dropped(scene: Sc
     first, starts = scene.waits(900, published=1, queue="other"), []
     starts.append(observe.status(scene.client).attention[0].since)
     scene.client.delete(scene.keys.open(first.occurrence))
-    ended(scene.client, first.ended(Verdict.LATE, reason=recovery.NO_WORKER, finished=NOW, nonce="n"))
+    ended(
+        scene.client,
+        first.ended(
+            Verdict.LATE, reason=recovery.NO_WORKER, ground=Ground.NO_WORKER, finished=NOW, nonce="n"
+        ),
+    )
     starts.append(observe.status(scene.client).attention[0].since)
     scene.waits(300, published=1, queue="other")
     assert [*starts, observe.status(scene.client).attention[0].since] == [first.nominal] * 3
@@ -666,24 +671,6 @@ def test_the_doctor_warns_if_nothing_would_report_the_death_of_the_only_host(sce
     with receiver() as service:
         Heartbeat(service.url, count(1).__next__, scene.client).look()
     assert heartbeat() == ("pass", False)
-
-
-def test_the_reasons_that_beats_write_are_understood() -> None:
-    """If this fails, a phrase was reworded that is a part of the stored format."""
-    run = Open(n=1, r=0, job="digest", nominal=NOW, task="t", send_error="refused")
-    attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="x", since=NOW, error="killed")
-    ends: list[Any] = [
-        recovery._late(run, recovery.Workers.GUARDED),
-        recovery._late(msgspec.structs.replace(run, published=1), recovery.Workers.GUARDED),
-        recovery._lost(run, attempt, None, NOW),
-        recovery.End(Verdict.UNCLAIMED, BROADCAST),
-    ]
-    assert [done("digest", 0, each.verdict, each.reason).read_reason() for each in ends] == [
-        (Ground.NOT_PUBLISHED, "refused"),
-        (Ground.NO_WORKER, ""),
-        (Ground.OTHER, "killed"),
-        (Ground.BROADCAST, ""),
-    ]
 
 
 # --- rewording ----------------------------------------------------------------------------------

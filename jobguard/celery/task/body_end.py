@@ -17,7 +17,7 @@ from jobguard.body.current import HandedOver
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.stopping import RunAborted
 from jobguard.inputs.masking import error_text, kept_text
-from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.run import Ground, Verdict
 
 
 class How(Enum):
@@ -45,6 +45,7 @@ class BodyFacts:
     """What a body has done that bears on its ending."""
 
     skipped: str = ""  # why it did not begin: it did not get its key, or `before_start` objected
+    skip_ground: Ground = Ground.OTHER
     retry_at: datetime | None = None  # Celery has published a retry, so the run does not end with this body
     asked_to_leave: bool = False  # `checkpoint` has raised HandedOver, so its work is not done
     failure: str = ""  # the error, if FAILURE is the last state that it stored with `update_state`
@@ -67,6 +68,7 @@ class Ending:
     verdict: Verdict = Verdict.LOST
     reason: str = ""
     error: str = ""
+    ground: Ground = Ground.OTHER
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +96,7 @@ def ending(
         case How.RAISED if refused:  # a verdict would leave the rest of the work undone
             return Ending(Step.LOSE, reason=f"its claim was gone, and the body raised {error}")
         case _ if body.skipped:
-            return Ending(Step.FINISH, Verdict.SKIPPED, body.skipped)
+            return Ending(Step.FINISH, Verdict.SKIPPED, body.skipped, ground=body.skip_ground)
         case how if how is How.RETURNED or (how is How.IGNORED and body.workflow):
             return Ending(Step.FINISH, Verdict.RAN)
         case How.IGNORED if not body.failure:

@@ -45,6 +45,7 @@ from jobguard.runs import call_limits
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed, QueuedTurn, Turn, TurnQueue
 from jobguard.runs.keys import Occurrence, stamp, task_id
 from jobguard.runs.records.header import HEADER, read_header
+from jobguard.runs.records.run import Ground
 from jobguard.runs.records.subtasks import SUBTASK, read_subtask
 from jobguard.runs.transaction_parts import Seen, Transaction
 from jobguard.system.clock import boottime
@@ -338,6 +339,8 @@ class LimitedCall:
         when, until = done.finished.replace(microsecond=0), done.until.replace(microsecond=0)
         by = f"{done.host} pid {done.pid}"
         window = "" if self.within else f", once until {stamp(until)}"
+        if not self.within:
+            notes_of(self.request).body.skip_ground = Ground.NOT_WANTED
         raise Skipped(f"{self.name} was completed by {by} at {stamp(when)}{window}")
 
     def _taken_by(self, stood: tuple[QueuedTurn, ...]) -> str:

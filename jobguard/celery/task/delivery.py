@@ -128,7 +128,9 @@ class Delivery:
 
     def done_without_claim(self, verdict: Verdict, reason: str, **more: Any) -> Done:
         run = {"job": self.header.job, "nominal": self.occurrence.nominal, "task": self.task.name}
-        return Done(**self._fields() | run | more, verdict=verdict, reason=reason, finished=datetime.now(UTC))
+        return Done.new(
+            **self._fields() | run | more, verdict=verdict, reason=reason, finished=datetime.now(UTC)
+        )
 
     def ending_unguarded(self, keys: Keys, verdict: Verdict, reason: str, **more: Any) -> Transaction[bool]:
         """Return the step that records the verdict of a body that ran without the store."""

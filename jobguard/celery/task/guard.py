@@ -45,7 +45,7 @@ from jobguard.inputs.masking import traceback_text
 from jobguard.runs import checkpoints, claim_endings
 from jobguard.runs.keys import Keys, Occurrence, cluster_name
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Active, Done, Open, Outcome, Verdict
+from jobguard.runs.records.run import Active, Done, Ground, Open, Outcome, Verdict
 from jobguard.runs.recovery import DEADLINE_GRACE
 from jobguard.runs.restore import RESTORED, is_from_backup
 from jobguard.runs.transaction_parts import Transaction, Written, kvs
@@ -173,7 +173,7 @@ class ClaimedRun:
         # The cluster of the store's backup may have started this run. The leading beat ends all such runs,
         # but a message may arrive before it has done so.
         if is_from_backup(claim.opened.record, cluster_name(process.client.cluster_id())):
-            run._end_unstarted(Verdict.MISSED, RESTORED)
+            run._end_unstarted(Verdict.MISSED, RESTORED, Ground.RESTORED)
         run.end_if_late()
         logger.info("%s started on %s, token %d", delivery, claim.attempt.holder, claim.token)
         return run
@@ -191,9 +191,9 @@ class ClaimedRun:
         if store_time > record.deadline + DEADLINE_GRACE:
             self._end_unstarted(Verdict.LATE, "its message came to a worker after its start_deadline")
 
-    def _end_unstarted(self, verdict: Verdict, reason: str) -> NoReturn:
+    def _end_unstarted(self, verdict: Verdict, reason: str, ground: Ground = Ground.OTHER) -> NoReturn:
         with self.process.recording():
-            self._finish(verdict, reason=reason)
+            self._finish(verdict, reason=reason, ground=ground)
         resend.drop(self.delivery, self.delivery.fate(NotRun.OVER), reason)
 
     def why_gone(self, held: Mapping[bytes, int] | None) -> str:
@@ -258,7 +258,7 @@ class ClaimedRun:
         ended = ending(end, notes.body, flagged=flagged, refused=refused, revoked=request.id in revoked)
         match ended.step:
             case Step.FINISH:
-                how: dict[str, Any] = {"reason": ended.reason, "error": ended.error}
+                how: dict[str, Any] = {"reason": ended.reason, "error": ended.error, "ground": ended.ground}
                 if end.how is How.RETURNED and ended.verdict is Verdict.RAN:
                     self.output.returned = end.value
                     result = saved_results.encode_result(self.delivery.task, request, end.value)

@@ -27,7 +27,7 @@ from jobguard.errors import JobguardError
 from jobguard.runs import claims
 from jobguard.runs.claims import Rejected, RejectionReason
 from jobguard.runs.records.encoding import encode
-from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
+from jobguard.runs.records.run import Attempt, Done, Ground, Open, Outcome, Verdict
 from jobguard.runs.records.worker import RejectedDelivery
 from jobguard.runs.restore import is_of_former_store
 from jobguard.runs.state import Phase, reads, state_of
@@ -185,25 +185,28 @@ def _is_settled_soon(delivery: Delivery, done: Done) -> bool:
     return True
 
 
-def _running_instead(process: PoolProcess, refused: Rejected) -> str:
-    """Describe the run that keeps this one from starting, and when its worker last renewed its lease.
+def _running_instead(process: PoolProcess, refused: Rejected) -> tuple[str, str] | None:
+    """Describe the run that keeps this one from starting: in a few words, and in full.
 
-    Returns "" if that run has ended since, or may be dead. This run then waits until the beat has found out.
+    Returns None if that run has ended since, or may be dead. This run then waits until the beat knows.
     """
     other, claim = refused.other, refused.holder
     assert other is not None, "it overlaps with something"
     assert claim is not None, "which has begun"
+    running = f"running on {claim.holder}"
     try:
         state = state_of(process.client.txn(success=reads(process.keys, other, claim.n, claim.r)))
         if not state.open or state.phase is Phase.LAPSED:
-            return ""
+            return None
         if not state.active:  # it waits for a rerun, a retry or its subtasks, and counts as running
             how = "waiting for the subtasks of" if state.open.record.waiting else "to run again, last on"
-            return claims.overlap_text(other, claim, how)
+            return f"{how} {claim.holder}", claims.overlap_text(other, claim, how)
         lease = process.client.time_to_live(state.active.lease)
     except JobguardError:
-        return refused.text
-    return refused.text + (f", renewed {lease.grantedTTL - lease.TTL} s ago" if lease.TTL >= 0 else "")
+        return running, refused.text
+    return running, refused.text + (
+        f", renewed {lease.grantedTTL - lease.TTL} s ago" if lease.TTL >= 0 else ""
+    )
 
 
 @cache  # once for each job
@@ -229,10 +232,11 @@ def _wait_for_turn(process: PoolProcess, delivery: Delivery, opened: Seen[Open] 
 def _skip_if_in_the_way(process: PoolProcess, delivery: Delivery, refused: Rejected) -> None:
     header, blocked_by = delivery.header, refused.other and refused.other.nominal
     skipped = delivery.done_without_claim(Verdict.SKIPPED, "", pid=process.pid, blocked_by=blocked_by)
-    if not (reason := _running_instead(process, refused)):  # may take seconds, so the verdict is dated before
+    if not (other := _running_instead(process, refused)):  # may take seconds, so the verdict is dated before
         return
     _log_first_skip(header.job)
-    done = replace(skipped, reason=reason)
+    detail, reason = other
+    done = replace(skipped, reason=reason, ground=Ground.IN_THE_WAY, detail=detail)
     at = claims.retry_to_settle(refused.waiting, header.n, delivery.r)
     step = claims.settle(process.keys, delivery.occurrence, header.n, at, done, identity=header.identity)
     process.send_briefly(delivery.nonce, step, time.monotonic() + process.settings.timeout)

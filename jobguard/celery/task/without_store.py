@@ -68,7 +68,12 @@ class UnguardedRun:
         if ended.step is Step.GIVE_BACK:
             resend.carry_out(delivery, delivery.fate(NotRun.HANDED_BACK))
         elif ended.step is Step.FINISH:
-            more = {"pid": process.pid, "started": self._started, "error": ended.error}
+            more = {
+                "pid": process.pid,
+                "started": self._started,
+                "error": ended.error,
+                "ground": ended.ground,
+            }
             step = delivery.ending_unguarded(process.keys, ended.verdict, body.skipped or self._why, **more)
             # All runs of a batch have the same nonce.
             process.leave_unsent(f"{delivery.nonce}-unguarded-{secrets.token_hex(4)}", step)

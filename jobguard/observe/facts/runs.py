@@ -34,9 +34,9 @@ from jobguard.runs.records.run import (
     Attempt,
     Checkpoint,
     Done,
+    Ground,
     Open,
     Verdict,
-    is_about_subtasks,
 )
 from jobguard.runs.state import Phase, RunState, states_of
 
@@ -115,7 +115,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     is the id of the run that was in progress when this one was skipped, or null if that is not known. `queue`
     is where its message went. It is known for a run that has not ended or was late. `waits_for` is
     "subtasks" or "workflow" if its task has ended, and the run stays open for these. `output` has the last
-    lines that a command has printed, and is empty for viewers.
+    lines that a command has printed, and is empty for viewers. If its subtasks made the run fail or be lost,
+    `subtasks_at_end` has their counts at that time, in a few words.
 
     Only a single run has the fields from `history` on. `arguments` are those that it was sent with, like
     JSON. If they were not recorded, they are the job's, or null if that has changed since, and
@@ -156,6 +157,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     abandoned: bool = False  # its host is gone, and only the job's next start will end it
     progress: RunProgress | None = None
     subtasks: RunSubtasks | None = None
+    subtasks_at_end: str = ""
     waits_for: str = ""
     history: list[RunAttempt] | msgspec.UnsetType = msgspec.UNSET
     refusals: list[Refusal] | msgspec.UnsetType = msgspec.UNSET
@@ -442,7 +444,7 @@ def ended_runs(kvs: Iterable[KeyValue]) -> Iterator[Run]:
 
 def _ended_run(done: Done) -> Run:
     duration = (done.finished - done.started).total_seconds() if done.started else None
-    blocking = done.run_in_the_way
+    blocking, (ground, detail) = done.run_in_the_way, done.read_reason()
     return Run(
         id=run_id(done.occurrence),
         job=done.job,
@@ -467,6 +469,7 @@ def _ended_run(done: Done) -> Run:
         output=done.output,
         count=done.count,
         queue=done.queue,
+        subtasks_at_end=detail if ground is Ground.SUBTASKS else "",
         blocked_by=run_id(blocking) if blocking else None,
     )
 
@@ -481,9 +484,9 @@ def with_subtasks(reader: Reader, runs: Sequence[Run]) -> list[Run]:
 
 
 def _mentioning(run: Run, subtasks: RunSubtasks) -> Run:
-    if subtasks.text in run.why:  # its verdict has the same counts
+    if run.subtasks_at_end == subtasks.text:
         why = run.why
-    elif run.verdict == Verdict.LOST and is_about_subtasks(run.reason):  # its verdict has older ones
+    elif run.verdict == Verdict.LOST and run.subtasks_at_end:
         why = f"The run gave up waiting for its subtasks. By now, {subtasks.text}."
     else:
         why = f"{run.why.removesuffix('.')}; {subtasks.text}."

@@ -334,10 +334,9 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
         since=since,
         host=last.host,
         error=last.error or last.reason,
-        detail=detail,
+        detail=last.error or last.reason if ground is Ground.SUBTASKS else detail,
         printed=printed,
-        # The stored reason begins with their counts.
-        subtasks=detail.partition(":")[0].partition(";")[0] if ground is Ground.SUBTASKS else "",
+        subtasks=detail if ground is Ground.SUBTASKS else "",
         route=found,
     )
 

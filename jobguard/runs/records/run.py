@@ -3,13 +3,14 @@
 import re
 from contextlib import suppress
 from datetime import datetime, timedelta
-from enum import Enum, StrEnum, auto
+from enum import StrEnum
 from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import asdict
 
 from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record
+from jobguard.runs.records.operator import Audit
 from jobguard.system.struct_types import build_decoders, structs_in
 
 RERUN_WAIT_MAX = timedelta(days=1)  # how long a rerun or retry, which blocks its job, may wait for a worker
@@ -71,11 +72,11 @@ class Open(Record, frozen=True, kw_only=True):
     def ended(self, verdict: "Verdict", **how: Any) -> "Done":
         """Return the record of this run with a verdict. `how` has the further fields of `Done`."""
         if self.waiting:
-            return replace(self.waiting.done, verdict=verdict, **how)
+            return Done.new(**asdict(self.waiting.done) | how | {"verdict": verdict})
         known = ("job", "nominal", "task", "trigger", "n", "r", "lost", "killed")
         if verdict is Verdict.LATE:
             how = {"queue": self.queue, "deadline": self.deadline, **how}
-        return Done(verdict=verdict, **{name: getattr(self, name) for name in known}, **how)
+        return Done.new(verdict=verdict, **{name: getattr(self, name) for name in known}, **how)
 
 
 class Active(Record, frozen=True, kw_only=True):
@@ -184,24 +185,24 @@ BROADCAST = "it is a broadcast"
 """How the reason begins if a run is unclaimed only because its message went to all workers."""
 
 
-def is_about_subtasks(reason: str) -> bool:
-    """Whether the reason or error of a verdict begins with the counts of the run's subtasks."""
-    return bool(re.match(r"[\d,]+ of [\d,]+ subtasks? ", reason))
+class Ground(StrEnum):
+    """Why a run has got its verdict, where the verdict alone does not say enough. The values are stored."""
+
+    OTHER = "other"  # the detail of a lost attempt is its error, without the process
+    BROADCAST = "broadcast"  # unclaimed, because it went to all workers
+    NO_WORKER = "no-worker"  # late, because no worker started it
+    NOT_PUBLISHED = "not-published"  # late, because no beat could send it; the detail is the error
+    NO_BEAT = "no-beat"  # missed, because no beat led
+    RESTORED = "restored"  # missed, because the store was restored; it may have run
+    EXIT_CODE = "exit-code"  # failed, because a command did not exit with 0
+    SUBTASKS = "subtasks"  # failed or lost by the subtasks that it waited for; the detail has their counts
+    PAUSED = "paused"  # skipped, because the job was paused
+    NOT_WANTED = "not-wanted"  # skipped, because the task's option `once` was met already
+    IN_THE_WAY = "in-the-way"  # skipped for another run of its job; the detail says what that one was doing
+    OPERATOR = "operator"  # released; the detail says by whom, and why
 
 
-class Ground(Enum):
-    """Why a run has got its verdict, where the verdict alone does not say enough."""
-
-    OTHER = auto()
-    BROADCAST = auto()  # unclaimed, because it went to all workers
-    NO_WORKER = auto()  # late, because no worker started it
-    NOT_PUBLISHED = auto()  # late, because no beat could send it
-    NO_BEAT = auto()  # missed, because no beat led
-    RESTORED = auto()  # missed, because the store was restored; it may have run
-    EXIT_CODE = auto()  # failed, because a command did not exit with 0
-    SUBTASKS = auto()  # failed or lost, because of the subtasks that it waited for
-    NOT_WANTED = auto()  # skipped for a pause, or because the task's option `once` was met already
-    IN_THE_WAY = auto()  # skipped for another run of its job
+_GROUNDS = {each.value: each for each in Ground}
 
 
 class Done(Record, frozen=True, kw_only=True):
@@ -212,7 +213,9 @@ class Done(Record, frozen=True, kw_only=True):
     verdict: Verdict
     nonce: str  # of the process that wrote it
     finished: datetime
-    reason: str = ""
+    reason: str = ""  # only for people
+    ground: str = ""  # see `read_reason`; plain text, so that a later build can add a Ground
+    detail: str | None = None  # likewise
     task: str = ""
     trigger: str = "schedule"  # as in Open; or host, if the hosts start the job themselves
     n: int = 0
@@ -237,45 +240,24 @@ class Done(Record, frozen=True, kw_only=True):
     workers: str = ""  # what they were doing when a beat dropped it as late; only for people
     killed: bool = False  # as in Open
 
+    @classmethod
+    def new(cls, *, verdict: Verdict, ground: str = "", **fields: Any) -> "Done":
+        """Return a verdict to be stored. Only a success has no ground, because most records are successes."""
+        return cls(verdict=verdict, ground="" if verdict is Verdict.RAN else ground or Ground.OTHER, **fields)
+
     @property
     def occurrence(self) -> Occurrence:
         return Occurrence(self.job, self.nominal)
 
     def read_reason(self) -> tuple[Ground, str]:
-        """Return the ground that `reason` names, and its detail, such as the error without the process.
+        """Return why the run has got its verdict, and a detail, which by default is the error or the reason.
 
-        Nothing else may look into a reason. Released builds write and read these very phrases, so they are
-        a part of the stored format, and the rest of a reason can be reworded.
+        Decisions use this, and never look into `reason`. A ground that a later build has added is OTHER.
         """
-        match self.verdict:
-            case Verdict.UNCLAIMED if self.reason.startswith("it is a broadcast"):
-                return Ground.BROADCAST, ""
-            case Verdict.LATE if "no worker started it before its start_deadline" in self.reason:
-                return Ground.NO_WORKER, ""
-            case Verdict.LATE if self.reason.startswith("it could not be published"):
-                return Ground.NOT_PUBLISHED, self.reason.partition("; sending failed with ")[2]
-            case Verdict.MISSED if "the store was restored" in self.reason:
-                return Ground.RESTORED, self.reason
-            case Verdict.MISSED if self.reason.startswith("no beat led") or not self.reason:
-                why, _, policy = (self.reason or "no beat led when it was due").partition("; catch_up is ")
-                return (
-                    Ground.NO_BEAT,
-                    why + f", and the job's catch_up policy ({policy}) does not include it" * bool(policy),
-                )
-            case Verdict.FAILED if self.error.startswith("the command "):
-                return Ground.EXIT_CODE, self.error
-            case Verdict.FAILED | Verdict.LOST if is_about_subtasks(self.error or self.reason):
-                return Ground.SUBTASKS, self.error or self.reason
-            case Verdict.LOST if not self.error:
-                return Ground.OTHER, self.reason.partition(" was lost")[2].partition(": ")[2] or self.reason
-            case Verdict.SKIPPED if (
-                self.reason.startswith("the job was paused") or ", once until " in self.reason
-            ):
-                return Ground.NOT_WANTED, self.reason
-            case Verdict.SKIPPED if not self.token and " is " in self.reason:
-                due, _, how = self.reason.partition(" is ")  # of the other run
-                return Ground.IN_THE_WAY, f"{due} {how.partition(' since ')[0]}"
-        return Ground.OTHER, self.error or self.reason
+        if not self.ground:
+            return _read_old_reason(self)
+        detail = self.error or self.reason if self.detail is None else self.detail
+        return _GROUNDS.get(self.ground, Ground.OTHER), detail
 
     @property
     def is_broadcast(self) -> bool:
@@ -291,14 +273,52 @@ class Done(Record, frozen=True, kw_only=True):
         """The run that had not ended when this one was skipped for it. Release 0.1.0 has no `blocked_by`."""
         if self.blocked_by:
             return Occurrence(self.job, self.blocked_by)
-        ground, detail = self.read_reason()
-        with suppress(ValueError):
-            return (
-                Occurrence(self.job, moment(detail.partition(" ")[0]))
-                if ground is Ground.IN_THE_WAY
-                else None
-            )
+        if self.read_reason()[0] is Ground.IN_THE_WAY and not self.ground:
+            with suppress(ValueError):
+                return Occurrence(self.job, moment(self.reason.partition(" ")[0]))
         return None
+
+
+def _read_old_reason(done: Done) -> tuple[Ground, str]:
+    """Find the ground of a verdict that a build before 0.5.0 has written, or has copied into a summary.
+
+    Those builds look for these very phrases in our verdicts, too. Only the rest of a reason can be reworded.
+    """
+    reason, text = done.reason, done.error or done.reason
+    match done.verdict:
+        case Verdict.UNCLAIMED if reason.startswith("it is a broadcast"):
+            return Ground.BROADCAST, text
+        case Verdict.LATE if "no worker started it before its start_deadline" in reason:
+            return Ground.NO_WORKER, ""
+        case Verdict.LATE if reason.startswith("it could not be published"):
+            return Ground.NOT_PUBLISHED, reason.partition("; sending failed with ")[2]
+        case Verdict.MISSED if "the store was restored" in reason:
+            return Ground.RESTORED, reason
+        case Verdict.MISSED if reason.startswith("no beat led") or not reason:
+            why, _, policy = (reason or "no beat led when it was due").partition("; catch_up is ")
+            excluded = f", and the job's catch_up policy ({policy}) does not include it"
+            return Ground.NO_BEAT, why + excluded * bool(policy)
+        case Verdict.FAILED if done.error.startswith("the command "):
+            return Ground.EXIT_CODE, done.error
+        case Verdict.FAILED | Verdict.LOST if re.match(r"[\d,]+ of [\d,]+ subtasks? ", text):
+            return Ground.SUBTASKS, text.partition(":")[0].partition(";")[0]
+        case Verdict.LOST if not done.error:
+            return Ground.OTHER, reason.partition(" was lost")[2].partition(": ")[2] or reason
+        case Verdict.SKIPPED if reason.startswith("the job was paused"):
+            return Ground.PAUSED, reason
+        case Verdict.SKIPPED if ", once until " in reason:
+            return Ground.NOT_WANTED, reason
+        case Verdict.SKIPPED if not done.token and " is " in reason:
+            return Ground.IN_THE_WAY, reason.partition(" is ")[2].partition(" since ")[0].partition(";")[0]
+        case Verdict.RELEASED if "released by " in reason:
+            return Ground.OPERATOR, reason.partition("released by ")[2]
+    return Ground.OTHER, text
+
+
+def released_by(audit: Audit) -> dict[str, Any]:
+    """Return the fields of `Done` that say which operator has ended a run, and why."""
+    who = f"{audit.by}: {audit.reason}"
+    return {"reason": f"released by {who}", "ground": Ground.OPERATOR, "detail": who}
 
 
 class Waiting(Record, frozen=True, kw_only=True):

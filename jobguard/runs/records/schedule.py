@@ -289,7 +289,7 @@ class Control(Record, frozen=True, kw_only=True):
     @property
     def skip_reason(self) -> str:
         """The reason in the verdict of a run that this pause skips."""
-        # Its first words are a part of the stored format: see `Done.read_reason`.
+        # Builds before 0.5.0 look for its first words.
         return f"the job was paused by {self.by}: {self.why}"
 
     def pauses(self, now: datetime) -> bool:

@@ -6,7 +6,7 @@ import pytest
 
 from jobguard import schedules
 from jobguard.celery.beat.leader_store import Stale
-from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.run import Ground, Verdict
 from tests.celery.stage import (
     ANN,
     START,
@@ -96,7 +96,7 @@ def test_a_paused_job_starts_nothing_and_says_why(stage: Stage) -> None:
     assert (stage.sent, stage.open()) == ([], [])
     (done,) = stage.done()
     assert done.verdict is Verdict.SKIPPED
-    assert done.reason == "the job was paused by ann: the mail server moves"
+    assert done.read_reason() == (Ground.PAUSED, "the job was paused by ann: the mail server moves")
 
 
 @pytest.mark.parametrize(("until", "resumed"), [(None, (70, 121)), (START + timedelta(minutes=70), (121,))])

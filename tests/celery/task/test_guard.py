@@ -366,7 +366,7 @@ def test_no_run_is_skipped_for_one_that_has_ended_since(bench: Bench, app: Celer
     TaskGuard(app).run(task, task.request, header(bench.namespace, other, 1), lambda: None)
     claim = Active(n=1, r=0, host="here", pid=1, nonce="n", since=other.nominal)
     refused = Rejected(RejectionReason.OVERLAP, overlap_text(other, claim), claim, other=other)
-    assert _running_instead(TaskGuard(app).own_process(), refused) == ""
+    assert _running_instead(TaskGuard(app).own_process(), refused) is None
 
 
 def test_a_run_behind_one_that_may_be_dead_goes_back_to_the_beat(

@@ -184,7 +184,7 @@ def pool_process(answer: Rejected | BaseException) -> Any:
 def test_what_cannot_be_claimed_comes_again_though_no_beat_can_send_it(
     task: Any, sent: list[dict[str, Any]], answer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rejected, "_running_instead", lambda *_: "another one")
+    monkeypatch.setattr(rejected, "_running_instead", lambda *_: ("running", "another one"))
 
     def claim(ours: dict[str, Any]) -> None:
         delivery = Delivery.read(task, delivered(ours), {**ours, "overlap": "wait", **HANDED_ON_ENOUGH})

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from jobguard.celery.beat.schedule.job import Job
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.times import Due, Missed, period_after
-from jobguard.runs.records.run import Done, Open, Verdict
+from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.restore import RESTORED, is_from_backup
 from jobguard.runs.state import RunState
@@ -21,6 +21,7 @@ from jobguard.runs.transaction_parts import TOGETHER
 
 _PERIOD_MIN = timedelta(seconds=2)
 """The leader publishes at most two waiting runs of a job per second, so a faster job would never catch up."""
+_QUEUED = "another run of the job is waiting already; overlap is queue-one"
 _FAULTY = "planning the job failed when it was due, and the leading beat's log has the error"
 
 
@@ -90,13 +91,15 @@ def _missed(facts: JobFacts, missed: Missed) -> Open | Done:
     job, control = facts.job, facts.control
     done = job.missed(missed, facts.now, facts.nonce)
     # This store never hears of a run that was sent without the old one, and a pause may have ended there.
-    if missed.reason == RESTORED:
+    if missed.is_ruled_out:
         return done
     if missed.count == 1 and missed.nominal in facts.sent_offline:
         return job.opened_offline(missed.nominal, facts.now, facts.nonce)
     if control.skips(missed.until + job.delay):
-        return replace(done, verdict=Verdict.SKIPPED, reason=control.skip_reason)
-    return replace(done, reason=_FAULTY) if facts.was_faulty else done
+        return replace(
+            done, verdict=Verdict.SKIPPED, reason=control.skip_reason, ground=Ground.PAUSED, detail=None
+        )
+    return replace(done, reason=_FAULTY, ground=Ground.OTHER, detail=None) if facts.was_faulty else done
 
 
 def _started(facts: JobFacts, nominal: datetime, found: Due, others: Collection[RunState]) -> Open | Done:
@@ -107,21 +110,21 @@ def _started(facts: JobFacts, nominal: datetime, found: Due, others: Collection[
     starves = facts.starves and nominal == found.starts[0]
     run = job.opened(nominal, now, several=several, planner=facts.intent, behind=behind, starves=starves)
     if objection := _why_not_started(job, run, facts.control, now, others):
-        verdict, reason = objection
-        return run.ended(verdict, reason=reason, finished=now, nonce=facts.nonce)
+        verdict, ground, reason = objection
+        return run.ended(verdict, reason=reason, ground=ground, finished=now, nonce=facts.nonce)
     return run
 
 
 def _why_not_started(
     job: Job, run: Open, control: Control, now: datetime, others: Collection[RunState]
-) -> tuple[Verdict, str] | None:
-    """Return the verdict and the reason if a due run does not start; None if it does."""
+) -> tuple[Verdict, Ground, str] | None:
+    """Return the verdict, its ground and its reason if a due run does not start; None if it does."""
     if control.skips(run.nominal + job.delay):
-        return Verdict.SKIPPED, control.skip_reason
+        return Verdict.SKIPPED, Ground.PAUSED, control.skip_reason
     if run.deadline and run.deadline <= now:
-        return Verdict.MISSED, "no beat led before its start_deadline"
+        return Verdict.MISSED, Ground.NO_BEAT, "no beat led before its start_deadline"
     if job.policy.overlap == "queue-one" and _has_waiting_run(others):
-        return Verdict.SKIPPED, "another run of the job is waiting already; overlap is queue-one"
+        return Verdict.SKIPPED, Ground.IN_THE_WAY, _QUEUED
     return None
 
 

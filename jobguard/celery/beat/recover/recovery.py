@@ -292,7 +292,9 @@ class Recovery:
             reason += f" ({self._unguarded_workers(opened)})"
         at, nonce = end.at or store.clock(), secrets.token_hex(8)
         how = {"reason": reason, "error": end.error, "workers": end.workers}
-        done = opened.record.ended(verdict, finished=at, nonce=nonce, **how)
+        done = opened.record.ended(
+            verdict, finished=at, nonce=nonce, ground=end.ground, detail=end.detail, **how
+        )
         step = beat_transactions.close(store.keys, store.fence, opened, done, lost)
         if isinstance(store.send(step), Written):
             log = logger.info if verdict is Verdict.RAN else logger.warning

@@ -29,7 +29,7 @@ from jobguard.jobs.times import (
     times_of,
 )
 from jobguard.runs.keys import Occurrence
-from jobguard.runs.records.run import Done, Open, Verdict
+from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import CODE, StoredSchedule
 
 _MOVED = "its crontab was moved to a time that had passed, and the job does not catch up so far"
@@ -192,13 +192,18 @@ class Job:
         return msgspec.structs.replace(record, published=1, published_at=now)
 
     def missed(self, missed: Missed, now: datetime, nonce: str) -> Done:
-        return Done(
+        """Return the verdict of runs that will not start. A beat rules runs out only after a restore."""
+        ground = Ground.RESTORED if missed.is_ruled_out else Ground.NO_BEAT
+        is_moved = missed.nominal == self.owed
+        return Done.new(
             job=self.name,
             nominal=missed.nominal,
             verdict=Verdict.MISSED,
             nonce=nonce,
             finished=now,
-            reason=_MOVED if missed.nominal == self.owed else missed.reason,
+            reason=_MOVED if is_moved else missed.reason,
+            ground=Ground.OTHER if is_moved else ground,
+            detail=None if is_moved else missed.detail,
             task=self.task,
             count=missed.count,
             until=missed.until if missed.until != missed.nominal else None,

@@ -145,7 +145,7 @@ class Dispatcher:
             case Sent.YES:
                 return planned, result.queue
             case Sent.UNCLAIMABLE:
-                self._end(planned, Verdict.UNCLAIMED, reason=result.why)
+                self._end(planned, Verdict.UNCLAIMED, reason=result.why, ground=result.ground)
             case Sent.FORBIDDEN:
                 self._end(planned, Verdict.FAILED, reason="its message was not sent", error=result.why)
             case Sent.NO | Sent.REJECTED | Sent.MAYBE:
@@ -182,9 +182,11 @@ class Dispatcher:
         if noted != record and not record.published:
             self.store.send(beat_transactions.note(self.store.keys, self.store.fence, planned, noted))
 
-    def _end(self, planned: Seen[Open], verdict: Verdict, *, reason: str, error: str = "") -> None:
+    def _end(
+        self, planned: Seen[Open], verdict: Verdict, *, reason: str, error: str = "", ground: str = ""
+    ) -> None:
         done = planned.record.ended(
-            verdict, reason=reason, error=error, finished=self.store.clock(), nonce=self.nonce
+            verdict, reason=reason, error=error, ground=ground, finished=self.store.clock(), nonce=self.nonce
         )
         self.store.send(beat_transactions.close(self.store.keys, self.store.fence, planned, done))
         logger.warning("jobguard: %s: %s, %s", occurrence_text(done.occurrence), verdict, error or reason)

@@ -38,7 +38,7 @@ from jobguard.celery.beat.send.sending import Message, SendResult, Sent
 from jobguard.inputs.masking import error_text
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.header import HEADER, header
-from jobguard.runs.records.run import Open
+from jobguard.runs.records.run import Ground, Open
 from jobguard.settings import Settings
 
 logger = get_logger("jobguard.beat")
@@ -107,7 +107,7 @@ class Publisher:
         if message.refusal:
             return SendResult(Sent.FORBIDDEN, message.refusal)
         if before := self._sent_unguarded.get(record.occurrence):
-            return SendResult(Sent.UNCLAIMABLE, before)
+            return SendResult(Sent.UNCLAIMABLE, before, ground=Ground.BROADCAST)
         if entry is None:
             assert job.stored is not None, "a job has an entry or a stored definition"
             entry = scheduler.Entry(**stored_entry(job.stored), app=scheduler.app)
@@ -157,7 +157,9 @@ class Publisher:
     def result_of(self, seen: Departure) -> SendResult:
         """Return what became of a message. After an error, that may take a new connection to the broker."""
         if (error := seen.error) is None:
-            return SendResult(Sent.UNCLAIMABLE if seen.broadcast else Sent.YES, seen.broadcast, seen.queue)
+            if seen.broadcast:
+                return SendResult(Sent.UNCLAIMABLE, seen.broadcast, seen.queue, ground=Ground.BROADCAST)
+            return SendResult(Sent.YES, queue=seen.queue)
         wrapped = error.__context__ if isinstance(error, celery.beat.SchedulingError) else None
         why = stored_error(wrapped or error)
         is_unanswered = _is_unanswered(error, self._scheduler.connection.connection_errors)

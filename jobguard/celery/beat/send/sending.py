@@ -6,7 +6,7 @@ from enum import Enum, auto
 from typing import Any
 
 from jobguard.celery.beat.schedule.job import Job
-from jobguard.runs.records.run import Open
+from jobguard.runs.records.run import Ground, Open
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +41,7 @@ class SendResult:
     # Set if a project's own scheduler has sent it. No beat sends such a run again, because that would repeat
     # whatever else the scheduler does for a message.
     task_id: str = ""
+    ground: Ground = Ground.OTHER  # of the run's verdict
 
     @property
     def has_left(self) -> bool:
