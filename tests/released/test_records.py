@@ -1,17 +1,19 @@
-"""What each released build has stored opens whole: a node's file, and a backup."""
+"""What each released build has stored opens whole: a node's file, a backup, and a schema in PostgreSQL."""
 
 import json
+import lzma
 import subprocess
 import sys
 import tarfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import psycopg
 import pytest
 
-from jobguard import Client
+from jobguard import Client, observe, schedules
 from jobguard.celery.task.saved_results import decode_result, kept_result
 from jobguard.runs.call_limits import Completed
 from jobguard.runs.keys import Keys
@@ -20,9 +22,18 @@ from jobguard.runs.records.encoding import Record, decode, encode
 from jobguard.runs.records.header import Header
 from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import StoredSchedule
-from jobguard.runs.records.subtasks import FailedDays, Failing, Outstanding, Tally, read_subtask
-from tests.harness.releases import RELEASES, SINCE_0_2, SINCE_0_3
-from tests.harness.stores import Cluster, make
+from jobguard.runs.records.subtasks import (
+    FailedDays,
+    Failing,
+    Lookout,
+    OpenAccount,
+    Outstanding,
+    Tally,
+    read_subtask,
+)
+from tests.harness.postgres import Postgres
+from tests.harness.releases import RELEASES, SINCE_0_2, SINCE_0_3, SINCE_0_4
+from tests.harness.stores import Cluster, Kind, make
 from tests.released.readings import FLAGS, keys_of, readings
 
 HERE = Path(__file__).parent
@@ -86,6 +97,10 @@ def test_every_key_is_there_with_its_value_and_revision(
 
 def test_operators_see_what_they_saw(client: Client, recorded: Path) -> None:
     """Schedules, pauses, runs with verdicts and attempts, locks, configuration, audit. More may be told."""
+    assert_same_readings(client, recorded)
+
+
+def assert_same_readings(client: Client, recorded: Path) -> None:
     for file in recorded.glob("readings*.txt"):
         namespace = file.stem.partition("-")[2] or "default"
         with Client(client.urls, namespace=namespace, timeout=30) as reader:
@@ -106,12 +121,40 @@ def test_alarms_are_read_whole(client: Client) -> None:
     assert_read_whole(client, Keys("shop"), kinds)
 
 
+@pytest.mark.parametrize("recorded", SINCE_0_4, indirect=True)
+def test_open_and_closed_incidents_are_read_whole(client: Client) -> None:
+    assert_read_whole(client, Keys("mail"), {"alarms": Alarm, "closed-subtasks": Acknowledgement})
+
+
+@pytest.mark.parametrize("release", SINCE_0_4)
+def test_a_released_schema_in_postgres_opens_whole_and_accepts_writes(
+    release: str, stores: Callable[[Kind], Cluster]
+) -> None:
+    """The database has the released tables and functions, and jobguard takes it for the same server's."""
+    recorded, (server,) = HERE / release / "postgres", stores("postgres").nodes
+    assert isinstance(server, Postgres)
+    url = server.url_of(server.new_database())
+    with psycopg.connect(url) as database:
+        database.execute(lzma.decompress((recorded / "records.sql.xz").read_bytes()))
+        database.execute("UPDATE jobguard.store SET origin = jobguard.origin()")
+    with Client(url, timeout=60) as client:
+        store, *keys = keys_of(client)
+        released_store, *released_keys = (recorded / "keys.txt").read_text().splitlines()
+        assert (store.split()[0], keys) == (released_store.split()[0], released_keys)
+        assert_same_readings(client, recorded)
+        assert observe.schedule(client, "poll").paused
+        schedules.resume(client, "poll", actor=schedules.Actor(by="ann", via="test"))
+        assert not observe.schedule(client, "poll").paused
+
+
 @pytest.mark.parametrize("recorded", SINCE_0_3, indirect=True)
-def test_subtasks_and_the_runs_that_wait_for_them_are_read_whole(client: Client) -> None:
-    kinds = {
+def test_subtasks_and_the_runs_that_wait_for_them_are_read_whole(client: Client, recorded: Path) -> None:
+    of_0_3 = {"outstanding-subtasks": Outstanding}
+    since_0_4 = {"open-accounts": OpenAccount, "unreported-subtasks": Failing, "lookout": Lookout}
+    kinds: dict[str, type[Record]] = {
         "subtasks": Tally,
         "failed-subtasks": Failing,
-        "outstanding-subtasks": Outstanding,
+        **(since_0_4 if recorded.name in SINCE_0_4 else of_0_3),
         "subtask-days": FailedDays,
         "subtasks-once": Completed,
         "open": Open,
@@ -148,7 +191,9 @@ def sent_header(recorded: Path, name: str) -> tuple[str, Any]:
 
 def assert_read_whole(client: Client, keys: Keys, kinds: Mapping[str, type[Record]]) -> None:
     for part, kind in kinds.items():
-        stored = [kv.value for kv in client.prefix(keys.prefix(part)).kvs]
+        stored = [
+            kv.value for kv in client.prefix(keys.prefix(part)).kvs or client.prefix(keys.key(part)).kvs
+        ]
         assert stored, part
         for value in stored:
             before = json.loads(value)

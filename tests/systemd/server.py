@@ -17,7 +17,7 @@ from tests.harness.releases import ROOT
 from tests.processes.test_django_guide import EXAMPLE
 from tests.systemd.container import PATIENCE_S, Container
 
-FORMER = "a3c88172"
+FORMER = releases.RELEASES[-1]
 PROJECT = ("django<6", "django-celery-beat", "celery[redis]")
 CHECKS = re.compile(r"jobguard (status|doctor|notify test|store import .* --from)\b")
 """The commands that the manual says to repeat. All others must work the first time."""

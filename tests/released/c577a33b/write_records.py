@@ -1,13 +1,16 @@
-"""Write the test data of this folder: a node's file, a backup, and what the build that wrote them says of it.
+"""Write the test data of this folder: what a store holds, and what the build that wrote it says of it.
 
-    cd CHECKOUT && .venv/bin/python FOLDER/write_records.py        # FOLDER: where this file is
+    cd CHECKOUT && .venv/bin/python FOLDER/write_records.py jobguard   # a node's file, and a backup
+    cd CHECKOUT && .venv/bin/python FOLDER/write_records.py postgres   # a dump, in FOLDER/postgres
 
-CHECKOUT is one of a3c88172, so the imports below are those of that commit. Its beat, worker and library write
+FOLDER is where this file is.
+CHECKOUT is one of c577a33b, so the imports below are those of that commit. Its beat, worker and library write
 the records; only verdicts that take a disaster are written here, with the library's record types.
 For the next release, move this file into its folder, and add what that release stores.
 """
 
 import json
+import lzma
 import os
 import shutil
 import subprocess
@@ -28,13 +31,13 @@ from readings import FLAGS, keys_of, readings  # noqa: E402
 
 from jobguard import Client, Config, observe, schedules  # noqa: E402
 from jobguard.operate import people  # noqa: E402
-from jobguard.operate.acknowledge import acknowledge  # noqa: E402
+from jobguard.operate.acknowledge import acknowledge, close  # noqa: E402
 from jobguard.operate.config import put_config  # noqa: E402
 from jobguard.runs.keys import Keys, Occurrence  # noqa: E402
 from jobguard.runs.records.alarm import Alarm  # noqa: E402
 from jobguard.runs.records.encoding import decode, encode  # noqa: E402
 from jobguard.runs.records.run import Attempt, Open, Verdict  # noqa: E402
-from tests.harness import redis_broker  # noqa: E402
+from tests.harness import postgres, redis_broker  # noqa: E402
 from tests.harness.ports import REFUSING  # noqa: E402
 from tests.harness.receiver import receiver  # noqa: E402
 from tests.harness.sample_records import run_of  # noqa: E402
@@ -94,6 +97,7 @@ app.conf.jobguard_jobs = {
     "*": {"subtasks_timeout": 1e9},  # so that these runs look the same whenever they are read
     "tolerant": {"subtasks_may_fail": "50%"},
     "silent": {"subtasks_timeout": 1},
+    "emptied": {"subtasks_timeout": 3},
     "given up": {"subtasks": "wait", "subtasks_timeout": 3},
     **dict.fromkeys(("waiting", "waited", "waited in vain"), {"subtasks": "wait"}),
 }
@@ -105,7 +109,9 @@ def note(request, header):
 @app.task(name="mail.digest")
 def digest(*users):
     for user in users:
-        send.apply_async((user,), queue="unread" if user == "away" else "celery")
+        send.apply_async((user,), queue={"away": "unread", "purged": "emptied"}.get(user, "celery"))
+    with app.connection_for_write() as broker:
+        broker.default_channel.queue_purge("emptied")
 
 @app.task(name="mail.send", bind=True, jobguard={"once": ["user"], "window": "run"})
 def send(self, user):
@@ -130,7 +136,9 @@ MAIL_JOBS = {
     "bounced": ("digest", ["ann", "bob", "gone"], "subtasks failed"),
     "tolerant": ("digest", ["ann", "bob", "gone"], "ran with failures"),
     "queued": ("digest", ["ann", "away"], "subtasks outstanding"),
-    "silent": ("digest", ["ann", "away"], "subtasks not reported"),
+    "silent": ("digest", ["ann", "away"], "subtasks lost"),
+    "emptied": ("digest", ["ann", "purged"], "subtasks not reported"),
+    "closed": ("digest", ["gone"], "subtasks failed"),
     "waiting": ("digest", ["ann", "away"], "waiting for subtasks"),
     "waited": ("digest", ["ann", "bob"], "ran"),
     "waited in vain": ("digest", ["ann", "gone"], "failed"),
@@ -139,13 +147,14 @@ MAIL_JOBS = {
     "total": ("total", [], "ran"),
 }
 """Each job's task, its arguments, and how its run is shown in the end."""
+MAIL_INCIDENTS = {"bounced", "silent", "waited in vain", "given up"}
 
 
-def write(folder: Path) -> None:
+def write(kind: str, folder: Path, target: Path) -> None:
     journal = folder / "journal"
     shutil.copy(HERE.parent / "app.py", folder)  # failed runs store a traceback, which names this file
     with (
-        running("jobguard", folder / "store", extra=FLAGS) as store,
+        running(kind, folder / "store", extra=FLAGS) as store,
         Client(store.endpoints, timeout=30) as client,
         Client(store.endpoints, namespace="shop", timeout=30) as shop,
         Client(store.endpoints, namespace="mail", timeout=30) as mail,
@@ -156,17 +165,29 @@ def write(folder: Path) -> None:
             )
         with_django(shop, folder)
         with_subtasks(mail, folder)
+        shutil.copy(folder / "headers.txt", target)
         by_hand(client)
         by_programs(client)
         disasters(client)
         leftovers(client, store.endpoints[0])
         eventually(lambda: only_long_leases_are_left(client), 60, "the end of the beat's and worker's leases")
-        record(client, shop, mail)
+        record(target, client, shop, mail)
+        if kind == "postgres":
+            (target / "records.sql.xz").write_bytes(lzma.compress(dump(store.endpoints[0])))
+            return
         backup = [sys.executable, "-m", "jobguard_store", "backup", "--endpoints", store.endpoints[0]]
         subprocess.run([*backup, str(folder / "backup")], check=True, timeout=60)
-    with tarfile.open(HERE / "records.tar.xz", "w:xz") as data:
+    with tarfile.open(target / "records.tar.xz", "w:xz") as data:
         data.add(folder / "store" / "s1", "s1")
         data.add(folder / "backup", "backup")
+
+
+def dump(url: str) -> bytes:
+    """Return the schema with its data, as SQL that needs no psql."""
+    programs, _, how = postgres._installation()
+    command = [programs / "pg_dump", "--schema=jobguard", "--no-owner", "--inserts", url]
+    lines = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=60, **how).stdout
+    return b"".join(each for each in lines.splitlines(keepends=True) if not each.startswith(b"\\"))
 
 
 @contextmanager
@@ -219,25 +240,47 @@ def with_django(client: Client, folder: Path) -> None:
 
 
 def with_subtasks(client: Client, folder: Path) -> None:
-    """Runs in each state that subtasks can cause, an encrypted result, and an open run whose job changed."""
+    """Runs in each state that subtasks can cause, and their incidents, which no operator has acknowledged.
+
+    Also a closed problem, an encrypted result, and an open run whose job has changed.
+    """
     (folder / "mail.py").write_text(MAIL)
 
     def start(job: str, shown_as: str) -> None:
         id = observe.run_id(schedules.trigger(client, job, actor=ANN))
-        eventually(lambda: observe.run(client, id).shown_as == shown_as, 30, f"{job} is {shown_as}")
+        eventually(lambda: observe.run(client, id).shown_as == shown_as, 90, f"{job} is {shown_as}")
 
     def workflow(queue: str) -> schedules.Definition:
         return schedules.Definition(task="mail.workflow", args=[queue], at=datetime(2199, 1, 1, tzinfo=UTC))
 
     where = {"JOBGUARD_ENDPOINTS": client.urls[0], "JOBGUARD_NAMESPACE": client.namespace}
-    with project("mail", folder, JOBGUARD_ENABLED="1", TEST_JOBS=json.dumps(MAIL_JOBS), **where):
+    with (
+        receiver() as chat,
+        receiver() as hook,
+        project(
+            "mail",
+            folder,
+            JOBGUARD_ENABLED="1",
+            JOBGUARD_NOTIFY=f"json://127.0.0.1:{chat.port}",
+            JOBGUARD_WEBHOOK=hook.url,
+            JOBGUARD_WEBHOOK_SECRET="whsec_" + "A" * 43 + "=",
+            TEST_JOBS=json.dumps(MAIL_JOBS),
+            **where,
+        ),
+    ):
         eventually(lambda: len(observe.schedules(client).items) >= len(MAIL_JOBS), 60, "the deploy")
         for job, (_, _, shown_as) in MAIL_JOBS.items():
             start(job, shown_as)
         schedules.add(client, "changed", workflow("unread"), actor=ANN)
         start("changed", "waiting for workflow")
         schedules.change(client, "changed", workflow("celery"), actor=ANN)
-    shutil.copy(folder / "headers.txt", HERE)
+        close(client, "closed", actor=ANN)
+        eventually(lambda: reported(client) == MAIL_INCIDENTS, 120, "the alarms")
+
+
+def reported(client: Client) -> set[str]:
+    alarms = client.prefix(Keys(client.namespace).prefix("alarms")).kvs
+    return {job for kv in alarms for job in decode(kv.value, Alarm).jobs} - {"closed"}
 
 
 def by_hand(client: Client) -> None:
@@ -342,14 +385,16 @@ def only_long_leases_are_left(client: Client) -> bool:
     return all(client.time_to_live(kv.lease).TTL > 3600 for kv in client.prefix("").kvs if kv.lease)
 
 
-def record(client: Client, *others: Client) -> None:
+def record(target: Path, client: Client, *others: Client) -> None:
     """What this build says of it all."""
-    (HERE / "keys.txt").write_text("\n".join(keys_of(client)) + "\n")
-    (HERE / "readings.txt").write_text("\n".join(readings(client)) + "\n")
+    (target / "keys.txt").write_text("\n".join(keys_of(client)) + "\n")
+    (target / "readings.txt").write_text("\n".join(readings(client)) + "\n")
     for other in others:
-        (HERE / f"readings-{other.namespace}.txt").write_text("\n".join(readings(other)) + "\n")
+        (target / f"readings-{other.namespace}.txt").write_text("\n".join(readings(other)) + "\n")
 
 
 if __name__ == "__main__":
+    (kind,) = sys.argv[1:]
+    (target := {"jobguard": HERE, "postgres": HERE / "postgres"}[kind]).mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as folder:
-        write(Path(folder))
+        write(kind, Path(folder), target)
