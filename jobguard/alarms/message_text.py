@@ -11,7 +11,7 @@ import secrets
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Literal
 from urllib.parse import quote, urlsplit
 
@@ -19,12 +19,14 @@ from msgspec.structs import replace
 
 from jobguard.alarms.incidents import Alert, Recovery, is_closed
 from jobguard.alarms.shell import Shell
+from jobguard.observe.health.attention import NAME_MAX
 from jobguard.observe.health.concern import Acknowledged
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.ids import job_id
 from jobguard.observe.problems import ANY_APP, NEVER_RECOVER
-from jobguard.observe.wording import duration
+from jobguard.observe.wording import clock, duration
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Message
+from jobguard.runs.records.schedule import NAME_BYTES_MAX
 from jobguard.system.manual import manual_folder
 
 PAGE = "docs/when-an-alarm-comes.md"
@@ -101,7 +103,7 @@ def link(ui_url: str | None, job: str = "", run_id: str = "") -> str:
 
 @dataclass(frozen=True, slots=True)
 class Writer:
-    """Words the messages of one namespace. Alarms say that their commands work in `shell`."""
+    """Words the messages of one namespace. An alarm without links names the `shell` for its commands."""
 
     namespace: str
     ui_url: str | None
@@ -185,6 +187,8 @@ class Writer:
         if named and (named[0].run_id or len(named) == 1):
             label = "One of the runs" if len(named) > 1 else "Run" if named[0].run_id else "Job"
             yield from self._link(label, named[0].job, named[0].run_id)
+        else:
+            yield from self._link("Web UI")
         for runbook in _distinct(each.about.runbook for each in named)[:_OTHERS_NAMED]:
             using = [each.job for each in named if each.about.runbook == runbook]
             whose = f" of {_some(using, 1)}" if len(using) < len(named) else ""
@@ -193,13 +197,17 @@ class Writer:
             yield f"Owner: {_some(owners, _OTHERS_NAMED)}"
         if concern.jobs and not concern.job:
             yield f"Jobs: {_some(concern.jobs, _JOBS_NAMED)}"
+        elif len(concern.job) > NAME_MAX:
+            yield f"Whole name: {plain(concern.job, NAME_BYTES_MAX)}"
         for each in [job for job in named if job.about.description][:_OTHERS_NAMED]:
-            yield f"About {plain(each.job, 60)}: {plain(each.about.description)}"
+            yield f"About {plain(each.job, NAME_BYTES_MAX)}: {plain(each.about.description)}"
         if concern.since:
-            yield f"Since: {concern.since.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+            zones = {jobs[name].zone for name in concern.jobs if name in jobs}
+            yield f"Since: {clock(concern.since, zones.pop() if len(zones) == 1 else 'UTC', with_date=True)}"
         if self.ui_url:
             yield f"Acknowledge: {link(self.ui_url)}problems/{quote(concern.cause, safe='')}"
-        yield from self._help(concern.kind)
+        else:
+            yield from self._help(concern.kind)
 
     def _help(self, section: str) -> Iterator[str]:
         if shell := self.shell:
@@ -245,7 +253,7 @@ def _distinct(texts: Iterable[str]) -> list[str]:
 
 def _some(names: Sequence[str], most: int) -> str:
     rest = f" and {len(names) - most} more" if len(names) > most else ""
-    return ", ".join(plain(each, 60) for each in names[:most]) + rest
+    return ", ".join(plain(each, NAME_BYTES_MAX) for each in names[:most]) + rest
 
 
 def _escaped(url: str) -> str:

@@ -1,10 +1,12 @@
 """Put values into text: durations, times, lists of names, and the sentence that explains a run."""
 
 from collections.abc import Iterable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
+from functools import lru_cache
 
 import msgspec
 
+from jobguard.jobs.time_zones import zone_called
 from jobguard.runs.records.run import Active, Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import Outage
 from jobguard.runs.recovery import with_send_error
@@ -39,10 +41,19 @@ def duration(seconds: float | None) -> str:
     return f"{whole} s"
 
 
-def clock(moment: datetime) -> str:
-    """Format a time in UTC, with its date unless that is today."""
-    today = moment.date() == datetime.now(UTC).date()
-    return f"{moment:%H:%M:%S} UTC" if today else f"{moment:%Y-%m-%d %H:%M:%S} UTC"
+def clock(moment: datetime, zone: str = "UTC", *, with_date: bool = False) -> str:
+    """Format a time in a job's `zone`, with its date unless that is today."""
+    local = moment.astimezone(_known_here(zone))
+    is_today = local.date() == datetime.now(local.tzinfo).date()
+    return f"{local:%H:%M:%S %Z}" if is_today and not with_date else f"{local:%Y-%m-%d %H:%M:%S %Z}"
+
+
+@lru_cache(maxsize=256)
+def _known_here(zone: str) -> tzinfo:
+    try:
+        return zone_called(zone)
+    except ValueError:  # the beat's host has a newer time zone database
+        return UTC
 
 
 def sentence(text: str) -> str:
@@ -86,7 +97,7 @@ def why_open(record: Open, phase: Phase, holder: Active | None) -> str:
     return f"Planned as {attempt}{again}; {with_send_error(next_step, record)}."
 
 
-def why_ended(done: Done) -> str:
+def why_ended(done: Done, zone: str = "UTC") -> str:
     """Say in a sentence how a run has ended, and why."""
     at = f" on {done.worker or done.host} pid {done.pid}" if done.host else ""
     because = f": {done.reason}" if done.reason else ""
@@ -102,9 +113,9 @@ def why_ended(done: Done) -> str:
             return f"Failed{at} as attempt {done.n}{lost}: {error}."
         case Verdict.SKIPPED if blocking := done.run_in_the_way:
             how = detail if ground is Ground.IN_THE_WAY else "in its way"
-            return f"Not started: the run due at {clock(blocking.nominal)} was {how}."
+            return f"Not started: the run due at {clock(blocking.nominal, zone)} was {how}."
         case Verdict.SKIPPED if done.until:
-            return f"No run was started until {clock(done.until)}{because}."
+            return f"No run was started until {clock(done.until, zone)}{because}."
         case Verdict.SKIPPED:
             return f"Not started{because or ': another run of the job was running'}."
         case Verdict.MISSED:
@@ -113,7 +124,7 @@ def why_ended(done: Done) -> str:
             down = " Either the beats or the store were down." if ground is Ground.NO_BEAT else ""
             return f"Missed{many}: {detail}.{down}"
         case Verdict.LATE:
-            return f"Not started{because or ': no worker started it in time'}.{_about_deadline(done)}"
+            return f"Not started{because or ': no worker started it in time'}.{_about_deadline(done, zone)}"
         case Verdict.EXPIRED:
             return f"Not started{because or ': its message expired or was revoked'}."
         case Verdict.LOST:
@@ -129,10 +140,10 @@ def why_ended(done: Done) -> str:
             return f"The body finished{at}, but its claim was gone by then{because}."
 
 
-def _about_deadline(late: Done) -> str:
+def _about_deadline(late: Done, zone: str) -> str:
     """Name a late run's deadline, and what the workers were doing. Builds before 0.4.0 store neither."""
     if late.deadline is None:
         return ""
     allowed = duration((late.deadline - late.nominal).total_seconds())
     workers = f" When it was dropped, {late.workers}." if late.workers else ""
-    return f" Its deadline was {clock(late.deadline)}, {allowed} after it was due.{workers}"
+    return f" Its deadline was {clock(late.deadline, zone)}, {allowed} after it was due.{workers}"

@@ -4,13 +4,21 @@ import json
 import re
 import shlex
 import subprocess
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from markdown_it import MarkdownIt
+from msgspec.structs import replace
 
-from jobguard.alarms.message_text import fitted, pasteable, plain
+from jobguard import Client, observe
+from jobguard.alarms.incidents import Alert
+from jobguard.alarms.message_text import Writer, fitted, pasteable, plain
+from jobguard.alarms.shell import Shell
+from jobguard.observe.wording import clock
+from jobguard.runs.records.run import Verdict
 from tests.alarms.desk import Desk, chat_texts, chat_url, work
 from tests.harness.receiver import Receiver
+from tests.harness.sample_records import done, ended
 
 MARKUP = [
     "@channel <!here> <@U123> <#C1|ops> @everyone",
@@ -83,3 +91,45 @@ def test_a_runbook_that_not_all_jobs_share_is_named_with_its_job(desk: Desk, ser
         desk.fail(job, error="refused")
     work(desk.sender(notify=(chat_url(service),)))
     assert "Runbook of people: https://example.org/people" in json.dumps(chat_texts(service))
+
+
+@pytest.mark.parametrize(("length", "together"), [(100, 1), (100, 2), (400, 1), (400, 2)])
+def test_an_alarm_has_the_whole_name_of_each_job(
+    length: int, together: int, desk: Desk, service: Receiver
+) -> None:
+    names = [f"{'x' * length}{number}" for number in range(together)]
+    desk.add(*names)
+    desk.fail(*names)
+    work(desk.sender(notify=(chat_url(service),)))
+    title, *lines = chat_texts(service)[0].splitlines()
+    prose = "\n".join([title, *(each for each in lines if not each.startswith("What to do"))])
+    assert [name in prose for name in names] == [True] * together
+    assert " failed" in title
+
+
+def test_the_times_of_an_alarm_are_in_the_zone_of_its_job(desk: Desk, service: Receiver) -> None:
+    desk.add("digest", zone="Asia/Tokyo")
+    due = datetime(2025, 12, 24, 17, 30, tzinfo=UTC)
+    late = replace(done("digest", 0, Verdict.LATE), nominal=due, deadline=due + timedelta(hours=1))
+    ended(desk.client, late)
+    work(desk.sender(notify=(chat_url(service),)))
+    (text,) = chat_texts(service)
+    assert "Its deadline was 2025-12-25 03:30:00 JST" in text
+    assert "Since: 2025-12-25 02:30:00 JST" in text
+    assert "UTC" not in text
+    assert clock(due, "Mars/Olympus") == "2025-12-24 17:30:00 UTC", "this host does not know the zone"
+
+
+@pytest.mark.parametrize("jobs", [["digest"], []])
+def test_an_alarm_with_links_says_nothing_of_shells_and_files(
+    jobs: list[str], desk: Desk, client: Client
+) -> None:
+    desk.add("digest")
+    desk.fail("digest")
+    view, shell = observe.overview(client), Shell("app1", "sudo -u proj bash", "JOBGUARD_PASSWORD")
+    alert, health = Alert(view.attention[0], jobs, again=False), {each.job: each for each in view.health}
+    writer = Writer("default", "https://jobs.example.org", shell)
+    lines = writer.message(alert, health, view.at).body.splitlines()
+    link = "Run" if jobs else "Web UI"
+    assert [each.partition(":")[0] for each in lines][2:] == [link, "Since", "Acknowledge"]
+    assert "sudo" in writer.about_store("app1", "refused", view.at).body, "no page works without the store"

@@ -34,7 +34,8 @@ from jobguard.runs.records.schedule import (
 )
 from jobguard.runs.same_error import error_pattern
 
-_NAME_MAX = 60
+NAME_MAX = 120
+"""A headline cuts a longer name, so that an alarm's subject still says what has happened."""
 _AGAIN_ON_A_HOST = {
     "command": "repeat its line on a host, with --again",
     "function": "call it again on a host, with `again` set (docs/locks.md shows how)",
@@ -357,7 +358,7 @@ def _as_argument(job: str) -> str:
 
 
 def _shortened(name: str) -> str:
-    return name if len(name) <= _NAME_MAX else f"{name[:_NAME_MAX]}…"
+    return name if len(name) <= NAME_MAX else f"{name[:NAME_MAX]}…"
 
 
 def _began(jobs: Iterable[JobHealth]) -> datetime | None:

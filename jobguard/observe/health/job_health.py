@@ -105,6 +105,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     usual_seconds: float | None = None
     due_next: datetime | None = None  # the first run that is not planned yet; null if paused or not known
     delay_seconds: float = 0.0  # by which `spread` holds back each run
+    zone: str = "UTC"  # of its schedule, and of the times in `why`
     about: About = NOTHING
 
     @property
@@ -204,6 +205,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         usual_seconds=usual(summary.took),
         due_next=None if paused else facts.due_next,
         delay_seconds=definition.delay.total_seconds() if definition else 0.0,
+        zone=definition.zone if definition else "UTC",
     )
 
 
@@ -302,15 +304,17 @@ def _problem_of_ended_runs(job: JobHealth, facts: JobFacts, find: FindRoute) -> 
         return _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
     # That run has no verdict. Like a missed run, it is a problem until the job runs again.
     if (due := facts.left_by_hosts) and not facts.runs and (last is None or last.trigger == "host"):
-        why = f"No host started the run due at {clock(due)}, and a beat took the job over only later."
+        why = (
+            f"No host started the run due at {clock(due, job.zone)}, and a beat took the job over only later."
+        )
         return job.having(Kind.NO_HOST, why, since=due, nominal_time=due)
     if skips and _is_blocked(skips) and not job.paused and not job.running:
-        why = f"The last {skips.count} runs were skipped. {why_ended(skips.last)}"
+        why = f"The last {skips.count} runs were skipped. {why_ended(skips.last, job.zone)}"
         return job.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)
     if facts.failing:
         return _subtasks_undone(job, facts.failing)
     if last and last.killed and last.verdict is Verdict.RAN:
-        why = why_ended(last)
+        why = why_ended(last, job.zone)
         return job.having(Kind.AFTER_KILL, why, last.occurrence, since=last.finished, last_succeeded=False)
     return None
 
@@ -326,10 +330,11 @@ def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindR
         # Unrelated commands end with the same exit code, so only their output can show a common cause.
         detail = printed and f"{detail}: {printed}"
     found = find(last.task, last.queue) if ground is Ground.NO_WORKER else None
+    why = why_ended(last, job.zone)
     return job.having(
         _BY_GROUND.get(ground, KINDS[last.verdict]),
         # What the workers do now says nothing about this run, unless they still could not start it.
-        f"{why_ended(last)} {found.text}" if found and found.problem else why_ended(last),
+        f"{why} {found.text}" if found and found.problem else why,
         last.occurrence,
         since=since,
         host=last.host,
@@ -358,9 +363,10 @@ def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:
 def _subtasks_undone(job: JobHealth, failing: Failing) -> JobHealth:
     run = foremost(runs_of(failing))
     others = " It is not the only such run." if failing.runs[1:] else ""
+    why = f"In the run due at {clock(run.nominal, job.zone)}, {counts_of(run)}: {run.error}"
     return job.having(
         Kind.SUBTASKS_LOST if run.is_loss else Kind.SUBTASKS_FAILED,
-        f"In the run due at {clock(run.nominal)}, {counts_of(run)}: {run.error}".rstrip(".") + f".{others}",
+        f"{why.rstrip('.')}.{others}",
         Occurrence(job.job, run.nominal),
         since=failing.since,
         subtasks=counts_of(run),
@@ -404,7 +410,7 @@ def _quiet_subtasks(job: JobHealth, facts: JobFacts, now: datetime) -> JobHealth
     """Return the job's problem if subtasks are due and silent, and are not known to be lost."""
 
     def having(kind: Kind, nominal: datetime, text: str, since: datetime, why: str = "") -> JobHealth:
-        why = f"In the run due at {clock(nominal)}, {text}{why and ': '}{why}."
+        why = f"In the run due at {clock(nominal, job.zone)}, {text}{why and ': '}{why}."
         return job.having(kind, why, Occurrence(job.job, nominal), since=since, subtasks=text)
 
     if unreported := facts.unreported:
