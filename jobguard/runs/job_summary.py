@@ -16,6 +16,7 @@ from jobguard.etcd.wire import RangeRequest, int64
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import Record
 from jobguard.runs.records.run import NOT_STARTED, Done, Ground, Verdict
+from jobguard.runs.setbacks import Recent, after_verdict
 from jobguard.system.struct_types import build_decoders, structs_in
 
 LATEST = 15
@@ -82,6 +83,7 @@ class JobSummary(Record, frozen=True, kw_only=True):
     today: Today | None = None  # of the day of the latest verdict
     ended: dict[str, int] = {}  # how many runs have ended with each verdict since the job's first run
     pace: Pace | None = None  # of the days before `today`
+    recent: Recent | None = None
 
 
 class JobDays(Record, frozen=True, kw_only=True):
@@ -108,7 +110,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
 
     A skipped run does not become the `last` one, nor does one that was given up after a later run had ended.
     """
-    today = _add_to_day(summary.today, done)
+    today, recent = _add_to_day(summary.today, done), after_verdict(summary.recent, done)
     verdict = str(done.verdict)
     ended = {**summary.ended, verdict: summary.ended.get(verdict, 0) + done.count}
     if done.verdict is Verdict.SKIPPED:
@@ -118,9 +120,10 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
             blocked=_blocked(summary.blocked, done),
             today=today,
             ended=ended,
+            recent=recent,
         )
     if summary.last and _came_too_late(done, summary.last):
-        return msgspec.structs.replace(summary, today=today, ended=ended)
+        return msgspec.structs.replace(summary, today=today, ended=ended, recent=recent)
     bad = not done.is_fine
     ran = done.verdict is Verdict.RAN
     seconds, began = _seconds(done), done.nominal if done.verdict is Verdict.LATE else done.finished
@@ -142,6 +145,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         today=today,
         ended=ended,
         pace=summary.pace,
+        recent=recent,
     )
 
 

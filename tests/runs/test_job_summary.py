@@ -126,7 +126,7 @@ def test_later_verdicts_of_the_day_keep_the_pace() -> None:
 def test_a_summary_stays_small_and_survives_the_store() -> None:
     summary = after(*(ended(Verdict.FAILED, 0, error="x" * 9000, result="y" * 9000) for _ in range(50)))
     stored = encode(summary)
-    assert len(stored) < 1200
+    assert len(stored) < 1400
     assert decode(stored, JobSummary) == summary
 
 

@@ -12,6 +12,7 @@ import msgspec
 
 from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record, decode
+from jobguard.runs.setbacks import Recent
 from jobguard.system.struct_types import build_decoders, structs_in
 
 SUBTASK = "jobguard_subtask"
@@ -250,6 +251,7 @@ class FailedDays(Record, frozen=True, kw_only=True):
     """
 
     runs: dict[date, int] = {}
+    recent: Recent | None = None
 
 
 class Outstanding(Record, frozen=True, kw_only=True):

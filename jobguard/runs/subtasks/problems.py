@@ -12,8 +12,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobguard.runs.keys import REPEATS
+from jobguard.runs.keys import REPEATS, Occurrence
 from jobguard.runs.records.subtasks import Cause, Failing, Tally, Undone
+from jobguard.runs.setbacks import (
+    Recent,
+    Setback,
+    What,
+    after_failure,
+    after_success,
+    repeats_setback,
+    with_setback,
+)
 from jobguard.runs.subtasks.counting import (
     TASKS_MAX,
     Counts,
@@ -180,6 +189,38 @@ def left_undone(run: Undone, later: Tally, *, is_repeat: bool) -> dict[str, int]
         return succeeded >= (count if is_repeat else 1)
 
     return {task: count for task, count in run.tasks.items() if not is_done(task, count)}
+
+
+def recorded(
+    recent: Recent | None, run: Occurrence, before: Tally, tally: Tally, now: datetime, *, fails_itself: bool
+) -> Recent:
+    """Return the job's recent record with the present count of a run's failed and lost subtasks.
+
+    If the run `fails_itself`, its verdict is the setback.
+    """
+    recent, count = recent or Recent(), tally.failed + tally.lost + len(tally.unsent)
+    error = next((each.error for each in reasons(tally)), "")
+    if not before.is_problem:
+        recent = after_failure(recent, run.job, f"{is_loss(tally)} {error}", error, now)
+    own = next((each for each in recent.setbacks if each.due == run.nominal and each.runs == 1), None)
+    if own and tally.is_problem and own.subtasks == count:
+        return recent
+    others = replace(recent, setbacks=[each for each in recent.setbacks if each is not own])
+    is_first = not (before.is_problem or fails_itself or repeats_setback(recent, run))
+    if not tally.is_problem or not (own or is_first):
+        return others
+    at = own.at if own and count < own.subtasks else now
+    return with_setback(
+        others, Setback(what=What.SUBTASKS, due=run.nominal, at=at, subtasks=count, error=error)
+    )
+
+
+def recorded_success(
+    recent: Recent | None, run: Occurrence, tally: Tally, failing: Failing | None, now: datetime
+) -> Recent | None:
+    """Return the job's recent record after a run's account was settled without too many failures."""
+    is_left = failing and any(each.nominal == run.original.nominal for each in runs_of(failing))
+    return after_success(recent, run, now) if tally.succeeded and not is_left else recent
 
 
 def _fewer(runs: list[Undone]) -> list[Undone]:

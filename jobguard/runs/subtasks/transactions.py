@@ -100,7 +100,14 @@ def store(
     is_judged = not (origin.waits and seen.is_open) or (seen.has_task_ended and not tally.waiting)
     failing, unreported = _problems(seen, run, before, tally, is_judged=is_judged)
     tally = replace(tally, is_problem=is_judged and has_too_many_failed(tally))
-    days, tally = _counted_by_day(seen, origin, tally)
+    fails_itself = seen.has_failed or (seen.is_open and (origin.waits or seen.has_task_ended))
+    days, tally = _counted_by_day(seen, tally, fails_itself=fails_itself)
+    recent = days.recent if days else None
+    if tally.is_problem or before.is_problem:
+        recent = problems.recorded(recent, run, before, tally, seen.now, fails_itself=fails_itself)
+    if not (tally.is_problem or tally.waiting or seen.is_open) and (seen.account or tally != before):
+        recent = problems.recorded_success(recent, run, tally, failing, seen.now)
+    days = replace(days or FailedDays(), recent=recent) if days or recent else None
     changes: list[tuple[bytes, Seen[Any] | None, Record | None]] = [
         (keys.subtasks(run), seen.tally, tally),
         (keys.open_account(run), seen.account, _open_account(seen, origin, tally)),
@@ -158,10 +165,9 @@ def _problems(
     )
 
 
-def _counted_by_day(seen: Stored, origin: Origin, tally: Tally) -> tuple[FailedDays | None, Tally]:
+def _counted_by_day(seen: Stored, tally: Tally, *, fails_itself: bool) -> tuple[FailedDays | None, Tally]:
     """Count a run with too many failures once in its job's days, unless its verdict counts it there."""
     days = seen.days.record if seen.days else None
-    fails_itself = seen.has_failed or (seen.is_open and (origin.waits or seen.has_task_ended))
     if tally.is_problem and not (tally.failed_on or fails_itself):
         return _plus(days, seen.now.date(), 1), replace(tally, failed_on=seen.now.date())
     if tally.failed_on and not tally.is_problem:
@@ -172,7 +178,8 @@ def _counted_by_day(seen: Stored, origin: Origin, tally: Tally) -> tuple[FailedD
 def _plus(days: FailedDays | None, day: date, count: int) -> FailedDays:
     runs = dict(days.runs) if days else {}
     runs[day] = runs.get(day, 0) + count
-    return FailedDays(runs={each: runs[each] for each in sorted(runs)[-DAYS:] if runs[each] > 0})
+    kept = {each: runs[each] for each in sorted(runs)[-DAYS:] if runs[each] > 0}
+    return replace(days or FailedDays(), runs=kept)
 
 
 def _open_account(seen: Stored, origin: Origin, tally: Tally) -> OpenAccount | None:
