@@ -203,7 +203,7 @@ def _shown(default: Any) -> Any:
     simple = default is inspect.Parameter.empty or isinstance(
         default, str | bytes | int | float | tuple | None
     )
-    return default if simple else _Unsaid()
+    return default if simple and not isinstance(default, Enum) else _Unsaid()
 
 
 def _given(name: str, thing: Any, answers: dict[type, None]) -> Iterator[str]:
