@@ -10,6 +10,7 @@ from jobguard.cli.command import Invocation, command, one_line, page_options, pr
 from jobguard.jobs.policy import Unchosen, as_chosen
 from jobguard.observe.facts.beats import schedulers
 from jobguard.observe.facts.runs import shown_as
+from jobguard.observe.facts.schedules import about_facts
 from jobguard.observe.facts.subtasks import subtasks_of
 from jobguard.observe.health.check import job_health
 from jobguard.observe.health.job_health import JobHealth
@@ -84,11 +85,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
     facts = {
         "why": health.why,
         "paused": pause_text(schedule),
-        "description": schedule.description,
-        "owner": schedule.owner,
-        "runbook": schedule.runbook,
-        "alert after": f"{schedule.alert_after} bad runs" if schedule.alert_after > 1 else "",
-        "may wait": duration(schedule.alert_if_waiting),
+        **{row.title.lower(): text for row, text in about_facts(schedule)},
         "task": schedule.task,
         "times": _times(schedule),
         "due next": _due_next(schedule),

@@ -9,7 +9,7 @@ import click
 
 from jobguard.client import Client
 from jobguard.inputs.urls import endpoint_urls, endpoints_and_login
-from jobguard.jobs.policy import READERS, About
+from jobguard.jobs.policy import ABOUT, About
 from jobguard.settings import Settings, has_endpoints, with_namespace_in_use
 
 SETTING = "setting_"
@@ -42,14 +42,11 @@ SETTINGS = (
     _setting_option("password_file", "FILE", "The file with the user's password."),
 )
 
-ABOUT = (
-    click.option("--description", help="What the job does. Its page and its alarms show this."),
-    click.option("--owner", help="Who is responsible for the job."),
-    click.option("--runbook", metavar="URL", help="A link to the runbook for this job."),
+ABOUT_OPTIONS = tuple(
     click.option(
-        "--alert-after", type=int, metavar="N", help="Send an alarm after N bad runs in a row. [default: 1]"
-    ),
-    click.option("--alert-if-waiting", metavar="TIME", help="Send an alarm if a run waits so long to start."),
+        f"--{name.replace('_', '-')}", type=int if row.kind == "N" else str, metavar=row.kind, help=row.help
+    )
+    for name, row in ABOUT.items()
 )
 
 
@@ -88,13 +85,13 @@ def no_store_is_set(options: Mapping[str, str | None], settings: Settings) -> st
 
 
 def about_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Add the options in ABOUT. The function gets them as one parameter `about`, not checked yet."""
+    """Add the ABOUT_OPTIONS. The function gets them as one parameter `about`, not checked yet."""
 
     @functools.wraps(function)
     def run(**given: Any) -> None:
-        chosen = {name: value for name in READERS if (value := given.pop(name)) is not None}
+        chosen = {name: value for name in ABOUT if (value := given.pop(name)) is not None}
         function(about=About(**chosen), **given)
 
-    for option in reversed(ABOUT):
+    for option in reversed(ABOUT_OPTIONS):
         run = option(run)
     return run

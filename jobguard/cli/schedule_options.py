@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from jobguard.cli.command import REASON, Invocation, command
-from jobguard.cli.options import ABOUT
+from jobguard.cli.options import ABOUT_OPTIONS
 from jobguard.inputs.harmful_text import TooDeep, read_json
 from jobguard.jobs.host_times import seconds_in
 from jobguard.jobs.time_zones import zone_called
@@ -193,6 +193,6 @@ DEFINITION = (
         metavar=JSON,
         help='Such as {"overlap": "allow"}. Policies that you leave out are reset to their defaults.',
     ),
-    *ABOUT,
+    *ABOUT_OPTIONS,
     REASON,
 )

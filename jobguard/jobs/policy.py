@@ -2,10 +2,11 @@
 
 Policies are not a part of `beat_schedule`, because Celery's own beat fails on a key that it does not know.
 
-To add a policy, add a field to `Policy`. If beats need it for runs that another beat planned, or if users may
-choose it for schedules made at run time, add it to `Policy.stored` too. If workers need it, read it in
-`celery/task/claiming.py`, before the task's body starts. `docs/policy-reference.md` and `tests/mistakes.txt`
-have a row for each policy.
+To add a policy, add a field to `Policy`, and a row to `docs/policy-reference.md` and `tests/mistakes.txt`.
+
+If it decides about alarms, also give it a field of `About` and a row in `ABOUT`, and declare it in the public
+classes `Definition` and `Schedule`. If workers need it, read it in `celery/task/claiming.py`, before the
+task's body starts. Never add it to `Policy.stored`, because released builds refuse a key that is new to them.
 """
 
 import re
@@ -14,7 +15,7 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, tzinfo
 from difflib import get_close_matches
 from enum import StrEnum
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import urlsplit
 
 import msgspec
@@ -37,6 +38,19 @@ _SECONDS_MAX = 36525 * 86400.0  # any date of today plus this is still a date th
 # --- what a job is, for those who get its alarms ---
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AboutField:
+    """How users write a field of `About`, and how it is shown."""
+
+    read: Callable[[Any], Any]  # returns the value to store; raises ValueError for a wrong one
+    kind: Literal["TEXT", "URL", "N", "TIME"]  # also the placeholder in its option's help
+    help: str  # of its option
+    label: str  # in the form
+    hint: str
+    title: str  # among the job's facts
+    shown: str = "{}"
+
+
 class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a job does, who owns it, a link to its runbook, and when it raises an alarm.
 
@@ -53,14 +67,14 @@ class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @classmethod
     def of(cls, holder: object) -> "About":
         """Collect the attributes of these names, unchecked."""
-        return cls(**{name: getattr(holder, name) for name in READERS})
+        return cls(**{name: getattr(holder, name) for name in ABOUT})
 
     def checked(self) -> "About":
         """Raises ConfigurationError if a value cannot be used."""
         found = {}
-        for name, read in READERS.items():
+        for name, row in ABOUT.items():
             try:
-                found[name] = read(getattr(self, name))
+                found[name] = row.read(getattr(self, name))
             except ValueError as error:
                 raise ConfigurationError(f"{name} cannot be used: {error}") from None
         return About(**found)
@@ -106,14 +120,51 @@ def _wait(value: Any) -> float | None:
     return float(seconds)
 
 
-READERS: dict[str, Callable[[Any], Any]] = {
-    "description": _line(_DESCRIPTION_MAX),
-    "owner": _line(100),
-    "runbook": _link,
-    "alert_after": _failures,
-    "alert_if_waiting": _wait,
+ABOUT = {
+    "description": AboutField(
+        read=_line(_DESCRIPTION_MAX),
+        kind="TEXT",
+        help="What the job does. Its page and its alarms show this.",
+        label="Description",
+        hint="What the job does. Its page and its alarms show this.",
+        title="Description",
+    ),
+    "owner": AboutField(
+        read=_line(100),
+        kind="TEXT",
+        help="Who is responsible for the job.",
+        label="Owner",
+        hint="A person or a team.",
+        title="Owner",
+    ),
+    "runbook": AboutField(
+        read=_link,
+        kind="URL",
+        help="A link to the runbook for this job.",
+        label="Runbook",
+        hint="A link to the runbook for this job.",
+        title="Runbook",
+    ),
+    "alert_after": AboutField(
+        read=_failures,
+        kind="N",
+        help="Send an alarm after N bad runs in a row. [default: 1]",
+        label="Send an alarm after",
+        hint="How many bad runs in a row. Empty means 1.",
+        title="Alarm",
+        shown="after {} bad runs in a row",
+    ),
+    "alert_if_waiting": AboutField(
+        read=_wait,
+        kind="TIME",
+        help="Send an alarm if a run waits so long to start.",
+        label="Send an alarm if a run waits for",
+        hint="Such as 10m. Empty means as long as the job allows.",
+        title="May wait",
+        shown="{} before an alarm",
+    ),
 }
-"""For each field, a function that returns the value to store. It raises ValueError for a wrong one."""
+"""The fields of `About`. The commands' options, the form and a job's facts follow this table."""
 
 NOTHING = About()
 
@@ -204,6 +255,10 @@ def _policy(default: Any, read: Callable[[Any], Any]) -> Any:
     return field(default=default, metadata={"read": read})
 
 
+def _about(name: str) -> Any:
+    return _policy(getattr(NOTHING, name), ABOUT[name].read)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
     """The choices for one job. Except for `overlap`, the defaults do what users of plain Celery expect."""
@@ -251,11 +306,11 @@ class Policy:
     """How many subtasks of a run may fail or be lost: a number, or a share such as "1%"."""
 
     # For alarms. These are stored as an `About`, and never by `stored`.
-    description: str = _policy("", READERS["description"])
-    owner: str = _policy("", READERS["owner"])
-    runbook: str = _policy("", READERS["runbook"])
-    alert_after: int = _policy(1, READERS["alert_after"])
-    alert_if_waiting: float | None = _policy(None, READERS["alert_if_waiting"])
+    description: str = _about("description")
+    owner: str = _about("owner")
+    runbook: str = _about("runbook")
+    alert_after: int = _about("alert_after")
+    alert_if_waiting: float | None = _about("alert_if_waiting")
 
     def stored(self, reruns: int) -> dict[str, Any]:
         """Return the policies that the store keeps with a schedule, because any beat may have to obey them.

@@ -10,7 +10,7 @@ import msgspec
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.harmful_text import TOO_DEEP, is_too_deep
 from jobguard.inputs.masking import MASK, is_masked
-from jobguard.jobs.policy import READERS, STORED_POLICIES, About, Policy, chosen
+from jobguard.jobs.policy import ABOUT, STORED_POLICIES, About, Policy, chosen
 from jobguard.jobs.preview import cron_surprises
 from jobguard.jobs.time_zones import zone_name
 from jobguard.jobs.times import At, Cron, Every, Times, cron, within
@@ -83,7 +83,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
         """Return the record that the store keeps for this schedule. Raises ConfigurationError."""
         if not job.strip() or not self.task.strip():
             raise ConfigurationError("a schedule needs a name, and the name of a task")
-        if misplaced := self.policy.keys() & READERS.keys():
+        if misplaced := self.policy.keys() & ABOUT.keys():
             raise ConfigurationError(f"{min(misplaced)} is a field of the schedule: move it out of policy")
         if foreign := self.policy.keys() - set(STORED_POLICIES) & Policy.__dataclass_fields__.keys():
             raise ConfigurationError(

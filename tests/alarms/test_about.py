@@ -4,13 +4,16 @@ import subprocess
 import sys
 from typing import Any
 
+import msgspec
 import pytest
 from celery import Celery
 
 from jobguard.celery.beat.schedule.entries import configured
 from jobguard.errors import ConfigurationError
-from jobguard.jobs.policy import About, policy_of
+from jobguard.jobs.policy import ABOUT, About, Policy, policy_of
+from jobguard.observe import Schedule
 from jobguard.operate.acknowledge import acknowledge
+from jobguard.schedules import Definition
 from tests.alarms.desk import ANN, Desk
 from tests.harness import releases
 from tests.harness.sample_records import NOW
@@ -63,3 +66,12 @@ assert [each.action for each in observe.audit(client).items] == ["acknowledge", 
 assert observe.status(client).state == "trouble"
 """
     subprocess.run([sys.executable, "-c", program], cwd=releases.build("d8a38081"), check=True, timeout=120)
+
+
+@pytest.mark.parametrize("name", sorted({*ABOUT, *About.__struct_fields__}))
+def test_the_public_classes_declare_each_field_of_the_table(name: str) -> None:
+    (expected,) = (each for each in msgspec.structs.fields(About) if each.name == name)
+    assert name in ABOUT
+    assert expected in msgspec.structs.fields(Definition)
+    assert expected in msgspec.structs.fields(Schedule)
+    assert getattr(Policy(), name) == expected.default

@@ -7,8 +7,10 @@ from werkzeug.wrappers import Response
 
 from jobguard.config import editable_text
 from jobguard.inputs.masking import MASK, masked
+from jobguard.jobs.policy import ABOUT
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.observe import ConfigEntry, Run, Schedule, job_id, to_json
+from jobguard.observe.facts.schedules import about_facts
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.lateness import LATE
 from jobguard.observe.wording import clock as utc_clock
@@ -48,7 +50,7 @@ def install(app: Flask) -> None:
     ):
         app.add_template_filter(each)
     app.add_template_test(hanging)
-    app.jinja_env.globals.update(now=now, MASK=MASK, form_key=form_key)
+    app.jinja_env.globals.update(now=now, MASK=MASK, form_key=form_key, ABOUT=ABOUT, about_facts=about_facts)
 
 
 def viewer_zone() -> tzinfo:

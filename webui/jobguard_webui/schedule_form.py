@@ -11,7 +11,7 @@ from werkzeug.datastructures import MultiDict
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.harmful_text import TooDeep, read_json
 from jobguard.jobs.host_times import period_text, seconds_in
-from jobguard.jobs.policy import READERS, Unchosen
+from jobguard.jobs.policy import ABOUT, Unchosen
 from jobguard.jobs.time_zones import zone_called, zone_name
 from jobguard.jobs.times import At, Cron, Every, cron
 from jobguard.operate.definition import Definition
@@ -53,14 +53,17 @@ def fields_of(definition: Definition) -> MultiDict[str, str]:
         "catch_up": str(catch_up["all"] if isinstance(catch_up, dict) else int(catch_up == "last")),
         "start_deadline": period_text(policy["start_deadline"]) if "start_deadline" in policy else "",
         "spread": period_text(policy["spread"]) if policy.get("spread") else "",
-        **{name: str(getattr(definition, name)) for name in READERS},
-        "alert_if_waiting": f"{definition.alert_if_waiting:.0f}" if definition.alert_if_waiting else "",
+        **{name: _about_text(getattr(definition, name)) for name in ABOUT},
     }
     fields = MultiDict(_empty() | given | _when(definition))
     if definition.until:
         fields["until"] = _shown(definition.until, read_zone(fields))
         fields["until_before"] = definition.until.isoformat()
     return fields
+
+
+def _about_text(value: str | float | None) -> str:
+    return f"{value:.0f}" if isinstance(value, int | float) else value or ""
 
 
 def _reruns(on_lost: object) -> str:
@@ -170,10 +173,10 @@ def _times(form: MultiDict[str, str]) -> dict[str, Any]:
 
 def _about(form: Mapping[str, str]) -> dict[str, Any]:
     found = {}
-    for name, read in READERS.items():
+    for name, row in ABOUT.items():
         if text := form.get(name, "").strip():
             with _reading(name):
-                found[name] = read(int(text) if name == "alert_after" and text.isdecimal() else text)
+                found[name] = row.read(int(text) if row.kind == "N" and text.isdecimal() else text)
     return found
 
 

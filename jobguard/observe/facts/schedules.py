@@ -1,6 +1,6 @@
 """Show the active schedules with their pauses and next times, and the deploy that has installed them."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
@@ -14,6 +14,7 @@ from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.wire import KeyValue
 from jobguard.inputs.masking import masked
+from jobguard.jobs.policy import ABOUT, NOTHING, AboutField
 from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import Cron, Every, times_of
 from jobguard.jobs.window import ALWAYS, split_window
@@ -21,6 +22,7 @@ from jobguard.observe.facts.audit import latest_entries
 from jobguard.observe.ids import NotFound, job_id
 from jobguard.observe.paging import Page, cut
 from jobguard.observe.reader import Reader
+from jobguard.observe.wording import duration
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, decode_if_readable, first_readable, readable
 from jobguard.runs.records.operator import Audit
@@ -86,6 +88,13 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def starts_next(self) -> datetime | None:
         return self.due_next and self.due_next + timedelta(seconds=self.delay_seconds)
+
+
+def about_facts(schedule: Schedule) -> Iterator[tuple[AboutField, str]]:
+    """Yield each field of `About` that the job has set, with its value in words."""
+    for name, row in ABOUT.items():
+        if (value := getattr(schedule, name)) != getattr(NOTHING, name):
+            yield row, row.shown.format(duration(value) if row.kind == "TIME" else value)
 
 
 def schedule(client: Client, job: str, *, stale: bool = False) -> Schedule:

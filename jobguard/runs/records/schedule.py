@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from jobguard.jobs.policy import NOTHING, READERS, About
+from jobguard.jobs.policy import ABOUT, NOTHING, About
 from jobguard.jobs.times import Times, delay_of, times_of
 from jobguard.runs.records.encoding import Record
 from jobguard.system.struct_types import build_decoders, structs_in
@@ -152,7 +152,7 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
             said.append("arguments")
         if self.fail_chosen != before.fail_chosen and old.get("on_lost") == new.get("on_lost"):
             facts.append("on_lost set to fail" if self.fail_chosen else "on_lost back to its default")
-        said += [name for name in READERS if getattr(before.about, name) != getattr(self.about, name)]
+        said += [name for name in ABOUT if getattr(before.about, name) != getattr(self.about, name)]
         return ", ".join([*facts, *(f"other {name}" for name in said)])
 
 
