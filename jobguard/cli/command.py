@@ -9,6 +9,7 @@ import getpass
 import os
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, tzinfo
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -22,6 +23,7 @@ from jobguard.errors import NO_NODES, ConfigurationError, JobguardError, Unavail
 from jobguard.inputs.harmful_text import escaped
 from jobguard.inputs.urls import is_database
 from jobguard.operate.audited import Actor, begin_request
+from jobguard.postgres.installing import only_reading
 from jobguard.settings import Settings
 
 if TYPE_CHECKING:
@@ -96,15 +98,17 @@ def command(
             begin_request()
             options = {name: given.pop(name) for name in list(given) if name.startswith(SETTING)}
             not_set = ""
+            changes = "reason" in given
             try:
                 settings = read_settings(options)
                 not_set = no_store_is_set(options, settings)
                 if needs_nodes and is_database(settings.endpoints[0]):
                     raise ConfigurationError(NO_NODES)
-                with Client.from_settings(settings) as client:
+                writes = changes or "yes" in given
+                with Client.from_settings(settings) as client, nullcontext() if writes else only_reading():
                     function(Invocation(client, settings, output, stale), **given)
             except JobguardError as error:
-                print_error_and_exit(error, output, changes="reason" in given, not_set=not_set)
+                print_error_and_exit(error, output, changes=changes, not_set=not_set)
 
         # click keeps parameters in reverse. The command's own come last here, so help shows them first.
         own = vars(run).pop("__click_params__", [])

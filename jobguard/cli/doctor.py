@@ -11,6 +11,7 @@ from jobguard.cli.options import NAME_THE_STORE, no_store_is_set, read_settings,
 from jobguard.client import Client
 from jobguard.doctor.store import NO_BEAT_NEEDED, Diagnosis, Finding, check_store, diagnosis, failed, warned
 from jobguard.errors import ConfigurationError
+from jobguard.postgres.installing import only_reading
 
 _SILENCE_S = 1.0
 """If the store takes longer to answer, the command says that it is waiting, and for which URLs."""
@@ -52,7 +53,7 @@ def _findings(given: Mapping[str, str | None], examine: Examine) -> Iterable[Fin
     notice.start()
     found = []
     try:
-        with client:
+        with client, only_reading():
             for each in examine(client):
                 notice.cancel()  # the first finding is about the store, so it has answered
                 found.append(each)

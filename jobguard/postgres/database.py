@@ -10,7 +10,7 @@ import math
 import os
 import time
 from email.utils import formatdate
-from typing import NamedTuple
+from typing import NamedTuple, assert_never
 from weakref import WeakSet
 
 import msgspec
@@ -18,11 +18,14 @@ import msgspec
 from jobguard.errors import ServerError
 from jobguard.etcd import wire
 from jobguard.etcd.http import AnswerLost, HttpAnswer, NotConnected
+from jobguard.postgres import installing
+from jobguard.postgres.empty_store import empty_answer
 from jobguard.postgres.facts import SERVER_QUERY
+from jobguard.postgres.installing import Step
 from jobguard.postgres.link import Failed, Parameters
 from jobguard.postgres.pool import Pool
 from jobguard.postgres.requests import Request
-from jobguard.postgres.schema import APPLY, EDITION, INSTALLED_QUERY, VERSION, Installed, schema_sql
+from jobguard.postgres.schema import EDITION, INSTALLED_QUERY, VERSION, Installed, schema_sql
 
 # Upkeep commits by itself, so that a read can have a snapshot that is taken after it. A SELECT would send its
 # row before the commit, and would wait with the lock for a client that does not read. So the answer is kept
@@ -53,8 +56,8 @@ WITNESS_PAUSE_S = 30.0
 """A process that has paused for longer between two tries cannot tell what a failover has lost."""
 
 # SQLSTATEs
-_NO_SCHEMA = ("3F000", "42883", "JG002")  # it is missing, lacks a function, or has an older edition
-_EXISTS = ("42P06", "42P07")
+_NO_SCHEMA = ("3F000", "42883", "42P01", "JG002")  # it is missing, incomplete, or of an older edition
+_EXISTS = ("42P06", "23505")
 _NOT_PERMITTED = "42501"
 _NEWER_SCHEMA = "JG000"
 
@@ -81,7 +84,10 @@ _envelopes = msgspec.json.Decoder(_Envelope, dec_hook=lambda _, number: wire.int
 class Database:
     """One database, as all clients of a process that log in as the same role share it."""
 
-    def __init__(self) -> None:
+    def __init__(self, url: str) -> None:
+        self._url = url
+        # The catalog is asked first while this is set, because each failed request fills the server's log.
+        self._doubts_schema = False
         self.pool = Pool()
         self.users: WeakSet[object] = WeakSet()
         self.seen = Seen()
@@ -110,7 +116,11 @@ class Database:
                     7, f"{error}: this role must own the schema jobguard and its tables"
                 ) from None
             raise NotConnected(str(error)) from None
+        if not body:  # a read whose snapshot is older than the tables
+            raise NotConnected("the tables of jobguard were replaced a moment ago")
         answer = _envelopes.decode(body)
+        if answer.cluster_id:
+            _missed_since[self._url] = math.inf
         if answer.code:
             raise ServerError(answer.code, answer.message)
         if answer.cluster_id != self.seen.cluster_id or answer.revision >= self.seen.revision:
@@ -127,13 +137,37 @@ class Database:
             raise NotConnected(str(error)) from None
 
     def _send_with_schema(self, parameters: Parameters, request: Request, deadline: float) -> bytes:
+        if not self._doubts_schema:
+            try:
+                return self._send(parameters, request, deadline)
+            except Failed as error:
+                if error.state not in _NO_SCHEMA:
+                    raise
+                self._doubts_schema = True
+        found = msgspec.json.decode(self._run(parameters, INSTALLED_QUERY, deadline), type=Installed)
+        step = installing.next_step(found, gone_s=self._gone_s(found), only_reads=installing.only_reads())
+        match step:
+            case Step.USE:
+                pass
+            case Step.CREATE | Step.UPGRADE:
+                self._install(parameters, deadline)
+            case Step.ASK_THE_OWNER:
+                raise ServerError(7, installing.ask_the_owner(found))
+            case Step.LEAVE_IT:
+                return empty_answer(request, found)
+            case Step.WAIT_FOR_THE_REST:
+                raise NotConnected(installing.INCOMPLETE)
+            case Step.WAIT_FOR_A_RESTORE:
+                raise NotConnected(installing.GONE)
+            case _:
+                assert_never(step)
+        self._doubts_schema = False
         try:
             return self._send(parameters, request, deadline)
         except Failed as error:
-            if error.state not in _NO_SCHEMA:
-                raise
-        self._install(parameters, deadline)
-        return self._send(parameters, request, deadline)
+            if error.state in _NO_SCHEMA:
+                raise Failed(error.state, f"{error}: {installing.INCOMPLETE}") from None
+            raise
 
     def _send(self, parameters: Parameters, request: Request, deadline: float) -> bytes:
         with self.pool.borrowed(parameters, deadline, urgent=request.kind == "keepalive") as link:
@@ -152,32 +186,38 @@ class Database:
             }
             return link.run(_REQUEST % values, deadline)
 
+    def _gone_s(self, found: Installed) -> float | None:
+        """Return for how long the schema has been gone, or None if this process has never used it."""
+        if self._url not in _missed_since:
+            return None
+        now = time.monotonic()
+        since = _missed_since[self._url] = math.inf if found.is_begun else min(_missed_since[self._url], now)
+        return max(now - since, 0.0)
+
     def _install(self, parameters: Parameters, deadline: float) -> None:
-        """Create or upgrade the schema. Raises ServerError, NotConnected or Failed."""
         try:
-            with self.pool.borrowed(parameters, deadline) as link:
-                found = msgspec.json.decode(link.run(INSTALLED_QUERY, deadline), type=Installed)
-                if found.edition < EDITION and found.may_upgrade:
-                    link.run(_INSTALL % (_ms_until(deadline), schema_sql().encode()), deadline)
-        except AnswerLost as error:  # the request itself was not sent
-            raise NotConnected(f"{error}, while creating or upgrading the schema") from None
+            self._run(parameters, _INSTALL % (_ms_until(deadline), schema_sql().encode()), deadline)
         except Failed as error:
             if error.state == _NOT_PERMITTED:
                 fix = "have an administrator run CREATE SCHEMA jobguard AUTHORIZATION with this role's name"
                 raise ServerError(7, f"the schema cannot be created ({error}): {fix}") from None
-            if error.state not in _EXISTS:  # otherwise a host with 0.4.0 was faster
+            if error.state not in _EXISTS:  # otherwise a restore was faster
                 raise
-        if found.edition < EDITION and not found.may_upgrade:
-            raise ServerError(
-                7,
-                "the schema jobguard is older than this program, and this role may not upgrade it: "
-                f"as the role {found.owner}, run {APPLY}",
-            )
+
+    def _run(self, parameters: Parameters, statements: bytes, deadline: float) -> bytes:
+        try:
+            with self.pool.borrowed(parameters, deadline) as link:
+                return link.run(statements, deadline)
+        except AnswerLost as error:  # the request itself was not sent
+            raise NotConnected(f"{error}, while preparing the schema") from None
 
 
 def _ms_until(deadline: float) -> int:
     return min(max(math.ceil((deadline - time.monotonic()) * 1000), 1), 2**31 - 1)
 
+
+_missed_since: dict[str, float] = {}
+"""For each URL whose schema this process or its parent has used: since when it is gone, or infinity."""
 
 _databases: dict[tuple[str, str], Database] = {}
 os.register_at_fork(after_in_child=_databases.clear)
@@ -186,4 +226,4 @@ os.register_at_fork(after_in_child=_databases.clear)
 def shared_database(url: str, parameters: Parameters) -> Database:
     """Return this process's Database. A client with another password does not get its connections."""
     login = hashlib.sha256(repr((parameters.get("user"), parameters.get("password"))).encode()).hexdigest()
-    return _databases.get((url, login)) or _databases.setdefault((url, login), Database())
+    return _databases.get((url, login)) or _databases.setdefault((url, login), Database(url))

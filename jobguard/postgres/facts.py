@@ -3,6 +3,7 @@
 import msgspec
 
 from jobguard.etcd import wire
+from jobguard.postgres.neighbours import Neighbours
 from jobguard.system.struct_types import build_decoders
 
 
@@ -11,6 +12,8 @@ class DatabaseStatus(wire.StatusResponse, frozen=True):
 
     former_id: int = 0  # the cluster before this one, whose last writes may be lost; 0 if there was none
     began: float = 0.0  # in seconds since 1970
+    has_schema: bool = True
+    neighbours: Neighbours = Neighbours()
 
 
 class Server(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,7 +13,8 @@ DECLARE
     patience   text := current_setting('lock_timeout');
     verbosity  text := current_setting('client_min_messages');
     ours       oid;
-    owner      name;
+    owner      oid;
+    rights     aclitem[];
     earlier    oid[];
     permission text;
 BEGIN
@@ -27,19 +28,20 @@ PERFORM set_config('lock_timeout', '2s', true), set_config('client_min_messages'
 
 -- What is new belongs to the owner of what is there. At first, that is the role from which this login has
 -- its right to create. So logins that are rotated can all use the schema, if they share that role.
-owner := pg_get_userbyid(coalesce(
-    (SELECT relowner FROM pg_class WHERE relnamespace = ours AND relname = 'keys'),
-    (SELECT grantee FROM aclexplode(coalesce(
-            (SELECT coalesce(nspacl, acldefault('n', nspowner)) FROM pg_namespace WHERE oid = ours),
-            (SELECT coalesce(datacl, acldefault('d', datdba)) FROM pg_database
-             WHERE datname = current_database() AND current_setting('is_superuser') = 'off')))
-        JOIN pg_roles ON pg_roles.oid = grantee
-     WHERE privilege_type = 'CREATE' AND pg_has_role(pg_roles.oid, 'USAGE')
-     ORDER BY rolname <> current_user, grantee <> grantor, rolname LIMIT 1),
-    (SELECT oid FROM pg_roles WHERE rolname = current_user)));
+owner := (SELECT relowner FROM pg_class WHERE relnamespace = ours AND relname = 'keys');
+rights := (SELECT coalesce(nspacl, acldefault('n', nspowner)) FROM pg_namespace WHERE oid = ours);
+IF ours IS NULL AND current_setting('is_superuser') = 'off' AND has_table_privilege('pg_database', 'SELECT')
+THEN
+    rights := (SELECT coalesce(datacl, acldefault('d', datdba)) FROM pg_database
+               WHERE datname = current_database());
+END IF;
+owner := coalesce(owner, (
+    SELECT grantee FROM aclexplode(rights)
+    WHERE privilege_type = 'CREATE' AND pg_has_role(nullif(grantee, 0), 'USAGE')
+    ORDER BY pg_get_userbyid(grantee) <> current_user, grantee <> grantor, grantee LIMIT 1));
 IF pg_has_role(owner, CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END)
 THEN
-    PERFORM set_config('role', owner, true);
+    PERFORM set_config('role', pg_get_userbyid(owner), true);
 END IF;
 
 IF ours IS NULL THEN  -- IF NOT EXISTS would need the right to create a schema, even if this one exists

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import msgspec
 
+from jobguard.postgres.neighbours import NEIGHBOURS_QUERY
+
 VERSION = 1
-EDITION = 2
+EDITION = 3
 WRITE_LOCK = int.from_bytes(b"jobguard")
 """The number of the advisory lock on which writers take turns."""
 
@@ -22,20 +24,40 @@ SELECT coalesce(max(substring(prosrc FROM '[0-9]+')::int), 1) FROM pg_proc
     WHERE pronamespace = to_regnamespace('jobguard') AND proname = 'edition'"""
 
 
-class Installed(msgspec.Struct, frozen=True, kw_only=True):
-    """What a database has of the schema. Roles are quoted for SQL."""
+# A restore adds the primary keys after it has loaded all data.
+_IS_WHOLE = """(
+        SELECT count(*) = 3 FROM pg_class WHERE relnamespace = to_regnamespace('jobguard')
+            AND relname IN ('leases_pkey', 'keys_pkey', 'changes_pkey'))"""
 
+
+class Installed(msgspec.Struct, frozen=True, kw_only=True):
+    """What a database has of the schema. The role is quoted for SQL."""
+
+    is_begun: bool  # it has a table or a function
+    is_whole: bool
+    has_index: bool  # which a restore adds after the primary keys
     edition: int
     owner: str | None  # of the tables, if there are any
     may_upgrade: bool
+    is_vacant: bool  # the database has no table at all, and not even an empty schema jobguard
+    server_version: str
+    now: float  # by the server's clock
 
 
 INSTALLED_QUERY = f"""\
+WITH ours AS (SELECT relname, relowner FROM pg_class WHERE relnamespace = to_regnamespace('jobguard'))
 SELECT json_build_object(
+    'is_begun', EXISTS (SELECT FROM ours)
+        OR EXISTS (SELECT FROM pg_proc WHERE pronamespace = to_regnamespace('jobguard')),
+    'is_whole', {_IS_WHOLE},
+    'has_index', EXISTS (SELECT FROM ours WHERE relname = 'keys_by_lease'),
     'edition', ({_INSTALLED_EDITION}),
-    'owner', relowner::regrole::text, 'may_upgrade', coalesce(pg_has_role(relowner, 'USAGE'), true))
-FROM (SELECT) one
-LEFT JOIN pg_class ON relnamespace = to_regnamespace('jobguard') AND relname = 'keys'""".encode()
+    'owner', relowner::regrole::text, 'may_upgrade', coalesce(pg_has_role(relowner, 'USAGE'), true),
+    'server_version', split_part(current_setting('server_version'), ' ', 1), 'now', extract(epoch FROM now()),
+    'is_vacant', to_regnamespace('jobguard') IS NULL AND NOT EXISTS (
+        SELECT FROM pg_class c WHERE oid >= 16384 AND relkind = 'r' AND relpersistence = 'p' AND NOT EXISTS (
+            SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')))
+FROM (SELECT) one LEFT JOIN ours ON relname = 'keys'""".encode()
 
 
 def schema_sql() -> str:
@@ -45,6 +67,8 @@ def schema_sql() -> str:
     for name, text in {
         "definitions": (folder / "schema.sql").read_text(),
         "installed_edition": _INSTALLED_EDITION,
+        "is_whole": _IS_WHOLE,
+        "neighbours": NEIGHBOURS_QUERY,
         "edition": EDITION,
         "write_lock": WRITE_LOCK,
     }.items():

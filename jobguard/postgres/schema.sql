@@ -9,7 +9,8 @@
 -- The same text creates the schema and upgrades it, while older programs use it. So whoever changes it must:
 --   * raise EDITION in schema.py;
 --   * keep each released function, with its arguments and its result. Other arguments make a second function;
---   * add a table instead of a column, because ALTER TABLE waits for a running pg_dump, and so would all jobs;
+--   * add a table instead of a column, because ALTER TABLE waits for a running pg_dump, and so would all jobs.
+--     But a new table that is not UNLOGGED stops logical replicas until it exists there, so tell the users;
 --   * put a statement that locks a table behind an IF, so that it runs only once.
 
 -- === Tables ================================================================================================
@@ -46,7 +47,7 @@ CREATE UNLOGGED TABLE IF NOT EXISTS jobguard.doubt (
 
 CREATE TABLE IF NOT EXISTS jobguard.leases (
     id       bigint      PRIMARY KEY,
-    ttl_s    bigint      NOT NULL,
+    ttl_s    bigint      NOT NULL,  -- 0 once it has expired, while its keys are deleted in steps
     expires  timestamptz NOT NULL,
     excused  boolean     NOT NULL DEFAULT false  -- it got more time after a silence, with no renewal since
 );
@@ -74,6 +75,17 @@ CREATE TABLE IF NOT EXISTS jobguard.changes (
     PRIMARY KEY (revision, position)
 ) WITH (autovacuum_vacuum_scale_factor = 0.05);
 
+-- A restore adds the primary keys last. So one that broke off has left them out.
+IF to_regclass('jobguard.leases_pkey') IS NULL THEN
+    ALTER TABLE jobguard.leases ADD PRIMARY KEY (id);
+END IF;
+IF to_regclass('jobguard.keys_pkey') IS NULL THEN
+    ALTER TABLE jobguard.keys ADD PRIMARY KEY (key);
+END IF;
+IF to_regclass('jobguard.changes_pkey') IS NULL THEN
+    ALTER TABLE jobguard.changes ADD PRIMARY KEY (revision, position);
+END IF;
+
 -- === Small parts ===========================================================================================
 
 CREATE OR REPLACE FUNCTION jobguard.edition() RETURNS integer LANGUAGE sql STABLE AS $$ SELECT {edition} $$;
@@ -81,7 +93,7 @@ CREATE OR REPLACE FUNCTION jobguard.edition() RETURNS integer LANGUAGE sql STABL
 -- Every later version of the schema keeps these two functions, so that older clients get a clear refusal.
 CREATE OR REPLACE FUNCTION jobguard.require_version(known integer) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    stored integer := (SELECT version FROM jobguard.store);
+    stored integer := (SELECT max(version) FROM jobguard.store);
 BEGIN
     IF stored > known THEN
         RAISE 'the schema jobguard has version %, and this program knows only version %: upgrade it',
@@ -102,6 +114,14 @@ END $$;
 CREATE OR REPLACE FUNCTION jobguard.write_lock() RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
     SELECT 7669456886925718116
 $$;
+
+-- A restore in one transaction locks the tables one by one. A request that held one and waited for another
+-- could have the restore cancelled as a deadlock. So a request takes them all first, and soon gives up.
+CREATE OR REPLACE FUNCTION jobguard.lock_tables() RETURNS void LANGUAGE plpgsql SET lock_timeout = '200ms' AS $$
+BEGIN
+    LOCK jobguard.store, jobguard.pulse, jobguard.doubt, jobguard.leases, jobguard.keys, jobguard.changes
+    IN ACCESS SHARE MODE;
+END $$;
 
 -- Wait for the other writers. The commit is durable even where synchronous_commit is off.
 CREATE OR REPLACE FUNCTION jobguard.begin_writing() RETURNS void LANGUAGE plpgsql AS $$
@@ -367,7 +387,7 @@ CREATE OR REPLACE FUNCTION jobguard.require_lease(put jsonb) RETURNS void LANGUA
 DECLARE
     wanted bigint := jobguard.number(put, 'lease');
 BEGIN
-    IF wanted <> 0 AND NOT EXISTS (SELECT FROM jobguard.leases WHERE id = wanted) THEN
+    IF wanted <> 0 AND NOT EXISTS (SELECT FROM jobguard.leases WHERE id = wanted AND ttl_s > 0) THEN
         PERFORM jobguard.refuse(5, 'etcdserver: requested lease not found');
     END IF;
 END $$;
@@ -395,7 +415,7 @@ BEGIN
     -- A renewal need not wait for the disk, because every lease gets its full TTL after a crash.
     PERFORM set_config('synchronous_commit', 'off', true);
     UPDATE jobguard.leases SET expires = clock_timestamp() + ttl_s * interval '1 s', excused = false
-    WHERE id = wanted RETURNING ttl_s INTO granted_s;
+    WHERE id = wanted AND ttl_s > 0 RETURNING ttl_s INTO granted_s;
     RETURN jsonb_build_object('ID', wanted, 'TTL', coalesce(granted_s, 0));
 END $$;
 
@@ -403,13 +423,43 @@ CREATE OR REPLACE FUNCTION jobguard.revoke_lease(wanted bigint) RETURNS jsonb LA
 DECLARE
     new_revision bigint := jobguard.revision() + 1;
 BEGIN
-    DELETE FROM jobguard.leases WHERE id = wanted;
+    DELETE FROM jobguard.leases WHERE id = wanted AND ttl_s > 0;
     IF NOT FOUND THEN
         PERFORM jobguard.refuse(5, 'etcdserver: requested lease not found');
     END IF;
     WITH gone AS (DELETE FROM jobguard.keys k WHERE lease = wanted AND lease <> 0 RETURNING key, k)
     INSERT INTO jobguard.changes (revision, key, before) SELECT new_revision, key, k FROM gone ORDER BY key;
     RETURN '{}';
+END $$;
+
+-- Delete expired leases, and stop after about a thousand keys, so that other writers keep moving. A lease with
+-- more keys than that ends at once, but its keys go in steps. Short leases come first: they hold the claims.
+CREATE OR REPLACE FUNCTION jobguard.expire_leases() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    most          constant integer := 1000;
+    expired       bigint;
+    new_revision  bigint;
+    deleted       integer;
+    total         integer := 0;
+BEGIN
+    FOR expired IN
+        SELECT id FROM jobguard.leases WHERE expires < now() ORDER BY ttl_s = 0, ttl_s, expires LIMIT 200
+    LOOP
+        new_revision := jobguard.revision() + 1;
+        WITH gone AS (
+            DELETE FROM jobguard.keys k
+            WHERE key = ANY (ARRAY(SELECT key FROM jobguard.keys WHERE lease = expired AND lease <> 0 LIMIT most))
+            RETURNING key, k)
+        INSERT INTO jobguard.changes (revision, key, before) SELECT new_revision, key, k FROM gone ORDER BY key;
+        GET DIAGNOSTICS deleted = ROW_COUNT;
+        IF deleted < most THEN
+            DELETE FROM jobguard.leases WHERE id = expired;
+        ELSE
+            UPDATE jobguard.leases SET ttl_s = 0 WHERE id = expired AND ttl_s > 0;
+        END IF;
+        total := total + deleted;
+        EXIT WHEN total >= most;
+    END LOOP;
 END $$;
 
 CREATE OR REPLACE FUNCTION jobguard.describe_lease(wanted bigint, with_keys boolean) RETURNS jsonb
@@ -420,7 +470,7 @@ LANGUAGE sql AS $$
             'grantedTTL', ttl_s,
             'keys', ARRAY(SELECT jobguard.base64(key) FROM jobguard.keys
                           WHERE with_keys AND lease = wanted AND lease <> 0 ORDER BY key))
-        FROM jobguard.leases WHERE id = wanted), '{"TTL": -1}')
+        FROM jobguard.leases WHERE id = wanted AND ttl_s > 0), '{"TTL": -1}')
 $$;
 
 -- === Watches and compaction ================================================================================
@@ -552,6 +602,33 @@ BEGIN
     RETURN true;
 END $$;
 
+-- Wait until a restore has ended, and see that `store` has one row. It has none in a new schema, or in a copy
+-- without the data. It has two if a dump was restored into tables that were in use.
+CREATE OR REPLACE FUNCTION jobguard.settle() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF NOT {is_whole}
+    THEN
+        RAISE 'the schema jobguard is incomplete, as during a restore' USING ERRCODE = 'JG002';
+    END IF;
+    PERFORM jobguard.begin_writing();
+    CASE (SELECT count(*) FROM jobguard.store)
+        WHEN 1 THEN RETURN;
+        WHEN 0 THEN
+            INSERT INTO jobguard.store (version, cluster_id, origin)
+            VALUES (1, jobguard.random_id(), jobguard.origin());
+            IF EXISTS (SELECT FROM jobguard.keys) OR EXISTS (SELECT FROM jobguard.changes) THEN
+                PERFORM jobguard.start_new_cluster();
+            END IF;
+        ELSE
+            DELETE FROM jobguard.store
+            WHERE ctid <> (SELECT ctid FROM jobguard.store ORDER BY skipped_to DESC, began LIMIT 1);
+            PERFORM jobguard.start_new_cluster();
+    END CASE;
+    DELETE FROM jobguard.doubt;
+    DELETE FROM jobguard.pulse;
+    INSERT INTO jobguard.pulse VALUES (clock_timestamp(), jobguard.boot());
+END $$;
+
 -- === What clients call =====================================================================================
 
 -- Notice a restart, expire leases and delete old changes, at most twice a second. The arguments are the
@@ -569,8 +646,12 @@ BEGIN
         RAISE 'the database is read-only: jobguard needs the primary server'
             USING ERRCODE = 'read_only_sql_transaction';
     END IF;
-    silence_s := (SELECT abs(extract(epoch FROM clock_timestamp() - at)) FROM jobguard.pulse
+    PERFORM jobguard.lock_tables();
+    silence_s := (SELECT abs(extract(epoch FROM clock_timestamp() - max(at))) FROM jobguard.pulse
                   WHERE boot = jobguard.boot());
+    IF silence_s IS NULL OR (SELECT count(*) FROM jobguard.store) <> 1 THEN
+        PERFORM jobguard.settle();
+    END IF;
     IF silence_s IS NOT NULL AND NOT jobguard.has_lost(seen_cluster, seen_revision) THEN
         IF silence_s < 0.5 THEN
             RETURN;
@@ -582,7 +663,7 @@ BEGIN
     PERFORM jobguard.begin_writing();
     -- Look again, because another request may have done all this meanwhile.
     looked := clock_timestamp();
-    silence_s := (SELECT abs(extract(epoch FROM looked - at)) FROM jobguard.pulse
+    silence_s := (SELECT abs(extract(epoch FROM looked - max(at))) FROM jobguard.pulse
                   WHERE boot = jobguard.boot());
     IF jobguard.has_lost(seen_cluster, seen_revision) THEN
         PERFORM jobguard.start_new_cluster();
@@ -596,16 +677,23 @@ BEGIN
         -- After a long silence the database may have been unreachable, so holders could not renew. Or all
         -- clients were gone. So a lease gets more time only once, or rare requests would keep it forever.
         UPDATE jobguard.leases SET expires = clock_timestamp() + ttl_s * interval '1 s', excused = true
-        WHERE silence_s > ttl_s / 2.0 AND NOT excused;
+        WHERE silence_s > ttl_s / 2.0 AND ttl_s > 0 AND NOT excused;
         IF FOUND THEN
             UPDATE jobguard.store SET term = term + 1;
         END IF;
-        PERFORM jobguard.revoke_lease(id)
-        FROM (SELECT id FROM jobguard.leases WHERE expires < now() ORDER BY expires LIMIT 200) expired;
+        PERFORM jobguard.expire_leases();
         PERFORM jobguard.compact_old_changes();
     END IF;
     DELETE FROM jobguard.pulse;
     INSERT INTO jobguard.pulse VALUES (looked, jobguard.boot());
+END $$;
+
+-- The tools of the database that this schema may disturb.
+CREATE OR REPLACE FUNCTION jobguard.neighbours() RETURNS json LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN ({neighbours});
+EXCEPTION WHEN insufficient_privilege THEN  -- some servers hide the list of roles
+    RETURN '{}';
 END $$;
 
 -- Answer one request. If it `writes`, its transaction is READ COMMITTED, and otherwise REPEATABLE READ.
@@ -619,10 +707,14 @@ DECLARE
     answer   jsonb;
     code     text;
 BEGIN
+    PERFORM jobguard.lock_tables();
     IF EXISTS (SELECT FROM jobguard.doubt) THEN
         RAISE 'after a failover or a copy, jobguard takes up to 25 seconds to learn whether writes were lost';
     ELSIF writes THEN
         PERFORM jobguard.begin_writing();
+        IF NOT EXISTS (SELECT FROM jobguard.pulse WHERE boot = jobguard.boot()) THEN
+            RAISE 'the tables of jobguard were replaced a moment ago';  -- since `upkeep` looked
+        END IF;
     END IF;
     latest := jobguard.revision();
     CASE kind
@@ -641,7 +733,8 @@ BEGIN
         WHEN 'list' THEN answer := '{}';  -- of members, of which a database has none
         WHEN 'status' THEN answer := (SELECT jsonb_build_object(
             'version', split_part(current_setting('server_version'), ' ', 1), 'leader', 1,
-            'former_id', coalesce(former_id, 0), 'began', extract(epoch FROM began)) FROM jobguard.store);
+            'former_id', coalesce(former_id, 0), 'began', extract(epoch FROM began),
+            'neighbours', jobguard.neighbours()) FROM jobguard.store);
     END CASE;
     RETURN answer || (
         SELECT jsonb_build_object('now', extract(epoch FROM clock_timestamp()), 'header', jsonb_build_object(
@@ -651,8 +744,3 @@ EXCEPTION WHEN SQLSTATE 'JG001' THEN
     GET STACKED DIAGNOSTICS code = PG_EXCEPTION_DETAIL;
     RETURN jsonb_build_object('code', code::integer, 'message', SQLERRM);
 END $$;
-
-IF NOT EXISTS (SELECT FROM jobguard.store) THEN
-    INSERT INTO jobguard.store (version, cluster_id, origin) VALUES (1, jobguard.random_id(), jobguard.origin());
-    INSERT INTO jobguard.pulse VALUES (clock_timestamp(), jobguard.boot());
-END IF;

@@ -6,9 +6,9 @@ import psycopg
 import pytest
 from click.testing import CliRunner
 
-from jobguard import Client
+from jobguard import Client, observe
 from jobguard.cli import main
-from jobguard.errors import Compacted, ServerError
+from jobguard.errors import Compacted, LeaseNotFound, ServerError
 from jobguard.postgres.schema import VERSION, WRITE_LOCK
 from tests.harness.postgres import Postgres
 from tests.harness.stores import eventually
@@ -35,9 +35,9 @@ def test_ten_hosts_begin_at_once_as_a_plain_role(url: str, admin: Admin) -> None
 def test_a_team_applies_the_printed_sql_itself(url: str, client: Client, admin: Admin) -> None:
     with psycopg.connect(url) as theirs:
         theirs.execute(CliRunner().invoke(main, ["cluster", "sql"]).stdout)
-    assert value(admin, "SELECT version FROM jobguard.store") == VERSION
     assert value(admin, "SELECT jobguard.write_lock()") == WRITE_LOCK
-    assert value(admin, "SELECT cluster_id FROM jobguard.store") == client.put("k", "v").cluster_id
+    assert client.put("k", "v").cluster_id == value(admin, "SELECT cluster_id FROM jobguard.store")
+    assert value(admin, "SELECT version FROM jobguard.store") == VERSION
 
 
 def test_a_role_that_may_create_no_schema_needs_an_empty_one(
@@ -97,6 +97,43 @@ def test_old_changes_and_expired_leases_go_without_an_operator(client: Client, a
         assert client.range("k", revision=old).kvs[0].value == b"49"
         with pytest.raises(Compacted), client.watch("k", start_revision=first) as watch:
             watch.poll(60)
+
+
+def test_a_lease_with_many_keys_ends_at_once_and_loses_them_in_steps(client: Client, admin: Admin) -> None:
+    def upkeep() -> None:
+        admin.execute("UPDATE jobguard.pulse SET at = now() - interval '1 s'")
+        admin.execute("SELECT jobguard.upkeep(0, 0, false, true)")
+
+    records, session = client.grant(3600).id, client.grant(600).id
+    client.put("record", "v", records)
+    client.put("claim", "v", session)
+    admin.execute(
+        "INSERT INTO jobguard.keys SELECT key || i::text::bytea, 2, 2, 1, lease, value "
+        "FROM jobguard.keys, generate_series(2, 5500) i WHERE key = 'record'"
+    )
+    admin.execute("UPDATE jobguard.leases SET expires = now() - ttl_s * interval '1 s'")
+    upkeep()
+    assert value(admin, "SELECT count(*) FROM jobguard.keys") == 4500
+    assert client.get("claim") is None
+
+    admin.execute("SELECT jobguard.resume()")  # not even a restart brings the lease back
+    with pytest.raises(LeaseNotFound):
+        client.put("late", "v", records)
+    assert value(admin, f"SELECT jobguard.renew_lease({records}) -> 'TTL'") == 0
+    assert value(admin, f"SELECT jobguard.describe_lease({records}, false) -> 'TTL'") == -1
+    for _ in range(5):
+        upkeep()
+    assert value(admin, "SELECT (SELECT count(*) FROM jobguard.keys) + count(*) FROM jobguard.leases") == 0
+    steps = (
+        "SELECT count(*) FROM jobguard.changes WHERE (after).key IS NULL GROUP BY revision ORDER BY revision"
+    )
+    assert value(admin, f"SELECT ARRAY({steps})") == [1, 1000, 1000, 1000, 1000, 1000, 500]
+
+
+def test_a_server_that_hides_its_roles_and_databases_works(client: Client, admin: Admin) -> None:
+    admin.execute("REVOKE SELECT ON pg_roles, pg_database FROM PUBLIC")
+    assert client.put("k", "v").revision == 2
+    assert observe.cluster(client).health == "well"
 
 
 def test_a_key_that_no_index_can_hold_is_refused(client: Client) -> None:

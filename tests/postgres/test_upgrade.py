@@ -47,7 +47,7 @@ def logins(server: Postgres, database: str, admin: Admin) -> tuple[str, str]:
 def test_each_change_of_the_schema_raises_its_edition() -> None:
     statements = re.sub(r"--.*|\s", "", schema_sql())
     digest = hashlib.sha256(statements.encode()).hexdigest()[:12]
-    assert (EDITION, digest) == (2, "812c6a4afcc7"), "raise EDITION, and then write both values here"
+    assert (EDITION, digest) == (3, "556d43943d2d"), "raise EDITION, and then write both values here"
 
 
 def test_ten_hosts_upgrade_at_once_during_a_backup(server: Postgres, url: str, admin: Admin) -> None:
@@ -91,7 +91,7 @@ def test_a_later_program_upgrades_this_edition(
     client: Client, admin: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put("k", "v")
-    for module in ("schema", "database"):
+    for module in ("schema", "database", "installing"):
         monkeypatch.setattr(f"jobguard.postgres.{module}.EDITION", EDITION + 1)
     assert client.put("k", "w").revision == 3
     assert value(admin, "SELECT jobguard.edition()") == EDITION + 1

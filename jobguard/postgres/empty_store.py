@@ -1,0 +1,36 @@
+"""Answer a read as an empty store would, so that a command which only reads need not create the schema."""
+
+from typing import Any
+
+import msgspec
+
+from jobguard.errors import ServerError
+from jobguard.etcd import wire
+from jobguard.postgres.requests import Request
+from jobguard.postgres.schema import Installed
+
+_HEADER = {"member_id": 1, "revision": 1, "raft_term": 1}  # it belongs to no cluster yet
+_NO_SCHEMA = (
+    "this database has no schema jobguard: no beat or worker has used it yet, or it is being restored"
+)
+
+
+def empty_answer(request: Request, found: Installed) -> bytes:
+    """Return what the SQL function `answer` would. Raises ServerError for a request that is no plain read."""
+    answer: dict[str, Any]
+    match request.kind:
+        case "range" | "watch" | "list":
+            answer = {}
+        case "txn":
+            answer = _txn(wire.decode(request.body, wire.TxnRequest))
+        case "status":
+            answer = {"version": found.server_version, "leader": 1, "has_schema": False}
+        case _:
+            raise ServerError(9, _NO_SCHEMA)
+    return msgspec.json.encode(answer | {"header": _HEADER, "now": found.now})
+
+
+def _txn(txn: wire.TxnRequest) -> dict[str, Any]:
+    if txn.compare or any(op.request_range is None for op in txn.success):
+        raise ServerError(9, _NO_SCHEMA)
+    return {"succeeded": True, "responses": [{"response_range": {"header": _HEADER}}] * len(txn.success)}
