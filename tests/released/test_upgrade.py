@@ -5,8 +5,8 @@ import os
 import subprocess
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -118,12 +118,12 @@ def store(node: Node) -> Iterator[Client]:
         yield client
 
 
-@pytest.fixture
-def project(tmp_path: Path, node: Node) -> Iterator[Project]:
+@contextmanager
+def project_on(tmp_path: Path, store_url: str) -> Iterator[Project]:
     with redis_broker.running(tmp_path) as redis:
         told = {
             "TEST_BROKER": redis.url,
-            "TEST_STORE": node.url,
+            "TEST_STORE": store_url,
             "TEST_JOURNAL": str(tmp_path / "journal"),
         }
         project = Project(tmp_path, os.environ | told)
@@ -135,11 +135,38 @@ def project(tmp_path: Path, node: Node) -> Iterator[Project]:
                 process.wait(PATIENCE_S)
 
 
+@pytest.fixture
+def project(tmp_path: Path, node: Node) -> Iterator[Project]:
+    with project_on(tmp_path, node.url) as made:
+        yield made
+
+
 def test_each_planned_run_starts_once_and_has_one_verdict(
     project: Project, released: Path, node: Node, store: Client
 ) -> None:
-    """Workers go first, there and back, so that each beat has workers of both builds. The store goes last."""
+    def upgrade_the_store() -> None:
+        node.kill(SIGTERM)
+        node.start()
+        node.wait_until_ready()
+
+    upgrade_and_roll_back(project, released, store, last=upgrade_the_store)
+
+
+def upgrade_and_roll_back(
+    project: Project,
+    released: Path,
+    store: Client,
+    *,
+    first: Callable[[], None] = lambda: None,
+    last: Callable[[], None] = lambda: None,
+) -> None:
+    """Workers go first, there and back, so that each beat has workers of both builds.
+
+    `first` and `last` are the steps of the upgrade before and after those.
+    """
     beat, worker = project.beat(released), project.worker(released)
+    project.runs_on(released)
+    first()
     project.runs_on(released)
     for build in (TODAY, released):
         newcomer = project.worker(build)  # both serve the queue for a while
@@ -153,9 +180,7 @@ def test_each_planned_run_starts_once_and_has_one_verdict(
         wait_until_it_leads(beat)
         project.runs_on(build)
         if build == TODAY:
-            node.kill(SIGTERM)
-            node.start()
-            node.wait_until_ready()
+            last()
             project.runs_on(build)
     for job in PERIODS:  # and let the beat lead on: it sends again what has not arrived
         schedules.pause(store, job, actor=Actor(by="the test", via="test", reason="it is over"))

@@ -1,0 +1,50 @@
+"""Beats and workers of 0.4.0 share a database with today's, while its schema is upgraded and afterwards."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from jobguard import Client, observe
+from jobguard.postgres.schema import EDITION, schema_sql
+from tests.harness import postgres, releases
+from tests.harness.postgres import Postgres
+from tests.postgres.conftest import value
+from tests.postgres.test_upgrade import create_as_0_4
+from tests.released.test_upgrade import project_on, upgrade_and_roll_back
+
+pytestmark = pytest.mark.long
+
+_RUNNER = """
+CREATE ROLE runner LOGIN;
+GRANT USAGE ON SCHEMA jobguard TO runner;
+GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA jobguard TO runner;
+GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA jobguard TO runner"""
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[Postgres]:
+    with postgres.server(tmp_path) as started:
+        yield started
+
+
+@pytest.mark.parametrize("role", ["app", "runner"], ids=["by itself", "by a separate role"])
+def test_an_upgrade_and_a_roll_back_lose_and_repeat_no_run(
+    tmp_path: Path, server: Postgres, role: str
+) -> None:
+    def migrate() -> None:
+        assert value(admin, "SELECT to_regproc('jobguard.edition')") is None
+        if role == "runner":
+            with psycopg.connect(server.url) as owner:
+                owner.execute(schema_sql())
+
+    url = server.url_of("app", role)
+    with server.admin() as admin, Client(url, timeout=60) as store, project_on(tmp_path, url) as project:
+        if role == "runner":
+            admin.execute("ALTER DEFAULT PRIVILEGES FOR ROLE app REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
+            create_as_0_4(server.url)
+            admin.execute(_RUNNER)
+        upgrade_and_roll_back(project, releases.build("c577a33b"), store, first=migrate)
+        assert value(admin, "SELECT jobguard.edition()") == EDITION
+        assert observe.cluster(store).notices == []
