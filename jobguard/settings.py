@@ -17,6 +17,7 @@ import sys
 from base64 import b64decode
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields, replace
+from datetime import time
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -162,6 +163,15 @@ def _notify_urls(value: Any) -> tuple[str, ...]:
     return urls
 
 
+def _time_of_day(value: Any) -> time | None:
+    text = str(value).strip(AROUND).lower()
+    if text in ("off", "false", "no", "never"):
+        return None
+    if not (found := re.fullmatch(r"([01]?\d|2[0-3]):([0-5]\d)(?::00)?", text)):
+        raise ValueError('a time of day is needed, such as "08:30", or "off"')
+    return time(int(found[1]), int(found[2]))
+
+
 def _signing_secret(value: Any) -> str:
     text = str(value).strip()
     try:
@@ -255,6 +265,9 @@ class Settings:
 
     notify: tuple[str, ...] = field(default=(), repr=False, metadata={"read": _notify_urls, "secret": True})
     """The URLs, as Apprise writes them, of the services that get one message for each problem."""
+
+    daily_report: time | None = field(default=time(9), metadata={"read": _time_of_day})
+    """When these services get the daily report, in the time zone of the crontabs. "off" turns it off."""
 
     ui_url: str | None = field(default=None, metadata={"read": _page_url, "secret": True})
     """Where people open the web UI. Alarms link to it. A wrong value may hold a password."""

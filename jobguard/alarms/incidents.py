@@ -11,7 +11,7 @@ A job also looks healthy while its late run has only just started, after an oper
 run, while its late run waits for another one, and while it is paused. None of that is a recovery.
 
 Invariant: an incident about jobs ends only when each has succeeded, has been disabled or removed, or an
-operator has closed its problem.
+operator has closed its problem. If the jobs fail often, it ends with their episodes (`health.episode`).
 """
 
 from collections.abc import Container, Iterator, Mapping, Sequence
@@ -26,7 +26,7 @@ from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.lateness import LATE
 from jobguard.observe.ids import occurrence_of
-from jobguard.observe.problems import DATA_LOST, KINDS, STORE, UNDONE, Kind
+from jobguard.observe.problems import ALARM, DATA_LOST, FAILURES, KINDS, STORE, Kind
 from jobguard.runs.keys import REPEATS
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Sighting
 
@@ -36,12 +36,9 @@ GATHER_MAX = timedelta(minutes=1)
 RESTART = timedelta(seconds=30)
 """A problem of the beats or the store must last so long, because a deploy restarts them."""
 REMIND = timedelta(days=1)
-"""A cause is reported again after this time. If more runs have gone wrong, already after `AGAIN`."""
+"""People are reminded of a cause after this time, however many runs have gone wrong meanwhile."""
 AGAIN = timedelta(hours=1)
-"""If later runs have the same problem, it is reported again, but not sooner than this after the last time.
-
-So a job that fails every night is reported each night, and one that fails every second is reported each hour.
-"""
+"""If later runs have the same problem, the webhook gets it again, but not sooner than this."""
 
 
 _CLOCKS = timedelta(seconds=2)  # how exactly two processes know the store's time
@@ -67,6 +64,7 @@ class Reported:
     runs: str
     jobs: Mapping[str, Sighting]
     is_hidden: bool = False  # by a worse problem, so it may not be gone
+    fails_often: bool = False  # so a success does not end it
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,16 +82,19 @@ def changes(
     jobs: Mapping[str, JobHealth],
     unended: Container[str],
     now: datetime,
-    remind: timedelta = timedelta.max,
+    remind: timedelta | None = None,
 ) -> Iterator[tuple[str, Transition]]:
     """Yield the key of each incident that has recovered, and then of each present one, with its change.
 
-    `unended` has the ids of the open runs. A problem of the same runs is repeated only after `remind`.
+    `unended` has the ids of the open runs. A problem is repeated after `remind`. Without that, it is
+    repeated only if other runs have it, and after `AGAIN`.
     """
     lasting = {}
     for key, last in reported.items():
         recovered = (
-            name not in jobs or has_recovered(jobs[name], seen, unended) for name, seen in last.jobs.items()
+            has_recovered(jobs[name], seen, unended) and not (last.fails_often and _still_fails(jobs[name]))
+            for name, seen in last.jobs.items()
+            if name in jobs
         )
         if all(recovered) if last.jobs else (key not in present and not last.is_hidden):
             yield key, Transition.RECOVERED
@@ -102,10 +103,16 @@ def changes(
     for key, each in present.items():
         if key not in lasting or lasting[key].event != each.event:
             yield key, Transition.NEW
-        elif each.is_muted or now - lasting[key].at < (remind if each.runs == lasting[key].runs else AGAIN):
+        elif each.is_muted or now - lasting[key].at < _pause(lasting[key], each, remind):
             yield key, Transition.CONTINUED
         else:
             yield key, Transition.REPEATED
+
+
+def _pause(last: Reported, present: Present, remind: timedelta | None) -> timedelta:
+    if remind is not None:
+        return remind
+    return timedelta.max if present.runs == last.runs else AGAIN
 
 
 def event_of(job: JobHealth) -> str:
@@ -134,6 +141,10 @@ def has_recovered(job: JobHealth, seen: Sighting, unended: Container[str]) -> bo
     if planned <= job.last_run < planned + REPEATS or job.last_run >= max(planned, seen.at):
         return True
     return job.succeeded_at is not None and job.succeeded_at > seen.at
+
+
+def _still_fails(job: JobHealth) -> bool:
+    return job.fails_often and not job.disabled
 
 
 def is_closed(job: JobHealth, reported_at: datetime) -> bool:
@@ -213,7 +224,14 @@ class Causes:
         troubled = {name for _, names in alarming.values() for name in names}
         ending = {cause: _without_newcomers(each, troubled) for cause, each in alarms.items()}
         reported = {
-            cause: Reported(each.at, cause, each.runs, each.jobs, _is_hidden(each, system, settled))
+            cause: Reported(
+                each.at,
+                cause,
+                each.runs,
+                each.jobs,
+                is_hidden=_is_hidden(each, system, settled),
+                fails_often=each.kind == Kind.FAILS_OFTEN,
+            )
             for cause, each in ending.items()
         }
         present = {
@@ -264,15 +282,21 @@ def _alarming(
     A problem of the system, that is of the store, the beats or the schedule, has no such jobs.
     """
     for concern in concerns:
+        row = concern.kind.row
         if concern.is_about_jobs:
-            if names := [name for name in concern.jobs if is_alarming(jobs[name])]:
+            if names := [name for name in concern.jobs if _raises(concern.kind, jobs[name])]:
                 yield concern, names
-        elif (
-            concern.kind.row.part is STORE
-            or concern.kind.row.level is UNDONE
-            or (concern.urgent and (jobs or concern.jobs))
-        ):
+        elif concern.urgent and row.part is not STORE and not (jobs or concern.jobs):
+            continue  # a new installation has no beat yet, and no job that would need one
+        elif concern.urgent or ALARM in row.outlet:
             yield concern, []
+
+
+def _raises(kind: Kind, job: JobHealth) -> bool:
+    """Whether people get an alarm for a job's problem of this kind. Otherwise the daily report has it."""
+    if kind is Kind.FAILS_OFTEN:
+        return job.about.alert_after == 1
+    return is_alarming(job) and not job.has_routine_failure
 
 
 def _first_report(
@@ -282,9 +306,9 @@ def _first_report(
     lingering: Sequence[Alarm],
     now: datetime,
 ) -> Iterator[Step]:
-    # A job whose error differs each time has a new cause with each run. It gets one message an hour, too.
-    alike = [each for each in lingering if names and _event(each) == concern.kind.row.event]
-    if names and {name for each in alike if now - each.at < AGAIN for name in each.jobs} >= {*names}:
+    event = concern.kind.row.event
+    alike = [each for each in lingering if event and _event(each) == event]
+    if names and all(any(_stands_for(each, jobs[name], now) for each in alike) for name in names):
         return
     replaced = [each for each in alike if {*each.jobs} <= {*names}][:_CLOSED_AT_ONCE]
     alarm = Alarm(
@@ -299,6 +323,18 @@ def _first_report(
         jobs=_sightings(names[:JOBS_KEPT], jobs, now),
     )
     yield Step(alarm, [each.cause for each in replaced], Alert(concern, names, again=False))
+
+
+def _stands_for(alarm: Alarm, job: JobHealth, now: datetime) -> bool:
+    """Whether an open alarm of the same event is enough for a job, although its cause was another one.
+
+    A job may fail with two errors in turn, or with another one each time. Only a new error is news.
+    """
+    if job.job not in alarm.jobs:
+        return False
+    if not (job.episode and job.kind in FAILURES):
+        return now - alarm.at < AGAIN
+    return now - alarm.at < REMIND and (job.episode.new_since or alarm.at) <= alarm.at
 
 
 def _follow_up(
@@ -333,6 +369,8 @@ def _without_newcomers(alarm: Alarm, troubled: set[str]) -> Alarm:
 
 
 def _is_muted(concern: Concern, names: Sequence[str], jobs: Mapping[str, JobHealth]) -> bool:
+    if concern.kind is Kind.FAILS_OFTEN:  # the daily report is its reminder
+        return True
     return bool(concern.acknowledged or (names and all(jobs[name].paused for name in names)))
 
 

@@ -18,15 +18,19 @@ from urllib.parse import quote, urlsplit
 from msgspec.structs import replace
 
 from jobguard.alarms.incidents import Alert, Recovery, is_closed
+from jobguard.alarms.reports import Report, Undone
 from jobguard.alarms.shell import Shell
-from jobguard.observe.health.attention import NAME_MAX
-from jobguard.observe.health.concern import Acknowledged
+from jobguard.observe.health.attention import NAME_MAX, as_argument
+from jobguard.observe.health.concern import Acknowledged, Concern
 from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.undone import described
 from jobguard.observe.ids import job_id
-from jobguard.observe.problems import ANY_APP, NEVER_RECOVER
+from jobguard.observe.problems import ANY_APP, NEVER_RECOVER, Kind
 from jobguard.observe.wording import clock, duration
+from jobguard.runs.keys import stamp
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Message
 from jobguard.runs.records.schedule import NAME_BYTES_MAX
+from jobguard.runs.setbacks import What
 from jobguard.system.manual import manual_folder
 
 PAGE = "docs/when-an-alarm-comes.md"
@@ -109,7 +113,13 @@ class Writer:
     ui_url: str | None
     shell: Shell | None = None
 
-    def message(self, report: Alert | Recovery, jobs: Mapping[str, JobHealth], now: datetime) -> Message:
+    def message(
+        self,
+        report: Alert | Recovery,
+        jobs: Mapping[str, JobHealth],
+        now: datetime,
+        undone: Undone | None = None,
+    ) -> Message:
         if isinstance(report, Recovery):
             seen = report.alarm.jobs
             by_operator = any(name in jobs and is_closed(jobs[name], seen[name].at) for name in seen)
@@ -117,11 +127,31 @@ class Writer:
                 return self.closed(report.alarm, now, by_operator=by_operator)
             ending = "Recovered" if _has_succeeded(report.alarm, jobs) else "Disabled or removed"
             title = f"{ending}: {report.alarm.headline}"
-            return self._message(report.alarm.cause, "success", title, self._recovery(report, jobs, now), now)
+            lines = self._recovery(report.alarm, undone or {}, jobs, now)
+            return self._message(report.alarm.cause, "success", title, lines, now)
         concern = report.concern
         title = f"Still: {concern.headline}" if report.again else concern.headline
         message = self._message(concern.cause, "failure", title, self._problem(report, jobs), now)
         return replace(message, link=link(self.ui_url, concern.job, concern.run_id))
+
+    def report(self, report: Report, jobs: Mapping[str, JobHealth], now: datetime) -> Message:
+        undone = [each for setbacks in report.undone.values() for each in setbacks]
+        whose = (
+            plain(next(iter(report.undone))) if len(report.undone) == 1 else f"{len(report.undone):,} jobs"
+        )
+        if not report.is_daily:
+            missed = sum(each.runs for each in undone if each.what == What.MISSED)
+            title = (
+                f"A beat leads again, and {_runs(missed)} of {whose} {'were' if missed > 1 else 'was'} missed"
+            )
+        elif undone:
+            title = f"Daily report: {_runs(sum(each.runs for each in undone))} of {whose} went wrong"
+        else:
+            title = f"Daily report: {report.concerns[0].headline}"
+        lines = [*_undone(report.undone, jobs), *(_noted(each) for each in report.concerns[:_JOBS_NAMED])]
+        lines += ["There is more. See: jobguard status"] if report.concerns[_JOBS_NAMED:] else []
+        lines += _how_to_repeat(report.undone)
+        return self._message(f"report {now.isoformat()}", "info", title, [*lines, *self._link("Web UI")], now)
 
     def acknowledged(self, alarm: Alarm, seen: Acknowledged, now: datetime) -> Message:
         lines = [f"Acknowledged by {plain(seen.by, 100)}. This alarm is not repeated."]
@@ -217,13 +247,22 @@ class Writer:
         page = folder / PAGE if (folder := manual_folder()) else PAGE
         yield f"Manual: {plain(str(page))}#{section.replace(' ', '-')}"
 
-    def _recovery(self, report: Recovery, jobs: Mapping[str, JobHealth], now: datetime) -> Iterator[str]:
-        alarm = report.alarm
+    def _recovery(
+        self, alarm: Alarm, undone: Undone, jobs: Mapping[str, JobHealth], now: datetime
+    ) -> Iterator[str]:
         took = duration((now - alarm.began).total_seconds())
-        if _has_succeeded(alarm, jobs):
-            yield f"The problem is over, {took} after the first alarm."
-        else:
+        repeat = [*_how_to_repeat(undone)]
+        if not _has_succeeded(alarm, jobs):
             yield f"This is no recovery: no run has succeeded. The alarm ends {took} after it began."
+        elif alarm.kind == Kind.FAILS_OFTEN:
+            yield "No run has failed for a day."
+        elif repeat:
+            yield f"{'Later runs succeed' if alarm.jobs else 'Jobs run again'}, {took} after the first alarm."
+        else:
+            yield f"The problem is over, {took} after the first alarm."
+        if repeat:
+            yield "This work is still undone:"
+        yield from (*_undone(undone, jobs), *repeat)
         if disabled := [name for name in alarm.jobs if name in jobs and jobs[name].disabled]:
             yield f"Disabled: {_some(disabled, _JOBS_NAMED)}"
         if succeeded := [name for name in alarm.jobs if name in jobs and not jobs[name].disabled]:
@@ -236,6 +275,45 @@ class Writer:
     def _link(self, label: str, job: str = "", run_id: str = "") -> Iterator[str]:
         if self.ui_url:
             yield f"{label}: {link(self.ui_url, job, run_id)}"
+
+
+def _undone(undone: Undone, jobs: Mapping[str, JobHealth]) -> Iterator[str]:
+    """Yield a line for each job. Jobs with few setbacks come first, because a flaky job's are no surprise."""
+    names = sorted(undone, key=lambda job: (sum(each.runs for each in undone[job]), job))
+    for job in names[:_MESSAGES_NAMED]:
+        yield f"{plain(job, NAME_BYTES_MAX)}: {plain(described(undone[job], jobs[job].zone), _FIX_MAX)}."
+    if others := names[_MESSAGES_NAMED:]:
+        yield f"Also: {_some(others, _MESSAGES_NAMED)}"
+
+
+def _how_to_repeat(undone: Undone) -> Iterator[str]:
+    left = [(job, each) for job, setbacks in undone.items() for each in setbacks if each.what != What.RERUN]
+    if not left:
+        return
+    (job, first), *others = left
+    name, due = as_argument(job), stamp(first.due)
+    if others or first.runs > 1:
+        name = name if len(undone) == 1 else "JOB"
+        steps = f"jobguard runs list --job {name.removeprefix('-- ')} has the runs, and "
+        steps += f"jobguard runs again {name} DUE repeats one"
+    elif first.what in (What.SUBTASKS, What.UNKNOWN):  # a repeat could do some work twice
+        steps = f"jobguard runs show {name} {due} has the details"
+    else:
+        steps = f"jobguard runs again {name} {due}"
+    yield f"If later runs do not make up for it: {pasteable(steps)}"
+
+
+def _noted(concern: Concern) -> str:
+    if seen := concern.acknowledged:
+        return f"Still open, and acknowledged by {plain(seen.by, 100)}: {plain(concern.headline)}."
+    if concern.kind is Kind.FAILS_OFTEN:  # the lines of its jobs have the error
+        names = "" if concern.job else f": {_some(concern.jobs, _JOBS_NAMED)}"
+        return f"{plain(concern.headline)}{names}."
+    return f"{plain(concern.headline)}. {plain(concern.text)}"
+
+
+def _runs(count: int) -> str:
+    return f"{count:,} run{'s' * (count != 1)}"
 
 
 def _never_recovers(alarm: Alarm) -> bool:

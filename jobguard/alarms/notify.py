@@ -6,14 +6,16 @@ Invariant: an alarm's acknowledgement and its end go to the receivers that got t
 import re
 import socket
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
 from typing import Any
 
 from msgspec.structs import replace
 
+from jobguard.alarms import reports
 from jobguard.alarms.incidents import Alert, Causes, Recovery, Step
 from jobguard.alarms.message_text import Writer
 from jobguard.alarms.outbox import BURST, BURST_WINDOW, Outbox, write
+from jobguard.alarms.reports import Report, Undone
 from jobguard.alarms.services import services
 from jobguard.alarms.shell import own_shell
 from jobguard.client import Client
@@ -26,8 +28,8 @@ from jobguard.observe.reader import Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import NOTIFY, Alarm, Message
-from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.alarm import NOTIFY, Alarm, Message, Named
+from jobguard.runs.records.encoding import encode, first_readable
 from jobguard.runs.transaction_parts import TOGETHER, Fence
 from jobguard.settings import Settings
 
@@ -38,7 +40,7 @@ Jobs = Mapping[str, JobHealth]
 
 
 class Notify:
-    """The channel for people. It carries out what `Causes` decides."""
+    """The channel for people. It carries out what `Causes` and `reports` decide."""
 
     election = NOTIFY
     is_sent_by_released_beats = False
@@ -47,6 +49,8 @@ class Notify:
         self._client, self._keys = client, Keys(client.namespace)
         self._stored = RecordsByJob(self._keys, "alarms", Alarm)
         self._open: dict[str, Alarm] = {}  # the same, with the changes of the current round
+        self._named_key, self._named = self._keys.key("named-setbacks"), Named(reported_at=datetime.now(UTC))
+        self._report_at = settings.daily_report
         self._writer = Writer(client.namespace, settings.ui_url, own_shell(settings, client))
         self._causes, self._fence = Causes(), Fence(b"", 0)
         found = services(settings.notify)
@@ -62,12 +66,15 @@ class Notify:
     def write_news(self, view: Overview, fence: Fence, *, settled: bool) -> None:
         if fence != self._fence:  # what this process saw in an earlier term may have ended since
             self._causes, self._fence = Causes(), fence
-        read_again(Reader(self._client), [self._stored])
+        (named,) = read_again(Reader(self._client), [self._stored], self._named_key).ranges
         self._open = {  # 0.2.0 sent each alarm to all receivers, and named no incident
             cause: each if each.incident else replace(each, incident=cause, receivers=[*self._tags])
             for cause, each in self._stored.records.items()
         }
         concerns, jobs = view.attention, {each.job: each for each in view.health}
+        due = reports.last_due(self._report_at or time(), jobs, view.at)
+        stored = first_readable(named, Named)
+        self._named = stored or Named(reported_at=due)
         for step in self._causes.steps(
             concerns, jobs, self._open, view.at, settled=settled, unended=view.unended
         ):
@@ -76,6 +83,16 @@ class Notify:
             if concern.cause in self._open:
                 self._write(self._notify_new_owners(concern, jobs, view.at))
                 self._write(self._announce_acknowledgement(concern, view.at))
+        if not settled:
+            return
+        alarms = self._open.values()
+        if self._named.reported_at < due:
+            report = reports.daily(self._named, concerns, jobs, alarms) if self._report_at else None
+            self._write(self._send_report(report or Report({}, is_daily=True), jobs, view.at))
+        elif report := reports.after_outage(self._named, jobs, alarms, view.at):
+            self._write(self._send_report(report, jobs, view.at))
+        elif stored is None:  # so that the next report is due, also after a restart
+            self._write([self._note_named({}, view.at)])
 
     def report_store(self, error: str) -> None:
         message = self._writer.about_store(socket.gethostname(), error, datetime.now(UTC))
@@ -95,7 +112,12 @@ class Notify:
         for each in closed:
             notified = self._notified(each)
             if isinstance(step.report, Recovery):
-                yield from self._put(self._writer.message(step.report, jobs, now), each, notified)
+                undone = reports.left_by(step.report.alarm, self._named, jobs, self._open.values())
+                yield from self._put(self._writer.message(step.report, jobs, now, undone), each, notified)
+                # What only an on-call service has got, or only other owners, stays for the report.
+                told = {job: undone[job] for job in undone if {*self._readers_of(job, jobs)} <= {*notified}}
+                if told:
+                    yield self._note_named(told, now)
             else:  # that is no news for people, but its incidents must be resolved
                 on_call = [name for name in notified if name in self._on_call]
                 yield from self._put(self._writer.closed(each, now), each, on_call)
@@ -103,6 +125,25 @@ class Notify:
             yield delete_op(self._keys.alarm(each.cause))
             if each.state != Kind.ENDED_WITHOUT_JOB:  # without its acknowledgement, it would come back
                 yield delete_op(self._keys.acknowledged(each.cause))
+
+    def _send_report(self, report: Report, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
+        """Send each receiver the part about its jobs. A receiver with no such part gets nothing."""
+        theirs: dict[str, set[str]] = {}
+        for job in report.jobs:
+            for name in self._readers_of(job, jobs):
+                theirs.setdefault(name, set()).add(job)
+        for name, names in theirs.items():
+            yield self._outboxes[name].put(self._writer.report(report.about(names), jobs, now))
+        yield self._note_named(report.undone, now, is_daily=report.is_daily)
+
+    def _readers_of(self, job: str, jobs: Jobs) -> list[str]:
+        """Return the receivers of a job's reports. No report wakes a person who is on call."""
+        tags = {name: tags for name, tags in self._tags.items() if name not in self._on_call}
+        return receivers_of([jobs[job].about.owner] if job in jobs else (), tags)
+
+    def _note_named(self, undone: Undone, now: datetime, *, is_daily: bool = False) -> RequestOp:
+        self._named = reports.including(self._named, undone, now, is_daily=is_daily)
+        return put_op(self._named_key, encode(self._named))
 
     def _notify_new_owners(self, concern: Concern, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
         """Send an open alarm to the receivers of jobs that have joined it since its last message."""

@@ -62,6 +62,7 @@ class JobEvent(Record, frozen=True, kw_only=True):
     run_id: str = ""
     about: About = NOTHING
     hidden_run: datetime | None = None  # a run that was reported, while a late or hanging one is shown
+    fails_often: bool = False  # and this is one of its routine failures
 
     @property
     def subject(self) -> str:

@@ -27,7 +27,7 @@ from jobguard.client import Client
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.problems import CLOSABLE, KINDS
+from jobguard.observe.problems import CLOSABLE, KINDS, Kind
 from jobguard.observe.reader import Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
@@ -37,6 +37,9 @@ from jobguard.runs.records.alarm import WEBHOOK, Sighting
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.transaction_parts import TOGETHER, Fence
 from jobguard.settings import Settings
+
+_OFTEN = Kind.FAILS_OFTEN.value
+"""The routine failures of a job that fails often are one incident, whatever their events."""
 
 
 class Webhook:
@@ -140,14 +143,17 @@ def news(
     reported = {
         name: Reported(
             last.at,
-            last.event,
+            _OFTEN if last.fails_often else last.event,
             last.run_id,
             {name: Sighting(at=last.at, run_id=last.run_id, since=last.since)},
+            fails_often=last.fails_often,
         )
         for name, last in last_events.items()
     }
     present = {
-        name: Present(event_of(job), job.run_id, is_muted=name in acknowledged)
+        name: Present(
+            _OFTEN if _fails_often(job) else event_of(job), job.run_id, is_muted=name in acknowledged
+        )
         for name, job in by_name.items()
         if is_alarming(job) and (late_jobs or event_of(job) != "late")
         if name not in last_events or not _is_old(job, last_events[name])
@@ -163,6 +169,10 @@ def news(
             yield _event(RECOVERED, job, last, now, why)
         elif change is not Transition.CONTINUED:
             yield _event(event_of(job), job, last, now, job.why)
+
+
+def _fails_often(job: JobHealth) -> bool:
+    return job.fails_often and job.has_routine_failure
 
 
 def _is_old(job: JobHealth, last: JobEvent) -> bool:
@@ -200,4 +210,5 @@ def _event(event: str, job: JobHealth, last: JobEvent | None, now: datetime, why
         run_id=job.run_id,
         about=job.about,
         hidden_run=_hidden_run(job, last),
+        fails_often=_fails_often(job),
     )

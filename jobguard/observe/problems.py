@@ -11,7 +11,7 @@ Invariant: decisions go by a problem's kind and its facts. Sentences are made la
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from enum import Enum, StrEnum, auto
+from enum import Enum, Flag, StrEnum, auto
 from typing import Any, Self
 
 from jobguard.runs.records.run import Verdict
@@ -51,6 +51,14 @@ class Level(Enum):
     ADVICE = auto()
 
 
+class Outlet(Flag):
+    """How people learn of a problem without asking. With neither, only `status` and the pages show it."""
+
+    ALARM = auto()  # a person can fix it now
+    REPORT = auto()  # it can wait for the daily report
+
+
+ALARM, REPORT = Outlet
 JOB, STORE, BEATS, WORKERS, SCHEDULE = Part
 URGENT, UNDONE, ADVICE = Level
 
@@ -66,9 +74,18 @@ class KindRow:
     several: str = ""  # the headline if several jobs have this problem
     text: str = "{text}"
     fix: str = "{fix}"
-    event: str = ""  # for the webhook. A job's problem raises an alarm only if it has one
+    event: str = ""  # for the webhook, and only for a job's own problem
     check: str = "jobs"  # under which the doctor reports it
     state: str = ""  # the released word for it, if that is not its name
+    told_by: Outlet | None = None  # if not by the usual `outlet`
+
+    @property
+    def outlet(self) -> Outlet:
+        """A job's problem usually raises an alarm if it has an event, and any other unless it is advice."""
+        if self.told_by:
+            return self.told_by
+        is_alarm = self.event if self.part is JOB else self.part is STORE or self.level is not ADVICE
+        return ALARM if is_alarm else REPORT if self.level is UNDONE else Outlet(0)
 
     def sentences(self, facts: Mapping[str, object], *, several: bool = False) -> dict[str, Any]:
         templates = {
@@ -186,6 +203,12 @@ class Kind(StrEnum):
     )
     LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason")
     LATE = _job("late", URGENT, "late", "{job} did not run", "{jobs} did not run")
+    REPLACED = _job(
+        "replaced", UNDONE, "", "A run of {job} was dropped for a newer one",
+        several="Runs of {jobs} were dropped for newer ones",
+        fix="nothing yet, if the next run does the same work. You get an alarm if the job becomes overdue",
+        state="late",
+    )
     NEVER_SENT = _job(
         "never sent", URGENT, "late", "{job} did not run", "{jobs} did not run",
         fix=f"{_CHECK_THE_BROKER}; then {{again}}",
@@ -223,6 +246,12 @@ class Kind(StrEnum):
         fix="if your task results are in a database or in files, let a worker consume its queue. Otherwise "
         "it has nothing to do: jobguard pause {name} --reason unneeded",
         state="idle",
+    )
+    FAILS_OFTEN = KindRow(
+        "fails often", JOB, ADVICE, "{job} fails often: {share}", "{jobs} fail often for one reason",
+        fix="jobguard runs list --job {name} shows them. More such failures go to the daily report. You get "
+        "another alarm for a new error, or if the job stops succeeding",
+        told_by=ALARM | REPORT,
     )
     SLOWER = _job(
         "slower", ADVICE, "", "{job} has become slower", "{jobs} have become slower",
@@ -325,6 +354,13 @@ class Kind(StrEnum):
         fix="nothing, if later runs do the same work. A job that looks back from the present may have missed "
         'something: check that time by hand, and consider the policy "no_quorum": "run-unguarded". This '
         "advice ends after a day",
+        told_by=REPORT,
+    )
+    UNDONE_RUNS = KindRow(
+        "undone runs", SCHEDULE, ADVICE, "Some runs have gone wrong in the last day",
+        fix="nothing, if later runs do the same work. Otherwise find each run with jobguard runs list --job "
+        "JOB, and repeat it with jobguard runs again JOB DUE",
+        told_by=REPORT,
     )
     EMPTY = KindRow(
         "empty", SCHEDULE, ADVICE, "The schedule is empty",
@@ -411,6 +447,9 @@ DATA_LOST = (Kind.EMPTIED, Kind.LOST_WRITES)
 
 WORST = (Kind.DOWN, Kind.SPLIT, *DATA_LOST, Kind.NO_LEADER, Kind.NO_BROKER, Kind.RESTORED)
 """The problems that are listed before all others, in this order."""
+
+FAILURES = (Kind.FAILED, Kind.LOST, Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST)
+"""The problems that make up an episode."""
 
 CLOSABLE = (Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST, Kind.SUBTASKS_NOT_REPORTED)
 """The problems that an operator can close, because their task may never be sent again."""

@@ -8,6 +8,7 @@ A job's summary has the record of its verdicts, and `FailedDays` has the record 
 before 0.5.0 drops either when it writes. Then the next failure is a first one, and raises an alarm.
 """
 
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 from enum import StrEnum
 from hashlib import sha256
@@ -233,7 +234,7 @@ def _hour(setback: Setback) -> float:
     return setback.at.timestamp() // 3600
 
 
-def by_kind(setbacks: list[Setback]) -> list[Setback]:
+def by_kind(setbacks: Iterable[Setback]) -> list[Setback]:
     """Add up the setbacks of each kind."""
     sums: dict[str, Setback] = {}
     for each in setbacks:

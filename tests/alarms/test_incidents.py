@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from jobguard.alarms.incidents import Alert, Causes, Recovery
 from jobguard.jobs.policy import About
 from jobguard.observe import run_id
+from jobguard.observe.health.episode import Episode
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import KINDS
 from jobguard.observe.views.overview import Trouble
@@ -117,21 +118,22 @@ def test_a_recovery_has_the_headline_that_was_reported() -> None:
     person.learns(0, replace(card, headline="a failed"), bad("a"))
     person.learns(100, replace(card, headline="2 jobs failed"), bad("a"), bad("b", 100))
     assert person.alarms["database"].headline == "a failed"
-    assert person.gets(2 * HOUR, replace(card, headline="2 jobs failed"), bad("a"), bad("b", 100))
+    assert person.gets(2 * DAY, replace(card, headline="2 jobs failed"), bad("a"), bad("b", 100))
     assert person.alarms["database"].headline == "2 jobs failed"
 
 
-def test_more_failures_are_reported_each_hour_and_an_old_one_each_day() -> None:
+def test_a_problem_is_repeated_once_a_day_however_many_runs_fail() -> None:
     often, once, paused = Person(), Person(), Person()
-    assert [m for m in range(180) if often.gets(60 * m, bad("a", 60 * m))] == [1, 61, 121]
+    assert [h for h in range(60) if often.gets(HOUR * h, bad("a", HOUR * h))] == [1, 25, 49]
     assert [h for h in range(60) if once.gets(HOUR * h, bad("a"))] == [1, 25, 49]
     assert [h for h in range(60) if paused.gets(HOUR * h, bad("a", paused=True))] == [1]
 
 
-def test_an_error_that_differs_each_time_is_one_message_an_hour_and_one_record() -> None:
-    person = Person()
-    assert [m for m in range(180) if person.learns(60 * m, bad("a", 60 * m, f"error {m}"))] == [0, 60, 120]
-    assert person.gets(DAY, well("a", DAY)) == ["recovered error 120 1"]
+def test_an_error_that_differs_each_time_is_one_message_a_day_and_one_record() -> None:
+    person, varying = Person(), Episode(since=NIGHT, failed=9, runs=9, new_since=None)
+    failures = (bad("a", HOUR * h, f"error {h}", episode=varying) for h in range(60))
+    assert [h for h, job in enumerate(failures) if person.learns(HOUR * h, job)] == [0, 24, 48]
+    assert person.gets(3 * DAY, well("a", 3 * DAY)) == ["recovered error 48 1"]
 
 
 def test_a_job_that_hung_and_then_failed_recovers_once() -> None:

@@ -257,7 +257,7 @@ def test_an_acknowledged_alarm_is_not_repeated(
     desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(incidents, "AGAIN", timedelta())
-    monkeypatch.setattr("jobguard.alarms.incidents.AGAIN", timedelta())
+    monkeypatch.setattr(incidents, "REMIND", timedelta())
     desk.add("digest")
     both = desk.sender(notify=(chat_url(service),)), desk.sender(webhook=service.url)
     for _ in range(2):

@@ -149,6 +149,12 @@ class Scene:
     def ends(self, verdict: Verdict, reason: str = "", **how: Any) -> None:
         ended(self.client, msgspec.structs.replace(done("digest", 60, verdict, reason), **how))
 
+    def fails_often(self) -> None:
+        """Let three runs fail, and a repeat make up for each."""
+        for failed in (done("digest", seconds, Verdict.FAILED) for seconds in (90, 60, 30)):
+            again = {"nominal": failed.nominal + timedelta.resolution, "verdict": Verdict.RAN}
+            ended(self.client, failed, msgspec.structs.replace(failed, **again))
+
     def outlives(self, action: str = "withdraw", seconds_ago: float = 600) -> None:
         """Let the job old be withdrawn, or installed as disabled. Its run has failed a minute ago."""
         if action == "install":
@@ -243,6 +249,9 @@ CASES = {
     Kind.SUBTASKS_OUTSTANDING: advice(lambda s: s.hears_nothing(120)),
     Kind.LOST: Case(lambda s: s.ends(Verdict.LOST, "attempt 1 on h pid 1 was lost: killed"), "lost"),
     Kind.LATE: Case(lambda s: s.ends(Verdict.LATE, recovery.NO_WORKER), "late"),
+    Kind.REPLACED: Case(
+        lambda s: (s.ends(Verdict.LATE, recovery.NO_WORKER), s.waits(-60)), urgent=False, alarm=False
+    ),
     Kind.NEVER_SENT: Case(lambda s: s.ends(Verdict.LATE, recovery.NOT_PUBLISHED), "late"),
     Kind.MISSED: Case(lambda s: s.ends(Verdict.MISSED), "missed", urgent=False),
     Kind.RESTORED: Case(lambda s: s.ends(Verdict.MISSED, RESTORED), "missed"),
@@ -250,6 +259,10 @@ CASES = {
     Kind.UNCLAIMED: Case(lambda s: s.ends(Verdict.UNCLAIMED), "missed", urgent=False),
     Kind.UNRECORDED: Case(lambda s: s.ends(Verdict.UNRECORDED), "lost", urgent=False),
     Kind.AFTER_KILL: Case(lambda s: s.ends(Verdict.RAN, killed=True), "lost", urgent=False),
+    Kind.FAILS_OFTEN: advice(Scene.fails_often, alarm=True),
+    Kind.UNDONE_RUNS: advice(
+        lambda s: ended(s.client, done("digest", 90, Verdict.FAILED), done("digest", 60))
+    ),
     Kind.SLOWER: advice(lambda s: s.put(s.keys.summary("digest"), SLOW)),
     Kind.NO_LEADER: Case(lambda s: s.without_beats("a", "b")),
     Kind.ALONE: advice(lambda s: s.without_beats("b")),
@@ -597,7 +610,8 @@ def test_a_job_whose_runs_are_all_skipped_is_unhealthy_unless_a_pause_skipped_th
     scene.skips(600, 500)
     assert observe.status(scene.client).state == "well"
     scene.skips(400)
-    (found,) = observe.status(scene.client).attention
+    found, cost_of_the_pause = observe.status(scene.client).attention
+    assert cost_of_the_pause.text.endswith("were skipped in a pause.")
     assert found.text == "The last 3 runs were skipped. Not started: another call of the task holds its lock."
     scene.ends(Verdict.RAN)
     scene.skips(3, 2, 1)  # as when a frequent job meets a short call by hand

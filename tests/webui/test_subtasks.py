@@ -10,7 +10,8 @@ from flask.testing import FlaskClient
 from msgspec.structs import replace
 
 from jobguard import Client, observe
-from jobguard.alarms.incidents import Causes, is_alarming
+from jobguard.alarms import reports
+from jobguard.alarms.incidents import Causes, Recovery, is_alarming
 from jobguard.alarms.message_text import Writer
 from jobguard.alarms.webhook import news
 from jobguard.errors import ConfigurationError
@@ -20,6 +21,7 @@ from jobguard.operate.release_holders import Then, release
 from jobguard.runs import recovery, trimming
 from jobguard.runs.job_summary import Day, JobDays
 from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.alarm import Named
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Open, Verdict
 from jobguard.runs.records.subtasks import Holding, Lookout, Origin, Series, Subtask, Tally, WorkflowEnd
@@ -29,7 +31,7 @@ from jobguard.runs.subtasks.counting import Report, SubtaskEnd, added
 from jobguard.runs.subtasks.patience import Sight, given_up
 from jobguard.runs.transaction_parts import Seen
 from tests.harness.sample_records import NOW, done, ended, occurrence
-from tests.webui.test_problems import FAILING, Scene, kind, scene  # noqa: F401 - fixtures
+from tests.webui.test_problems import FAILING, Scene, after, kind, scene  # noqa: F401 - fixtures
 
 # ruff: noqa: F811 - the fixtures' names
 
@@ -95,6 +97,7 @@ def health(scene: Scene) -> observe.JobHealth:
 
 
 FAILED, LOST, WELL = ("trouble", ["subtasks failed"]), ("trouble", ["subtasks lost"]), ("well", [])
+HEALED = "well", ["undone runs"]  # later runs have done other work
 
 
 def test_no_page_shows_a_run_with_failed_subtasks_as_a_success(
@@ -153,7 +156,7 @@ def test_a_job_recovers_only_when_the_task_that_failed_has_succeeded_in_a_settle
     fan_out(scene, 30, good=1, silent=1)
     assert standing(scene) == FAILED
     report(scene, 30, good=2)
-    assert standing(scene) == WELL
+    assert standing(scene) == HEALED
     assert not scene.client.prefix(scene.keys.prefix("open-accounts")).kvs
 
 
@@ -164,7 +167,7 @@ def test_each_task_that_has_failed_must_succeed(scene: Scene) -> None:
     fan_out(scene, 600, good=1)
     assert (standing(scene), health(scene).nominal_time) == (FAILED, occurrence("digest", 9000).nominal)
     fan_out(scene, 300, good=1, task="monthly")
-    assert standing(scene) == WELL
+    assert standing(scene) == HEALED
 
 
 def test_times_in_a_row_counts_runs_however_they_overlap(scene: Scene) -> None:
@@ -270,7 +273,7 @@ def test_lost_subtasks_raise_an_alarm_although_later_runs_have_succeeded(
     assert "5 succeeded, 0 failed, 5 lost" in pages.get(f"/runs/{observe.run_id(run)}").text
     assert observe.run(scene.client, observe.run_id(run)).shown_as == "subtasks lost"
     fan_out(scene, 1000, good=10)
-    assert standing(scene) == WELL
+    assert standing(scene) == HEALED
 
 
 @pytest.mark.parametrize("sight", [DEAD_QUEUE, OTHER_WORKERS])
@@ -488,7 +491,32 @@ def test_the_subtasks_of_a_run_that_has_failed_itself_are_no_second_problem(
     report(scene, 600, good=1, bad=1)
     assert standing(scene) == ("trouble", ["failed"])
     fan_out(scene, 60, good=2)
-    assert standing(scene) == WELL
+    assert standing(scene) == HEALED
+
+
+def test_a_recovery_names_the_subtasks_that_a_later_run_has_not_done(scene: Scene) -> None:
+    fan_out(scene, 900, good=241, bad=32)
+    view, causes = observe.overview(scene.client), Causes()
+    (step,) = [each for at in (0, 9) for each in causes.steps(view.attention, view.troubled, {}, after(at))]
+    assert step.keep
+    fan_out(scene, 600, good=5)
+    jobs = {"digest": health(scene)}
+    undone = reports.left_by(step.keep, Named(reported_at=NOW), jobs, ())
+    body = Writer("default", None).message(Recovery(step.keep), jobs, NOW, undone).body
+    assert "This work is still undone:\ndigest: 32 subtasks of the run due at" in body
+    assert "32 subtasks of the run" in scene.paste("jobguard status").stdout
+
+
+def test_subtasks_that_fail_now_and_then_are_an_episode_like_any_other(scene: Scene) -> None:
+    scene.patch.setattr("jobguard.observe.health.episode.TOO_LONG", timedelta.max)
+    routine = []
+    for seconds_ago in (900, 700, 500):
+        fan_out(scene, seconds_ago, good=3, bad=1)
+        routine.append(health(scene).has_routine_failure)
+        fan_out(scene, seconds_ago - 100, good=4)
+    assert routine == [False, True, True]
+    assert standing(scene) == ("well", ["fails often", "undone runs"])
+    assert health(scene).why.startswith("3 of 5 runs since")
 
 
 def decided(record: Open, tally: Tally | None, after_s: float = 0) -> tuple[str, str] | None:

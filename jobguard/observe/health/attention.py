@@ -18,8 +18,9 @@ from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.check import LooseEnds
 from jobguard.observe.health.concern import Concern, digest, system_concern
-from jobguard.observe.health.job_health import JobHealth, need_beat
+from jobguard.observe.health.job_health import JobHealth, failing_often, need_beat
 from jobguard.observe.health.store_health import Cluster, store_concerns
+from jobguard.observe.health.undone import undone_runs
 from jobguard.observe.problems import BEATS, STORE_FIRST, WORST, Kind
 from jobguard.observe.wording import named, sentence, what_outage_did
 from jobguard.runs.keys import stamp
@@ -60,6 +61,7 @@ def attention(
     *,
     has_workers: bool = True,
     outages: Sequence[Outage] = (),
+    now: datetime | None = None,
 ) -> list[Concern]:
     """Return what is wrong: the worst first, then the store's problems, what is urgent, and what can wait.
 
@@ -81,6 +83,7 @@ def attention(
         *_loose_ends(loose_ends or LooseEnds()),
         *map(_sent_twice, others),
         *_held_up(outages),
+        *(undone_runs(jobs, now) if now else ()),
         *_schedule(sources, jobs, held_up),
         *_job_concerns(each for each in jobs if each.state not in blocked),
     ]
@@ -159,7 +162,7 @@ def _loose_ends(found: LooseEnds) -> Iterator[Concern]:
         yield system_concern(Kind.UNKNOWN_TIMES, names=named(found.unknown_times))
     if found.shared_names:
         names = found.shared_names
-        yield system_concern(Kind.SHARED_NAME, names=named(names), quoted=_as_argument(names[0]))
+        yield system_concern(Kind.SHARED_NAME, names=named(names), quoted=as_argument(names[0]))
     if found.long_names:
         yield system_concern(
             Kind.LONG_NAMES, names=named(map(_shortened, found.long_names)), most=NAME_BYTES_MAX
@@ -173,7 +176,7 @@ def _about_runs(job: str, due: datetime, jobs: Sequence[str]) -> dict[str, Any]:
     every = (
         f"This concerns {len(names)} jobs: {named(map(_shortened, names), 10)}. " if len(names) > 1 else ""
     )
-    first = {"job": _shortened(job), "quoted": _as_argument(job), "due": stamp(due), "since": due}
+    first = {"job": _shortened(job), "quoted": as_argument(job), "due": stamp(due), "since": due}
     return {"runs": runs, "jobs_named": every, **first}
 
 
@@ -224,6 +227,9 @@ def _job_concerns(jobs: Iterable[JobHealth]) -> Iterator[Concern]:
     for each in jobs:
         if each.troubled:
             causes.setdefault(cause_of(each), []).append(each)
+        if each.troubled and each.fails_often and each.kind is not Kind.FAILS_OFTEN:
+            often = failing_often(each)
+            causes.setdefault(cause_of(often), []).append(often)
     return (_concern(cause, together) for cause, together in causes.items())
 
 
@@ -234,6 +240,10 @@ def cause_of(job: JobHealth) -> str:
 
 def _cause(job: JobHealth) -> tuple[str, ...]:
     """Return what other jobs with the same cause have, too. It stays the same if a waiting run is dropped."""
+    if job.kind is Kind.FAILS_OFTEN and job.episode:  # unrelated commands fail with the same exit code
+        return job.kind.value, job.job if job.started_by == "command" else job.episode.cause
+    if job.kind is Kind.REPLACED:
+        return (job.kind.value,)
     if job.route:
         return (Kind.WAITING if job.kind is Kind.WAITING else Kind.NOT_STARTED).value, *_in_the_way(job.route)
     if job.kind in (Kind.NOT_PUBLISHED, Kind.UNCONFIRMED, Kind.NEVER_SENT):
@@ -260,7 +270,9 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     alone, paused = len(jobs) == 1, all(each.paused for each in jobs)
     text = first.why
     details = {each.route.queue if each.route else each.detail for each in jobs}
-    if not alone and (first.kind is Kind.SLOWER or first.subtasks or len(details) > 1):
+    if not alone and (
+        first.kind in (Kind.SLOWER, Kind.FAILS_OFTEN, Kind.REPLACED) or first.subtasks or len(details) > 1
+    ):
         text = f"For example {first.job}: {text}"
     warning = (
         first.repeat_warning if alone else repeat_warning(None) * any(each.repeat_warning for each in jobs)
@@ -271,6 +283,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
         "in_a_row": f" ({first.failed_in_a_row} bad runs in a row)" if first.failed_in_a_row > 1 else "",
         "text": text,
         "subtasks": first.subtasks,
+        "share": f"{first.episode.failed:,} of {first.episode.runs:,} runs" if first.episode else "",
     }
     return Concern(
         cause=cause,
@@ -302,7 +315,7 @@ def _steps(job: JobHealth, cause: str, warning: str, *, alone: bool) -> dict[str
 
     Invariant: a command selects only the runs of this problem, also if it is pasted days later.
     """
-    name = _as_argument(job.job) if alone else "JOB"
+    name = as_argument(job.job) if alone else "JOB"
     run = f"{name} {stamp(job.nominal_time) if alone and job.nominal_time else 'DUE'}"
     show = f"jobguard runs show {run}" if alone else "for each job, jobguard runs show JOB"
     if job.by_hosts:
@@ -353,7 +366,7 @@ def _fix_route(route: Route, *, of_one_job: bool) -> str:
     return "celery -A proj jobguard doctor asks the workers for their queues and tasks"
 
 
-def _as_argument(job: str) -> str:
+def as_argument(job: str) -> str:
     return "-- " * job.startswith("-") + quote(job)
 
 

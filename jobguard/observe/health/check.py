@@ -38,7 +38,7 @@ from jobguard.runs.records.alarm import Acknowledgement
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control
-from jobguard.runs.records.subtasks import Failing, OpenAccount
+from jobguard.runs.records.subtasks import FailedDays, Failing, OpenAccount
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks.problems import RETIRED_FOR
 
@@ -78,9 +78,11 @@ class HealthCheck:
         self._failing = RecordsByJob(keys, "failed-subtasks", Failing)
         self._unreported = RecordsByJob(keys, "unreported-subtasks", Failing)
         self._closed = RecordsByJob(keys, "closed-subtasks", Acknowledgement)
+        self._days = RecordsByJob(keys, "subtask-days", FailedDays)
         self._accounts = RecordsByRun(keys, "open-accounts", OpenAccount)
         self._workers = RecordsByJob(keys, "workers", Worker)
         self._at_rest: dict[str, tuple[tuple[object, ...], JobHealth]] = {}
+        self._minute = 0.0
 
     def look(self, *, stale: bool = False) -> HealthReport:
         reader = Reader(self._client, stale)
@@ -113,7 +115,7 @@ class HealthCheck:
     def _read(self, reader: Reader) -> ConsistentRead:
         """Bring all records up to date, and read the open runs, the elections and the latest verdicts."""
         others: list[RecordsByJob[Any]] = [self._summaries.written, self._accounts]
-        others += self._failing, self._unreported, self._closed
+        others += self._failing, self._unreported, self._closed, self._days
         while True:
             wanted = [*open_ranges(reader), reader.part("elections"), *self._summaries.asked(reader)]
             snapshot = read_again(reader, [*self.jobs.records, *others], *wanted)
@@ -145,10 +147,16 @@ class HealthCheck:
 
         A job is at rest if it has no open or late run, no pause and no subtasks to report. Then its health
         follows from its summary, its next time and its definition, and is kept until one of them is replaced.
+        An episode also changes with time, so a job that has a recent record is judged at least once a minute.
         """
         jobs, failing, unreported = self.jobs, self._failing.records, self._unreported.records
         accounts, closed = _by_job(self._accounts.records.values()), self._closed.records
         busy = {*runs, *late, *jobs.controls.revisions, *failing, *unreported, *accounts, *closed}
+        of_subtasks = {job: each.recent for job, each in self._days.records.items() if each.recent}
+        if (minute := now.timestamp() // 60) != self._minute:
+            self._minute = minute
+            busy.update(job for job, each in summaries.items() if each.recent)
+        busy.update(of_subtasks)
         before, self._at_rest = self._at_rest, {}
         for job in (*jobs.schedules.revisions, *jobs.by_hosts()):
             basis = summaries.get(job, _NO_SUMMARY), jobs.due_next(job), jobs.definition(job)
@@ -169,6 +177,7 @@ class HealthCheck:
                     unreported=unreported.get(job),
                     accounts=accounts.get(job, []),
                     closed=closed.get(job),
+                    of_subtasks=of_subtasks.get(job),
                 )
                 health = judge(facts, find, now)
             if job not in busy and not health.route:  # a route changes with the workers

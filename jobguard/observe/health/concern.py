@@ -139,6 +139,8 @@ def applies(record: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHea
         return now - record.at < LASTS
     # Other jobs may join the same outage. But if one of them has succeeded meanwhile, this is a new one.
     is_the_same = not {*record.jobs}.isdisjoint(concern.jobs)
+    if concern.kind is Kind.FAILS_OFTEN:
+        return is_the_same and concern.since is not None and concern.since <= record.at
     return is_the_same and all(_has_lasted(jobs[name], record.at) for name in concern.jobs)
 
 

@@ -16,9 +16,10 @@ from jobguard.jobs.policy import NOTHING, About
 from jobguard.observe.facts.runs import Run
 from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.facts.workers import Route
+from jobguard.observe.health.episode import Episode, episode_of
 from jobguard.observe.health.lateness import Late
 from jobguard.observe.ids import run_id
-from jobguard.observe.problems import KINDS, URGENT, Kind
+from jobguard.observe.problems import CLOSABLE, FAILURES, KINDS, URGENT, Kind
 from jobguard.observe.wording import clock, duration, sentence, why_ended
 from jobguard.runs.job_summary import Blocked, JobSummary, Pace, usual
 from jobguard.runs.keys import Occurrence
@@ -26,6 +27,7 @@ from jobguard.runs.records.alarm import Acknowledgement
 from jobguard.runs.records.run import Done, Ground, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP, Control, StoredSchedule
 from jobguard.runs.records.subtasks import Failing, OpenAccount
+from jobguard.runs.setbacks import Recent, Setback
 from jobguard.runs.subtasks.patience import GIVEN_UP_WITHIN
 from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
 
@@ -55,8 +57,9 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     """How a job stands.
 
     `state` is "well", "new" until a run has succeeded, "paused" or "disabled". Or it says what is wrong:
-    "hanging" if a run takes far longer than usual, the state of a late run, the latest verdict, or "slower"
-    if runs take far longer than last month. `why` explains it in a sentence, and `since` is when it began.
+    "hanging" if a run takes far longer than usual, the state of a late run, the latest verdict, "fails
+    often", or "slower" if runs take far longer than last month. `why` explains it in a sentence, and `since`
+    is when it began. `episode` sums up its recent failures, and `setbacks` has the work that is undone.
     `run_id` names the run that is the cause, which was due at `nominal_time`. `lock_id` releases it if it is
     running. `host` has it, or had it. `error` is what its task or its verdict says. If `by_hosts`, hosts
     start the job themselves, so no beat can start or repeat it. `started_by` is then "command", "function" or
@@ -107,6 +110,8 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     delay_seconds: float = 0.0  # by which `spread` holds back each run
     zone: str = "UTC"  # of its schedule, and of the times in `why`
     about: About = NOTHING
+    episode: Episode | None = None
+    setbacks: list[Setback] = []
 
     @property
     def starts_next(self) -> datetime | None:
@@ -115,6 +120,16 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def troubled(self) -> bool:
         return self.kind is not None
+
+    @property
+    def fails_often(self) -> bool:
+        return self.episode is not None and self.episode.fails_often
+
+    @property
+    def has_routine_failure(self) -> bool:
+        """Whether its problem is a failure like earlier ones. If it has `alert_after`, only that decides."""
+        is_routine = self.episode is not None and self.episode.is_routine
+        return is_routine and self.kind in FAILURES and self.about.alert_after == 1
 
     def having(self, kind: Kind, why: str, run: Occurrence | None = None, **facts: Any) -> "JobHealth":
         """Return this job with a problem, whose cause may be a `run`."""
@@ -151,18 +166,23 @@ class JobFacts:
     unreported: Failing | None
     accounts: Sequence[OpenAccount]
     closed: Acknowledgement | None
+    of_subtasks: Recent | None = None
 
 
 def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
     """Return how a job stands, with the first of its problems. `find` says who can start a run."""
     about = facts.definition.about if facts.definition else NOTHING
-    overdue = [each for each in facts.late if is_overdue(each, about, find)]
+    overdue = [each for each in facts.late if is_overdue(each, about, find, facts.due_next)]
     job = _without_problem(facts, about, overdue, now)
     found = _problem_of_open_runs(job, facts, overdue, find, now)
     if not job.disabled:  # otherwise no run will come that could end the problem
-        found = found or _problem_of_ended_runs(job, facts, find) or _lesser_problem(job, facts, find, now)
+        found = (
+            found or _problem_of_ended_runs(job, facts, find, now) or _lesser_problem(job, facts, find, now)
+        )
     if found is None:
         return job
+    if found.kind in CLOSABLE:
+        found = replace(found, episode=_episode_of_subtasks(facts, now))
     return _idle_clean_up(found) if job.job == CLEAN_UP else found
 
 
@@ -206,7 +226,29 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         due_next=None if paused else facts.due_next,
         delay_seconds=definition.delay.total_seconds() if definition else 0.0,
         zone=definition.zone if definition else "UTC",
+        episode=_episode(facts, now),
+        setbacks=[] if facts.job == CLEAN_UP else _setbacks(facts),  # see `_idle_clean_up`
     )
+
+
+def _episode(facts: JobFacts, now: datetime) -> Episode | None:
+    """Return the episode of the job's own runs, unless they are fine and its subtasks fail more often."""
+    own, last = episode_of(facts.summary.recent, facts.due_next, now), facts.summary.last
+    if own and (own.fails_often or (last and not last.is_fine)):
+        return own
+    return _episode_of_subtasks(facts, now) or own
+
+
+def _episode_of_subtasks(facts: JobFacts, now: datetime) -> Episode | None:
+    return episode_of(facts.of_subtasks, facts.due_next, now, of_subtasks=True)
+
+
+def _setbacks(facts: JobFacts) -> list[Setback]:
+    own = facts.summary.recent.setbacks if facts.summary.recent else []
+    if facts.of_subtasks is None:
+        return own
+    unclosed = (each for each in facts.of_subtasks.setbacks if not facts.closed or each.at > facts.closed.at)
+    return sorted((*own, *unclosed), key=lambda each: each.at)
 
 
 # --- a run has not ended --------------------------------------------------------------------------
@@ -276,14 +318,24 @@ def _usually(summary: JobSummary) -> str:
     return text
 
 
-def is_overdue(late: Late, about: About, find: FindRoute) -> bool:
-    """Whether a late run is worth an alarm. A run that was sent may wait for as long as its job allows."""
+def is_overdue(late: Late, about: About, find: FindRoute, due_next: datetime | None = None) -> bool:
+    """Whether a late run is worth an alarm. A run that was sent may wait for as long as its job allows.
+
+    A short deadline is no reason for an alarm if the job is soon due again, because a newer run then follows.
+    """
     if late.kind is not Kind.NOT_STARTED:
         return True
-    allowed = about.alert_if_waiting or late.allowed_seconds
-    if allowed is None:
-        allowed = BUSY_S if find(late.task, late.queue).is_served else NO_WORKER_S
-    return late.waited_seconds > allowed
+    if about.alert_if_waiting:
+        return late.waited_seconds > about.alert_if_waiting
+    if late.allowed_seconds is not None:
+        is_due_soon = due_next is not None and (due_next - late.nominal_time).total_seconds() <= BUSY_S
+        if late.waited_seconds <= late.allowed_seconds or not is_due_soon:
+            return late.waited_seconds > late.allowed_seconds
+    return late.waited_seconds > _patience_s(find(late.task, late.queue))
+
+
+def _patience_s(route: Route | None) -> float:
+    return BUSY_S if route is None or route.is_served else NO_WORKER_S
 
 
 def _late(job: JobHealth, late: Late, kind: Kind, find: FindRoute) -> JobHealth:
@@ -298,10 +350,17 @@ def _late(job: JobHealth, late: Late, kind: Kind, find: FindRoute) -> JobHealth:
 # --- the last runs have ended badly ---------------------------------------------------------------
 
 
-def _problem_of_ended_runs(job: JobHealth, facts: JobFacts, find: FindRoute) -> JobHealth | None:
+def _problem_of_ended_runs(
+    job: JobHealth, facts: JobFacts, find: FindRoute, now: datetime
+) -> JobHealth | None:
     last, skips = facts.summary.last, facts.summary.blocked
     if last and not last.is_fine:
-        return _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
+        found = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
+        if _is_replaced(found, facts, now):
+            found = replace(found.having(Kind.REPLACED, found.why), state=found.state)
+        # What raises no alarm must not hide the subtasks, which may.
+        is_quiet = found.kind is Kind.REPLACED or (found.has_routine_failure and not found.subtasks)
+        return _subtasks_undone(job, facts.failing) if is_quiet and facts.failing else found
     # That run has no verdict. Like a missed run, it is a problem until the job runs again.
     if (due := facts.left_by_hosts) and not facts.runs and (last is None or last.trigger == "host"):
         why = (
@@ -317,6 +376,16 @@ def _problem_of_ended_runs(job: JobHealth, facts: JobFacts, find: FindRoute) -> 
         why = why_ended(last, job.zone)
         return job.having(Kind.AFTER_KILL, why, last.occurrence, since=last.finished, last_succeeded=False)
     return None
+
+
+def _is_replaced(job: JobHealth, facts: JobFacts, now: datetime) -> bool:
+    """Whether the job's last runs were only dropped, and a newer one can start before the job is overdue."""
+    if job.kind not in (Kind.LATE, Kind.EXPIRED) or job.since is None:
+        return False
+    has_newer = bool(facts.runs) or job.paused
+    is_due_soon = facts.due_next is not None and (facts.due_next - job.since).total_seconds() <= BUSY_S
+    patience_s = job.about.alert_if_waiting or _patience_s(job.route)
+    return (has_newer or is_due_soon) and (now - job.since).total_seconds() <= patience_s
 
 
 def _is_blocked(skips: Blocked) -> bool:
@@ -399,11 +468,24 @@ def _lesser_problem(job: JobHealth, facts: JobFacts, find: FindRoute, now: datet
         return _late(job, facts.late[0], Kind.WAITING, find)
     if quiet:
         return quiet
+    if job.fails_often and not job.paused:
+        return failing_often(job)
     if (pace := facts.summary.pace) and is_slower(pace) and not job.paused:
         lately, before = duration(pace.lately), duration(pace.before)
         why = f"A run takes {lately} this week. In the month before, it took {before}."
         return job.having(Kind.SLOWER, why)
     return None
+
+
+def failing_often(job: JobHealth) -> JobHealth:
+    """Return the job with this problem alone. It lasts through the job's successes and other problems."""
+    episode = job.episode
+    assert episode
+    runs = f"{episode.failed:,} of {episode.runs:,} runs since {clock(episode.since, job.zone)}"
+    why = f"{runs} {'had subtasks that failed' if episode.of_subtasks else 'failed'}: {episode.error}"
+    of_run = ("run_id", "lock_id", "host", "error", "printed", "subtasks", "repeat_warning", "dead_queue")
+    plain = replace(job, **dict.fromkeys(of_run, ""), nominal_time=None, route=None)
+    return plain.having(Kind.FAILS_OFTEN, f"{why.rstrip('.')}.", since=episode.since, detail=episode.error)
 
 
 def _quiet_subtasks(job: JobHealth, facts: JobFacts, now: datetime) -> JobHealth | None:
@@ -437,7 +519,7 @@ def _idle_clean_up(job: JobHealth) -> JobHealth:
 
     Celery adds this job by itself, and often to a queue that no worker reads. Few backends need it.
     """
-    if job.kind not in (Kind.WAITING, Kind.NOT_STARTED, Kind.LATE, Kind.EXPIRED):
+    if job.kind not in (Kind.WAITING, Kind.NOT_STARTED, Kind.LATE, Kind.EXPIRED, Kind.REPLACED):
         return job
     idle = job.having(Kind.CLEAN_UP_IDLE, job.why, behind=0, late_seconds=0, route=None, error="", detail="")
     return replace(idle, kind=None, state="paused", why="") if job.paused else idle

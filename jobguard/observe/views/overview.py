@@ -227,6 +227,7 @@ class FirstPage:
             replace(report.loose_ends, retired=ended),
             has_workers=has_workers,
             outages=[each for each in latest if client.store_time() - each.until < _DAY],
+            now=client.store_time(),
         )
         return with_acknowledgements(reader, found, report.items)
 

@@ -81,6 +81,17 @@ class Acknowledgement(Record, frozen=True, kw_only=True):
     jobs: list[str] = []
 
 
+class Named(Record, frozen=True, kw_only=True):
+    """Which undone runs people have heard of, stored under the key named-setbacks.
+
+    The last daily report has named those before `reported_at`. `jobs` has the time of the latest one that any
+    message has named, for the jobs where that is later.
+    """
+
+    reported_at: datetime
+    jobs: dict[str, datetime] = {}
+
+
 class Emptied(Record, frozen=True, kw_only=True):
     """This `cluster` has started empty in place of the `former` one, stored under the key emptied."""
 

@@ -1,0 +1,69 @@
+"""Say which runs have left their work undone, although their jobs may be healthy again."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime, timedelta
+
+from jobguard.observe.health.concern import Concern, system_concern
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.problems import Kind
+from jobguard.observe.wording import clock, named
+from jobguard.runs.setbacks import Setback, What, by_kind
+
+_SHOWN_FOR = timedelta(days=1)
+_JOBS_DESCRIBED = 5
+
+_PHRASES: dict[str, str] = {
+    What.FAILED: "{runs} failed",
+    What.LOST: "{runs} {were} lost",
+    What.DROPPED: "{runs} {were} dropped, because no worker started {them} in time",
+    What.MISSED: "{runs} {were} missed, because no beat led",
+    What.PAUSED: "{runs} {were} skipped in a pause",
+    What.STOPPED: "{runs} {were} stopped by an operator",
+    What.UNKNOWN: "{runs} may not have taken place",
+    What.SUBTASKS: "{subtasks} of {runs} did not succeed",
+    What.RERUN: "{runs} {were} interrupted, and then finished by a rerun",
+}
+
+
+def undone_runs(jobs: Iterable[JobHealth], now: datetime) -> Iterator[Concern]:
+    """Yield one piece of advice for the last day's setbacks that no job's present problem shows."""
+    found = [
+        (job, setbacks)
+        for job in jobs
+        if job.setbacks and not job.disabled and (setbacks := _not_shown(job, now))
+    ]
+    if not found:
+        return
+    found.sort(key=lambda each: each[1][-1].at, reverse=True)
+    text = " ".join(f"{job.job}: {described(each, job.zone)}." for job, each in found[:_JOBS_DESCRIBED])
+    if others := [job.job for job, _ in found[_JOBS_DESCRIBED:]]:
+        text += f" Also: {named(others, 10)}."
+    yield system_concern(Kind.UNDONE_RUNS, text=text)
+
+
+def _not_shown(job: JobHealth, now: datetime) -> list[Setback]:
+    recent = [each for each in job.setbacks if now - each.at < _SHOWN_FOR and is_news(each)]
+    if job.kind and job.kind.is_verdict and job.since:
+        return [each for each in recent if each.at < job.since and each.last_due != job.nominal_time]
+    return recent
+
+
+def is_news(setback: Setback) -> bool:
+    """Whether people may not know of it. They do if one of them has stopped the run."""
+    return setback.what != What.STOPPED
+
+
+def described(setbacks: Sequence[Setback], zone: str) -> str:
+    return "; ".join(_phrase(each, zone) for each in by_kind(setbacks))
+
+
+def _phrase(setback: Setback, zone: str) -> str:
+    is_one, due = setback.runs == 1, clock(setback.due, zone)
+    several = f"{setback.runs:,} runs due from {due} to {clock(setback.last_due, zone)}"
+    text = _PHRASES.get(setback.what, "{runs} went wrong").format(
+        runs=f"the run due at {due}" if is_one else several,
+        were="was" if is_one else "were",
+        them="it" if is_one else "them",
+        subtasks=f"{setback.subtasks:,} subtask{'s' * (setback.subtasks != 1)}",
+    )
+    return f"{text} ({'' if is_one else 'last: '}{setback.error})" if setback.error else text
