@@ -31,6 +31,8 @@ log = logging.getLogger("jobguard.session")
 
 Callback = Callable[[], None]
 
+REPLACED = "the store has been replaced"
+
 
 class State(Enum):
     """Whether a lease can be relied on."""
@@ -218,7 +220,7 @@ class Session:
         if self._renewing_client.known_cluster_id != self._cluster_id:
             # A restored store may have this lease too, with the keys that were on it when the backup was
             # made.
-            self._lose("the store has been replaced")
+            self._lose(REPLACED)
             return False
         if not ttl:
             self._lose("the store says it has ended")

@@ -12,6 +12,8 @@ class DatabaseStatus(wire.StatusResponse, frozen=True):
 
     former_id: int = 0  # the cluster before this one, whose last writes may be lost; 0 if there was none
     began: float = 0.0  # in seconds since 1970
+    first_revision: int = 0  # of this cluster, if there was a former one; 0 once it cannot be read any more
+    kept_revision: int = 0  # the former cluster's last one that was not lost; 0 if that is unknown
     has_schema: bool = True
     neighbours: Neighbours = Neighbours()
 

@@ -12,7 +12,7 @@ import msgspec
 from jobguard.postgres.neighbours import NEIGHBOURS_QUERY
 
 VERSION = 1
-EDITION = 3
+EDITION = 4
 WRITE_LOCK = int.from_bytes(b"jobguard")
 """The number of the advisory lock on which writers take turns."""
 

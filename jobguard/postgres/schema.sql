@@ -568,9 +568,20 @@ CREATE OR REPLACE FUNCTION jobguard.start_new_cluster() RETURNS void LANGUAGE sq
     SELECT jobguard.begin_writing();
     SELECT jobguard.resume();
     UPDATE jobguard.store
-    SET cluster_id = jobguard.random_id(), former_id = cluster_id, began = now(), compacted = skipped_to;
+    SET cluster_id = jobguard.random_id(), former_id = cluster_id, began = now(), compacted = skipped_to,
+        skipped_from = 0;  -- it is unknown which writes are lost
     DELETE FROM jobguard.changes;
 $$;
+
+-- Start a new cluster on tables that have served no request since they fell behind. They lack exactly the
+-- writes after their revision, which workers can therefore replay.
+CREATE OR REPLACE FUNCTION jobguard.start_after_loss() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    kept bigint := jobguard.revision();
+BEGIN
+    PERFORM jobguard.start_new_cluster();
+    UPDATE jobguard.store SET skipped_from = kept;
+END $$;
 
 -- Whether a client has seen a revision of this cluster that the tables know nothing of.
 CREATE OR REPLACE FUNCTION jobguard.has_lost(seen_cluster bigint, seen_revision bigint) RETURNS boolean
@@ -597,7 +608,7 @@ BEGIN
     ELSIF (SELECT vouched FROM jobguard.doubt) THEN
         PERFORM jobguard.resume();
     ELSE
-        PERFORM jobguard.start_new_cluster();
+        PERFORM jobguard.start_after_loss();
     END IF;
     RETURN true;
 END $$;
@@ -666,7 +677,11 @@ BEGIN
     silence_s := (SELECT abs(extract(epoch FROM looked - max(at))) FROM jobguard.pulse
                   WHERE boot = jobguard.boot());
     IF jobguard.has_lost(seen_cluster, seen_revision) THEN
-        PERFORM jobguard.start_new_cluster();
+        IF silence_s IS NULL AND seen_revision > jobguard.revision() THEN
+            PERFORM jobguard.start_after_loss();
+        ELSE
+            PERFORM jobguard.start_new_cluster();
+        END IF;
     ELSIF silence_s IS NULL THEN
         IF (SELECT origin FROM jobguard.store) = jobguard.origin() THEN
             PERFORM jobguard.resume();
@@ -734,6 +749,8 @@ BEGIN
         WHEN 'status' THEN answer := (SELECT jsonb_build_object(
             'version', split_part(current_setting('server_version'), ' ', 1), 'leader', 1,
             'former_id', coalesce(former_id, 0), 'began', extract(epoch FROM began),
+            'kept_revision', skipped_from,  -- until the next restart or compaction
+            'first_revision', CASE WHEN former_id > 0 AND compacted = skipped_to THEN compacted ELSE 0 END,
             'neighbours', jobguard.neighbours()) FROM jobguard.store);
     END CASE;
     RETURN answer || (

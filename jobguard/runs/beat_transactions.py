@@ -67,10 +67,10 @@ def plan(
 
 def _unless_ended(keys: Keys, record: Open | Done) -> RequestOp:
     # While the store is unreachable, a beat may publish a run whose record it or another beat can write only
-    # later. By then, the run may have ended.
-    done = keys.done(record.occurrence)
-    key = keys.open(record.occurrence) if isinstance(record, Open) else done
-    return nested((compare_absent(done),), (put_op(key, encode(record)),))
+    # later. By then, the run may have ended. After a failover, a worker may have opened the run again.
+    done, opened = keys.done(record.occurrence), keys.open(record.occurrence)
+    put = put_op(opened if isinstance(record, Open) else done, encode(record))
+    return nested((compare_absent(done), compare_absent(opened)), (put,))
 
 
 def note(keys: Keys, fence: Fence, seen: Seen[Open], record: Open, *also: Compare) -> Transaction[Led]:

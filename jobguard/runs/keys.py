@@ -138,6 +138,16 @@ class Keys:
     def emptied(self) -> bytes:
         return self.key("emptied")
 
+    def failover(self) -> bytes:
+        return self.key("failover")
+
+    def joins(self) -> bytes:
+        """Return the key whose version counts the leases that workers have got."""
+        return self.key("joins")
+
+    def replayed(self, cluster: str, journal: str) -> bytes:
+        return self.key("replayed", cluster, journal)
+
     def cursor(self, job: str) -> bytes:
         return self.key("cursors", job)
 

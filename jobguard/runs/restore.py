@@ -7,9 +7,12 @@ A restored store is a new cluster, and there are three signs of that:
     `replaced_at`, from the client      this process saw another store begin to answer at the same URLs
     `Identity.former` and `.since`      a beat noted which cluster the backup came from, and when it noticed
 
+After a failover of PostgreSQL, the workers can remove that doubt: see replay.py.
+
 Invariant: nothing here reads a clock or the store, so the callers pass in what they know.
 """
 
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 from jobguard.jobs.times import CLOCK_LIMIT_S
@@ -19,22 +22,34 @@ from jobguard.runs.records.schedule import Cursor, Identity, StoredSchedule
 RESTORED = "the store was restored to an older state, so it may have run"
 
 
+@dataclass(frozen=True, slots=True)
+class Past:
+    """What a leading beat has found out about a database before its term. Other stores have the default."""
+
+    cluster: str = ""  # for which this holds
+    replayed: tuple[str, ...] = ()  # the former clusters whose claims it has, so that no run is in doubt
+    noticed: datetime | None = None  # or else when the beat began to wait for those claims
+
+    def is_replayed(self, record: Cursor | Open | Identity) -> bool:
+        return record.cluster in self.replayed
+
+
 def is_from_backup(record: Cursor | Open | Identity, cluster: str) -> bool:
     """Whether a record was written in another cluster than the present one. Older code names no cluster."""
     return record.cluster not in ("", cluster)
 
 
 def may_have_run_until(
-    cursor: Cursor, cluster: str, *, replaced_at: float, clock_offset: float | None, now: datetime
+    cursor: Cursor, cluster: str, past: Past, *, replaced_at: float, clock_offset: float | None, now: datetime
 ) -> datetime | None:
     """Return the time up to which a job's unplanned runs may have started elsewhere, or None if none has.
 
     `now` and `replaced_at` are by this host's clock. If the store's clock is ahead, that one counts.
     """
     ahead = timedelta(seconds=max(clock_offset or 0.0, 0.0))
-    if is_from_backup(cursor, cluster):
-        return now + ahead
-    return datetime.fromtimestamp(replaced_at, UTC) + ahead if replaced_at else None
+    if is_from_backup(cursor, cluster) and not past.is_replayed(cursor):
+        return past.noticed or now + ahead
+    return datetime.fromtimestamp(replaced_at, UTC) + ahead if replaced_at and not past.replayed else None
 
 
 def first_cursor(schedule: StoredSchedule, identity: Identity | None) -> Cursor:

@@ -39,6 +39,7 @@ from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Attempt, Done, Open, Outcome, Verdict
 from jobguard.runs.records.schedule import CODE, Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import Workers
+from jobguard.runs.restore import Past
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 
@@ -109,6 +110,7 @@ class Stage:
     broker: Sent = Sent.YES
     error: str = ""  # of the broker
     fleet: Fleet = field(default_factory=Fleet)
+    past: Past = field(default_factory=Past)
     terms: Iterator[int] = field(default_factory=itertools.count)
     _terms: dict[int, Term] = field(default_factory=dict)
 
@@ -147,7 +149,7 @@ class Stage:
         key = self.keys.key("elections", "beat", str(next(self.terms)), "nonce")
         self.client.delete(self.keys.prefix("elections"), self.keys.prefix("elections")[:-1] + b"0")
         fence = Fence(key, self.client.put(key, b"x").revision)
-        store = LeaderStore(self.client, self.keys, fence, lambda: self.now)
+        store = LeaderStore(self.client, self.keys, fence, lambda: self.now, self.past)
         return Registration(store, registered=registered or START, **about)
 
     def _publish(self, record: Open, job: Job) -> SendResult:

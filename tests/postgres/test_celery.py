@@ -142,7 +142,7 @@ def test_a_copy_of_the_database_starts_none_of_its_open_runs(
         assert client.prefix(production.keys.prefix("open")).count == len(copied)
 
 
-def test_a_failover_that_lost_nothing_costs_no_run_and_one_that_lost_writes_repeats_none(
+def test_a_failover_costs_no_run_and_repeats_none_even_if_it_has_lost_writes(
     tmp_path: Path, own_server: Postgres, redis_url: str
 ) -> None:
     url = own_server.url
@@ -166,7 +166,7 @@ def test_a_failover_that_lost_nothing_costs_no_run_and_one_that_lost_writes_repe
         wait_for_runs(bench, 2)
         own_server.promote(lagging)
         wait_for_runs(bench, 2)
-        assert Verdict.MISSED in verdicts()
+        assert verdicts() == {Verdict.RAN}
         said = run(url, "status")
         assert (said.exit_code, "The store: lost writes" in said.output) == (1, True)
         until(lambda: any(b"The database may have lost" in each.body for each in alarms.requests), "an alarm")

@@ -5,7 +5,7 @@ An error concerns either the whole term, as the three exceptions here do, or one
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import TypeVar
 
@@ -13,6 +13,7 @@ from jobguard.celery.beat.full_store import log_failure
 from jobguard.client import Client
 from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.restore import Past
 from jobguard.runs.transaction_parts import Deposed, Fence, Transaction, together
 
 T = TypeVar("T")
@@ -41,10 +42,15 @@ class LeaderStore:
     keys: Keys
     fence: Fence
     clock: Callable[[], datetime]  # raises LeadershipEnded if it disagrees with the store's
+    past: Past = field(default_factory=Past)
 
     @property
     def cluster(self) -> str:
-        return cluster_name(self.client.cluster_id())
+        """The store's cluster. Raises LeadershipEnded if a database has become another one in this term."""
+        cluster = cluster_name(self.client.cluster_id())
+        if self.past.cluster not in ("", cluster):
+            raise LeadershipEnded
+        return cluster
 
     def send(self, step: Transaction[T]) -> T:
         """Return the outcome of a transaction. Raises LeadershipEnded, Unavailable or OutcomeUnknown."""

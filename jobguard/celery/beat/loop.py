@@ -31,6 +31,7 @@ from jobguard.celery.beat.recover.promises import Promises
 from jobguard.celery.beat.report.leftovers import Leftovers
 from jobguard.celery.beat.report.role_log import RoleLog
 from jobguard.celery.beat.role import Action, Condition, Role
+from jobguard.celery.beat.roll_call import RollCall
 from jobguard.celery.beat.schedule.job_source import JobSource
 from jobguard.celery.beat.send.publisher import Publisher, stored_error
 from jobguard.celery.beat.services import Status, services, watchdog
@@ -71,6 +72,7 @@ class Loop:
         self._owner = NamespaceOwner(app, settings, lambda: source.reading.jobs)
         self._election = BeatElection(settings, self._owner, "" if source.name == CODE else source.name)
         self._handover = Handover(client, publisher.broker_error, source.can_read)
+        self._roll_call = RollCall(client)
         lost_messages = LostMessages(app, client, self._keys, all_guarded=settings.all_workers_guarded)
         publish = partial(publisher.publish, source.send)
         self._lasting = Lasting(source, publish, lost_messages, settings.allowed_tasks, self.pace)
@@ -172,7 +174,10 @@ class Loop:
         return self._wait()
 
     def _lead(self, fence: Fence, *, is_healthy: bool) -> float:
-        term = self._term_of(fence)
+        if (term := self._term_of(fence)) is None:
+            self._contact.in_touch()
+            self._worked_at = time.monotonic()
+            return _FOLLOW_S
         try:
             pause = term.step(
                 self._leftovers.found,
@@ -212,12 +217,17 @@ class Loop:
 
     # --- terms ---
 
-    def _term_of(self, fence: Fence) -> Term:
-        """Return this beat's term. A new one begins after each election, and when the code's jobs change."""
+    def _term_of(self, fence: Fence) -> Term | None:
+        """Return this beat's term. A new one begins after each election, and when the code's jobs change.
+
+        Returns None while the workers replay their claims after a failover.
+        """
         if self.term and (self.term.store.fence, self.term.loaded_at) == (fence, self.source.loaded_at):
             return self.term
         self.end_term()
-        store = LeaderStore(self._client, self._keys, fence, self._election.clock)
+        if (past := self._roll_call.past()) is None:
+            return None
+        store = LeaderStore(self._client, self._keys, fence, self._election.clock, past)
         registration = Registration(
             store,
             version=self._settings.schedule_version,

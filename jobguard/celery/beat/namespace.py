@@ -163,7 +163,7 @@ class Registration:
     def _our_identity(self, owner: Seen[Identity] | None) -> Identity:
         app, broker, cluster = self.project.app, self.project.broker, self.store.cluster
         known = owner.record if owner else None
-        if known is None or is_from_backup(known, cluster):
+        if known is None or (is_from_backup(known, cluster) and not self.store.past.is_replayed(known)):
             # The store that the backup came from may still be in use. It must differ from this one.
             former = known.cluster if known else ""
             known = Identity(id=secrets.token_hex(8), since=store_time(self.store.client), former=former)

@@ -26,9 +26,12 @@ from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.policy import is_set
 from jobguard.runs import checkpoints, claim_endings, claims
-from jobguard.runs.claims import Rejected, RejectionReason
+from jobguard.runs.claims import Claimed, Rejected, RejectionReason
+from jobguard.runs.keys import cluster_name
+from jobguard.runs.records.failover import JournalEntry
 from jobguard.runs.records.run import Attempt, Checkpoint, Done, Open
 from jobguard.runs.recovery import is_last
+from jobguard.runs.restore import is_from_backup
 from jobguard.runs.transaction_parts import Seen
 from jobguard.system.clock import boottime
 
@@ -53,6 +56,7 @@ class Claim:
     may_stop: bool  # by the policy on_suspect
     sent_at: float  # by `boottime`
     checkpoint: KeyValue | None = None  # as the claim found it
+    entry: JournalEntry | None = None  # if its worker keeps a journal
 
 
 def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedRun:
@@ -137,16 +141,38 @@ def _send_claim(
             raise
         if isinstance(answer, Rejected):
             return answer
+        entry = _enter_in_journal(process, delivery, attempt, answer, lease.id)
         checkpoint = checkpoints.of_run(answer.checkpoint, answer.open.create_revision)
         sparing = _sparing(process, answer.open.record, checkpoint) if spared_s else NOT_SPARED
         body = StoppableBody(attempt.nonce, sparing=sparing)
         may_stop = process.policy(delivery.header.job).on_suspect == "stop"
         if not process.may_start_on(lease, may_stop=may_stop):  # its attempt would be lost at once
-            _take_back(process, delivery, attempt, lease.id)
+            _take_back(process, delivery, attempt, lease.id, entry)
             _leave_unclaimed(delivery, Unavailable("the worker's lease ended while it waited for the store"))
         return Claim(
-            attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at, answer.checkpoint
+            attempt, int(answer.token), answer.open, lease, body, may_stop, sent_at, answer.checkpoint, entry
         )
+
+
+def _enter_in_journal(
+    process: PoolProcess, delivery: Delivery, attempt: Attempt, claimed: Claimed, lease: int
+) -> JournalEntry | None:
+    """Note a claim in the worker's journal. Raises Ignore if the run is of a former cluster.
+
+    Another worker may have started that run, and has yet to replay its claim. The leading beat will decide.
+    """
+    if process.journal is None:
+        return None
+    run, cluster = claimed.open.record, cluster_name(process.client.cluster_id())
+    if is_from_backup(run, cluster):
+        step = claim_endings.give_back(
+            process.keys, run.occurrence, attempt=attempt, lease=lease, delete_child=False
+        )
+        process.send_briefly(attempt.nonce, step, time.monotonic() + _ASK_MAX_S)
+        _leave_unclaimed(delivery, Unavailable("the database has lost writes, so the run may have started"))
+    entry = JournalEntry(cluster=cluster, token=int(claimed.token), run=run, attempt=attempt)
+    process.journal.note(entry)
+    return entry
 
 
 def _may_spare(process: PoolProcess, delivery: Delivery) -> bool:
@@ -185,13 +211,17 @@ def _wait_until(process: PoolProcess, delivery: Delivery, lease: WorkerLease, gi
     return min(give_up_at, time.monotonic() + max(left_s, _ASK_MAX_S if lease.may_start() else 0.0))
 
 
-def _take_back(process: PoolProcess, delivery: Delivery, attempt: Attempt, lease: int) -> None:
+def _take_back(
+    process: PoolProcess, delivery: Delivery, attempt: Attempt, lease: int, entry: JournalEntry | None = None
+) -> None:
     """Have the worker's main process undo a claim that was answered too late, or not at all."""
     # The claim may still be on its way to the store. `delete_child` also deletes this process's name there,
     # so a claim that arrives later is rejected.
     step = claim_endings.give_back(
         process.keys, delivery.occurrence, attempt=attempt, lease=lease, delete_child=True
     )
+    if entry:
+        process.note_ending(entry, step, is_given_back=True)
     process.leave_unsent(attempt.nonce, step)
     process.take_new_incarnation()
 

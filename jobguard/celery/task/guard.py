@@ -299,7 +299,7 @@ class ClaimedRun:
         step = claim_endings.give_back(
             keys, delivery.occurrence, attempt=claim.attempt, lease=claim.lease.id, delete_child=False
         )
-        self._send(step)
+        self._send(step, is_given_back=True)
         self._log_end(datetime.now(UTC), "given back", "its message comes again")
         resend.carry_out(delivery, delivery.fate(NotRun.HANDED_BACK))
 
@@ -394,8 +394,10 @@ class ClaimedRun:
         has_noticed = self.claim.stoppable.warned or (self.progress and self.progress.was_refused)
         return self.claim.attempt.spared_s > 0 and not has_noticed
 
-    def _send(self, step: Transaction[T]) -> T | None:
+    def _send(self, step: Transaction[T], *, is_given_back: bool = False) -> T | None:
         process, timeout_s = self.process, math.inf
+        if self.claim.entry:
+            process.note_ending(self.claim.entry, step, is_given_back=is_given_back)
         # Callers and the next task need not wait for the store, unless the main process is about to end.
         if self._counts_late and not process.directory.is_shutting_down():
             timeout_s = process.settings.timeout if process.lease().id else _ASK_S

@@ -22,8 +22,10 @@ from typing import TypeVar
 
 from celery import signals
 from celery.utils.log import get_logger
+from msgspec.structs import replace
 
 from jobguard.celery.task import stopping
+from jobguard.celery.task.claim_journal import ClaimJournal
 from jobguard.celery.task.shared_files import (
     NOT_SPARED,
     Activity,
@@ -40,6 +42,7 @@ from jobguard.etcd import wire
 from jobguard.etcd.txn import put_op
 from jobguard.jobs.policy import policy_of
 from jobguard.runs.keys import Keys
+from jobguard.runs.records.failover import JournalEntry
 from jobguard.runs.transaction_parts import Transaction
 from jobguard.settings import Settings
 from jobguard.system.clock import boottime
@@ -68,6 +71,7 @@ class PoolProcess:
         self.completion_leases = CompletionLeases(self.client)
         self.directory = directory
         self._lease_file = directory.lease_file()
+        self.journal = ClaimJournal(folder) if (folder := directory.journal()) else None
         self.may_wait_at = 0.0  # for a lease that is long overdue, by `boottime`
         self._registered = 0  # the lease that has our incarnation
         self._reports: dict[str, ActivityReport] = {}  # of bodies in threads and greenlets, by nonce
@@ -280,8 +284,16 @@ class PoolProcess:
 
     def leave_unsent(self, nonce: str, step: Transaction[T]) -> None:
         """Leave a transaction to the main process, which sends it until the store answers."""
-        request = wire.TxnRequest(compare=step.compare, success=step.success, failure=step.failure)
-        self.directory.leave_unsent(nonce, wire.encode(request))
+        self.directory.leave_unsent(nonce, _encoded(step))
+
+    def note_ending(self, entry: JournalEntry, step: Transaction[T], *, is_given_back: bool) -> None:
+        """Add the step that ends a claim to its entry in the journal, before the step is sent."""
+        if self.journal:
+            self.journal.note(replace(entry, ending=_encoded(step), is_given_back=is_given_back))
+
+
+def _encoded(step: Transaction[T]) -> bytes:
+    return wire.encode(wire.TxnRequest(compare=step.compare, success=step.success, failure=step.failure))
 
 
 class CompletionLeases:

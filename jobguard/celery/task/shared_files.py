@@ -191,6 +191,7 @@ class WorkerDirectory:
     stop-<nonce>           a claim that is gone, so its body shall stop
     subtasks-<run>-<kind>  how many subtasks of one kind the worker has sent for a run
     postponed              the earliest time for the next call that is sent again for lack of the store
+    journal                the folder of claim_journal.py, if the store is a database
     leaving                the worker is shutting down, so resumable bodies end at their next checkpoint
     news-<name>            what a pool process knows of subtasks, and Celery does not pass on
     refusal-<name>         a rejected delivery, for operators to see
@@ -303,6 +304,12 @@ class WorkerDirectory:
 
     def take_subtask_news(self) -> list[bytes]:
         return self._take("news-")
+
+    def announce_journal(self, folder: Path) -> None:
+        self.files.write("journal", bytes(folder))
+
+    def journal(self) -> Path | None:
+        return Path(os.fsdecode(folder)) if (folder := self.files.read("journal")) else None
 
     def announce_shutdown(self) -> None:
         self.files.write("leaving")

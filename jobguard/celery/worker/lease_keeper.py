@@ -18,12 +18,13 @@ from jobguard.celery.task.shared_files import (
     WorkerLease,
 )
 from jobguard.celery.task.stopping import kill_group, why_late
+from jobguard.celery.worker.claim_replay import ClaimReplay
 from jobguard.celery.worker.reaper import is_running
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.spared_time import SparedTime
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import START_OR_ASK, JobguardError, Unavailable
-from jobguard.session import Session, State
+from jobguard.session import REPLACED, Session, State
 from jobguard.system.clock import boottime
 from jobguard.system.threads import AGAIN_S, LOOK_S, native_thread, write_log
 
@@ -35,8 +36,11 @@ _KEEP_S = 0.25
 class LeaseKeeper:
     """`have_lease` runs in the background thread, and the rest in a `thread` of its own."""
 
-    def __init__(self, shared: Shared, entry: WorkerEntry, *, has_remote_control: bool) -> None:
-        self._shared, self._entry = shared, entry
+    def __init__(
+        self, shared: Shared, entry: WorkerEntry, replay: ClaimReplay | None, *, has_remote_control: bool
+    ) -> None:
+        self._shared, self._entry, self._replay = shared, entry, replay
+        self._published: Session | None = None
         self._lease_file = shared.directory.lease_file()
         self._spared = SparedTime(has_remote_control)
         self._kill_at: dict[int, float] = {}  # by lease: when no body may run under it any more
@@ -50,7 +54,7 @@ class LeaseKeeper:
         shared = self._shared
         try:
             if shared.session is None or shared.session.state is State.LOST:
-                shared.session = Session(shared.client, shared.settings.session_ttl)
+                shared.session = self._new_session()
                 logger.info("jobguard: %s guards on lease %x", shared.name, shared.session.lease_id)
             self._entry.write(shared.session.lease_id)
         except JobguardError as error:
@@ -63,6 +67,16 @@ class LeaseKeeper:
             logger.warning("jobguard: the store is reachable again")
         self._no_lease = set()
         return LOOK_S
+
+    def _new_session(self) -> Session:
+        session = Session(self._shared.client, self._shared.settings.session_ttl)
+        if self._replay:
+            try:
+                self._replay.join(session.lease_id)
+            except JobguardError:
+                session.discard()
+                raise
+        return session
 
     def _keep(self) -> None:
         while not self.stopping.wait(min(_KEEP_S, self._shared.settings.session_ttl / 40)):
@@ -83,7 +97,9 @@ class LeaseKeeper:
                 now = held
         while self._shared.events:
             self._spared = self._spared.after(self._shared.events.popleft())
-        now = self._spared.added_to(now, self._shared.lease, boottime())
+        before, self._published = self._published, session
+        failed_over = bool(self._replay and before and before.why_lost == REPLACED)
+        now = self._spared.added_to(now, self._shared.lease, boottime(), failed_over=failed_over)
         if now == self._shared.lease:
             return
         gone = self._shared.lease

@@ -16,6 +16,7 @@ from celery.utils.log import get_logger
 from jobguard.body.stacks import StackRequests
 from jobguard.celery.task.stacks import stack_of
 from jobguard.celery.worker.claim_audit import compare_claims, regain_claims
+from jobguard.celery.worker.claim_replay import ClaimReplay
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, WorkerOutbox
@@ -26,6 +27,7 @@ from jobguard.celery.worker.subtasks import REPORT_S, SubtaskReports
 from jobguard.celery.worker.unclaimed_runs import UnclaimedRuns
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
+from jobguard.inputs.urls import is_database
 from jobguard.locking.lock_queue import Contender
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.worker import Worker
@@ -44,7 +46,8 @@ class MainProcess:
         self._regained_on = 0  # the lease that has the claims of all spared bodies
         self.outbox, self.unclaimed_runs = WorkerOutbox(shared), UnclaimedRuns(shared)
         self.entry = WorkerEntry(shared, worker, self.unclaimed_runs)
-        self.keeper = LeaseKeeper(shared, self.entry, has_remote_control=bool(worker.answers))
+        self.replay = ClaimReplay(shared) if is_database(shared.client.urls[0]) else None
+        self.keeper = LeaseKeeper(shared, self.entry, self.replay, has_remote_control=bool(worker.answers))
         self.reaper = Reaper(shared, self.outbox, self.unclaimed_runs)
         self.broker_calls = BackgroundWork("broker")  # needed just when the calls to the store hang
         self.subtasks = SubtaskReports(shared, worker)
@@ -70,6 +73,8 @@ class MainProcess:
 
     def _regain(self) -> float:
         if (lease := self.shared.lease.id) not in (0, self._regained_on):
+            if self.replay:
+                self.replay.replay()
             regain_claims(self.shared, lease)
             self._regained_on = lease
             self.shared.events.append(Regained(lease))
@@ -81,6 +86,8 @@ class MainProcess:
         if (lease := self.shared.lease.id) and lease == self._regained_on:
             self.keeper.log_unstoppable(compare_claims(self.shared, lease), "has lost its claim")
             self._prepare_for_outage()
+            if self.replay:
+                self.replay.keep_up()
         return self.shared.settings.session_ttl / 3
 
     def _prepare_for_outage(self) -> None:
@@ -108,6 +115,8 @@ class MainProcess:
         except JobguardError as error:
             logger.error("jobguard: outcomes of this worker could not be recorded: %s", error)
         self.subtasks.finish(_STOP_TIMEOUT_S)
+        if self.replay:
+            self.replay.close()
         if self.shared.session is not None:
             self.shared.session.close(_STOP_TIMEOUT_S)
         self.shared.directory.remove()

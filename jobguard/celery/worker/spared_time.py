@@ -69,12 +69,18 @@ class SparedTime:
                     replace(self, promises={**self.promises, beat: until}) if beat in self.promises else self
                 )
 
-    def added_to(self, lease: WorkerLease, before: WorkerLease, now: float) -> WorkerLease:
-        """Return `lease` with the times until which spared bodies may run. `before` is the last result."""
+    def added_to(
+        self, lease: WorkerLease, before: WorkerLease, now: float, *, failed_over: bool = False
+    ) -> WorkerLease:
+        """Return `lease` with the times until which spared bodies may run. `before` is the last result.
+
+        If the database has `failed_over` to a new cluster, no rerun starts before the claims are replayed.
+        """
         unasked_s = 0.0 if self.has_remote_control else min(_UNASKED_TTLS * lease.ttl, _UNASKED_MAX_S)
         claimed_until = lease.expires_at if lease.id == self.regained_on else 0.0
         no_rerun_until = max(before.no_rerun_until, claimed_until)
-        if before.id not in (0, lease.id) and now < before.expires_at:  # revoked: a rerun may start at once
+        if before.id not in (0, lease.id) and now < before.expires_at and not failed_over:
+            # The lease was revoked, so a rerun may start at once.
             no_rerun_until = min(no_rerun_until, now + before.ttl / 5)
         elif now < no_rerun_until:  # after a gap, a beat may have started the rerun before its promise
             no_rerun_until = max(no_rerun_until, min(self.promises.values(), default=0.0))

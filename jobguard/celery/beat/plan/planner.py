@@ -249,8 +249,9 @@ class Planner:
         # Ask only once. If the client finds a restored store before this plan is written, the runs in it must
         # still count as from the old one, because they may have happened there.
         cluster = self.store.cluster
+        replaced_at, offset = client.store_replaced_at, client.clock_offset()
         unsure_until = may_have_run_until(
-            cursor, cluster, replaced_at=client.store_replaced_at, clock_offset=client.clock_offset(), now=now
+            cursor, cluster, self.store.past, replaced_at=replaced_at, clock_offset=offset, now=now
         )
         return JobFacts(
             job=planned.job,

@@ -130,7 +130,11 @@ class Recovery:
 
     def _advance(self, occurrence: Occurrence, runs: OpenRuns) -> None:
         """Gather the facts about one run, let `decide` choose its next step, and carry that out."""
-        opened = runs.opened[occurrence]
+        opened, store = runs.opened[occurrence], self.store
+        if store.past.is_replayed(opened.record):  # workers may start it once it names this cluster
+            ours = msgspec.structs.replace(opened.record, cluster=store.cluster)
+            store.send(beat_transactions.note(store.keys, store.fence, opened, ours))
+            return
         state, checkpoint = self._with_attempt(runs.states[occurrence], opened)
         facts = self._facts(opened, state, checkpoint, runs)
         step, lost = decide(state, facts), None

@@ -1,0 +1,55 @@
+"""Let a new leader wait until the workers have replayed their claims after a failover: see runs/replay.py."""
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from celery.utils.log import get_logger
+from msgspec.structs import replace
+
+from jobguard.celery.failover import read_failover
+from jobguard.client import Client
+from jobguard.etcd.txn import put_op
+from jobguard.inputs.urls import is_database
+from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.records.encoding import encode, readable
+from jobguard.runs.records.failover import Coverage
+from jobguard.runs.replay import can_be_replayed, is_replayed
+from jobguard.runs.restore import Past
+
+logger = get_logger("jobguard.beat")
+
+WAIT = timedelta(seconds=45)
+"""From the start of the new cluster. It is enough for a worker that a supervisor has to start again."""
+
+
+@dataclass
+class RollCall:
+    client: Client
+    _waiting: Past | None = None
+
+    def past(self) -> Past | None:
+        """Return what the next term may assume about the former cluster; None while workers are missing."""
+        client, keys = self.client, Keys(self.client.namespace)
+        if not is_database(client.urls[0]):
+            return Past()
+        if (failover := read_failover(client)) is None:
+            return Past(cluster_name(client.cluster_id()))
+        now = client.store_time()
+        if not failover.is_replayed:
+            replayed = client.prefix(keys.prefix("replayed", failover.cluster)).kvs
+            if not is_replayed(failover, list(readable(replayed, Coverage))):
+                is_waiting = can_be_replayed(failover) and now < failover.at + WAIT
+                return self._in_doubt(failover.cluster, now, is_waiting=is_waiting)
+            record = encode(replace(failover, is_replayed=True))
+            client.txn_until_known(success=(put_op(keys.failover(), record),))
+            logger.warning(
+                "jobguard: all workers have written their lost claims again, so no run is in doubt"
+            )
+        return Past(failover.cluster, replayed=failover.formers)
+
+    def _in_doubt(self, cluster: str, now: datetime, *, is_waiting: bool) -> Past | None:
+        if self._waiting is None or self._waiting.cluster != cluster:
+            self._waiting = Past(cluster, noticed=now)
+            if is_waiting:
+                logger.warning("jobguard: the database has lost writes; waiting for the workers' claims")
+        return None if is_waiting else self._waiting

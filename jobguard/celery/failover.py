@@ -1,0 +1,66 @@
+"""Find out for beats and workers in which state a database became a new cluster: see runs/replay.py."""
+
+import time
+from datetime import UTC, datetime
+from functools import partial
+
+from jobguard.client import Client
+from jobguard.errors import Compacted
+from jobguard.etcd.client import STATUS
+from jobguard.etcd.txn import compare_mod, prefix_end, put_op
+from jobguard.etcd.wire import decode
+from jobguard.postgres.facts import DatabaseStatus
+from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.records.encoding import encode, first_readable
+from jobguard.runs.records.failover import Failover, Loss
+from jobguard.runs.records.schedule import Identity
+from jobguard.runs.records.worker import UnguardedWorkers
+from jobguard.runs.replay import following
+
+
+def read_failover(client: Client) -> Failover | None:
+    """Return how the database's present cluster began. None if it is the first, or if that is not known.
+
+    The database knows it only until it restarts or deletes old changes, so the first caller stores it.
+    """
+    key = Keys(client.namespace).failover()
+    while True:
+        stored = client.get(key)
+        known, cluster = first_readable([stored], Failover), client.cluster_id()
+        if known and known.cluster == cluster_name(cluster):
+            return known
+        deadline = time.monotonic() + client.timeout
+        answer = client.endpoints.ask(
+            STATUS, b"{}", repeatable=True, deadline=deadline, node_timeout=client.timeout
+        )
+        status = decode(answer.body, DatabaseStatus)
+        if status.cluster_id != cluster:
+            continue
+        if not (status.first_revision and status.kept_revision):
+            return None
+        try:
+            found = _as_it_began(client, status, known)
+        except Compacted:
+            return None
+        unchanged = compare_mod(key, stored.mod_revision if stored else 0)
+        if client.txn_until_known((unchanged,), (put_op(key, encode(found)),)).succeeded:
+            return found
+
+
+def _as_it_began(client: Client, status: DatabaseStatus, before: Failover | None) -> Failover:
+    keys, read = Keys(client.namespace), partial(client.range, revision=status.first_revision)
+    # Two workers with one name have only one key under workers/.
+    prefixes = map(keys.prefix, ("workers", "consumers", "children"))
+    leases = {kv.lease for each in prefixes for kv in read(each, prefix_end(each), keys_only=True).kvs}
+    unguarded = first_readable(read(keys.unguarded()).kvs, UnguardedWorkers)
+    loss = Loss(
+        cluster=cluster_name(status.former_id),
+        kept=status.kept_revision,
+        leases=tuple(sorted(map(int, leases))),
+        joins=sum(int(kv.version) for kv in read(keys.joins()).kvs),
+        has_unguarded=bool(unguarded and unguarded.queues),
+    )
+    at = datetime.fromtimestamp(status.began, UTC)
+    new = Failover(cluster=cluster_name(status.cluster_id), at=at, losses=(loss,))
+    identity = first_readable(read(keys.identity()).kvs, Identity)
+    return following(before, new, has_led=bool(identity and identity.cluster == loss.cluster))

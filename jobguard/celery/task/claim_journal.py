@@ -1,0 +1,134 @@
+"""Keep a worker's latest claims in a folder, in case the database loses them: see runs/replay.py.
+
+    coverage     which claims the journal has; only the worker's main process writes it
+    <token>      a claim, and how it has ended
+
+The folder is in memory. It outlives a worker that is killed, so the next worker on that host can replay it.
+It does not outlive the host, whose disk could lack the last writes, too.
+
+Invariant: no body starts before its claim is in the journal, or the journal is marked as incomplete.
+"""
+
+import fcntl
+import hashlib
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from celery.utils.log import get_logger
+
+from jobguard.runs.records.encoding import Record, decode, encode
+from jobguard.runs.records.failover import Coverage, JournalEntry
+
+logger = get_logger(__name__)
+
+ROOT = Path("/dev/shm")
+_PREFIX = "jobguard-claims-"
+_KEPT_S = 3600.0  # after its worker has died
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimJournal:
+    folder: Path
+
+    @classmethod
+    def make(cls, url: str, namespace: str) -> "ClaimJournal":
+        """Make a journal that counts as in use while this process or a fork of it lives. Raises OSError."""
+        store = hashlib.sha256(f"{url} {namespace}".encode()).hexdigest()[:16]
+        folder = tempfile.mkdtemp(prefix=f"{_PREFIX}{store}-", dir=ROOT)
+        fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_EX)
+        made = cls(Path(folder))
+        made._write("coverage", Coverage())
+        return made
+
+    def note(self, entry: JournalEntry) -> None:
+        self._write_or_give_up(str(entry.token), entry)
+
+    def cover(self, coverage: Coverage) -> None:
+        self._write_or_give_up("coverage", coverage)
+
+    def _write_or_give_up(self, name: str, record: Record) -> None:
+        try:
+            self._write(name, record)
+        except FileNotFoundError:  # it was given up before
+            pass
+        except OSError as error:
+            logger.warning("jobguard: this worker keeps no journal of its claims any more: %s", error)
+            self.remove()
+
+    def _write(self, name: str, record: Record) -> None:
+        draft = self.folder / f"{name}.new"
+        draft.write_bytes(encode(record))
+        draft.replace(self.folder / name)
+
+    def coverage(self) -> Coverage | None:
+        """Return None if the journal is incomplete."""
+        try:
+            return decode((self.folder / "coverage").read_bytes(), Coverage)
+        except FileNotFoundError:
+            return None
+
+    def entries(self) -> list[JournalEntry]:
+        """Return the claims, the oldest first. Call `coverage` afterwards, to learn whether these are all."""
+        try:
+            names = sorted(filter(str.isdecimal, os.listdir(self.folder)), key=int)
+            return [decode((self.folder / name).read_bytes(), JournalEntry) for name in names]
+        except FileNotFoundError:
+            return []
+
+    def ending(self, token: int) -> bytes:
+        try:
+            return decode((self.folder / str(token)).read_bytes(), JournalEntry).ending
+        except FileNotFoundError:
+            return b""
+
+    def size(self) -> int:
+        """Count the files. This also shows others that the journal is not old."""
+        try:
+            os.utime(self.folder)
+            return len(os.listdir(self.folder))
+        except FileNotFoundError:
+            return 0
+
+    def forget(self, token: int) -> None:
+        (self.folder / str(token)).unlink(missing_ok=True)
+
+    def remove(self) -> None:
+        # In one step, so that no process writes into a part of it.
+        with suppress(FileNotFoundError):
+            shutil.rmtree(self.folder.rename(f"{self.folder}.gone"), ignore_errors=True)
+
+    def of_dead_workers(self) -> list["ClaimJournal"]:
+        """Return the journals that dead workers of the same store and namespace have left on this host."""
+        store = self.folder.name.rpartition("-")[0]
+        return [each for each in _abandoned() if each.folder.name.startswith(store)]
+
+
+def remove_old_journals() -> None:
+    for each in _abandoned():
+        with suppress(FileNotFoundError):
+            if each.folder.stat().st_mtime < time.time() - _KEPT_S:
+                each.remove()
+
+
+def _abandoned() -> Iterator[ClaimJournal]:
+    """Yield this user's journals that no process can write to any more."""
+    for folder in ROOT.glob(f"{_PREFIX}*"):
+        try:
+            descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        except OSError:  # it is another user's, or gone
+            continue
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            is_ours = os.fstat(descriptor).st_uid == os.geteuid() and not folder.suffix
+        except BlockingIOError:
+            continue
+        finally:
+            os.close(descriptor)
+        if is_ours:
+            yield ClaimJournal(folder)

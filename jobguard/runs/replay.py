@@ -1,0 +1,88 @@
+"""Make up for the writes that a failover of PostgreSQL has lost, so that no run is in doubt.
+
+A new cluster cannot tell which runs have started in the former one: see restore.py. But no body starts
+without a claim, and each worker keeps a journal of its claims. So the workers write their lost claims and
+outcomes again. Once all have done so, a run without a claim has not started, and the failover was only an
+outage.
+
+Invariant: a run of the former cluster starts only after the journal of every worker has been replayed.
+"""
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from jobguard.etcd.txn import compare_mod, delete_op, put_op
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.failover import Coverage, Failover, JournalEntry, Loss
+from jobguard.runs.state import RunState
+from jobguard.runs.transaction_parts import Transaction, only_if, put_attempt
+
+_INTACT_MAX = 10
+
+
+def following(before: Failover | None, new: Failover, *, has_led: bool) -> Failover:
+    """Add to a `new` failover what is left of the one `before`. `has_led` says that a beat led in between."""
+    if before is None or before.cluster != new.losses[0].cluster:
+        return new
+    if before.is_replayed:  # some records may still name those clusters
+        return replace(new, intact=before.formers[-_INTACT_MAX:])
+    return new if has_led else replace(new, losses=before.losses + new.losses, intact=before.intact)
+
+
+def can_be_replayed(failover: Failover) -> bool:
+    """Whether the journals of workers can show which runs have started."""
+    return all(loss.leases and not loss.has_unguarded for loss in failover.losses)
+
+
+def is_replayed(failover: Failover, replayed: Collection[Coverage]) -> bool:
+    """Whether these journals have all lost claims, also those of workers that the store has forgotten."""
+    return can_be_replayed(failover) and all(_is_covered(loss, replayed) for loss in failover.losses)
+
+
+def _is_covered(loss: Loss, replayed: Collection[Coverage]) -> bool:
+    whole = (each for each in replayed if each.forgotten <= loss.kept)
+    joins = [join for each in whole for join in each.joins]
+    numbers = {join.number for join in joins if join.cluster == loss.cluster}
+    latest = max((each.latest_joins.get(loss.cluster, 0) for each in replayed), default=0)
+    has_listed = {*loss.leases} <= {join.lease for join in joins}
+    return has_listed and {*range(loss.joins + 1, latest + 1)} <= numbers
+
+
+def replay_claim(
+    keys: Keys, failover: Failover, entry: JournalEntry, state: RunState, lease: int
+) -> Transaction[bool] | None:
+    """Return the step that writes a claim again, or None. It fails if the run has changed since `state`.
+
+    If the body is still running, pass its worker's new `lease`. The run then moves to the new cluster at
+    once, because no later attempt can have started. With 0, the claim is written as if it had expired.
+    """
+    run, claim, opened = entry.run.occurrence, entry.attempt, state.open
+    if entry.is_given_back or (state.done and not opened):
+        return None
+    if opened and (
+        opened.record.cluster == failover.cluster or (opened.record.n, opened.record.r) > (claim.n, claim.r)
+    ):
+        return None
+    if opened and state.attempt and state.attempt.record.nonce == claim.nonce:
+        if not lease or state.attempt.record.outcome:
+            return None
+        record = opened.record
+    elif failover.has_lost(entry):
+        # Another claim may be in its place. That is an earlier one, or its worker is about to give it back.
+        record = entry.run
+    else:
+        return None
+    active = encode(claim.as_active())
+    unchanged = (
+        compare_mod(keys.open(run), opened.mod_revision if opened else 0),
+        compare_mod(keys.done(run), state.done.mod_revision if state.done else 0),
+    )
+    return only_if(
+        unchanged,
+        put_op(keys.open(run), encode(replace(record, cluster=failover.cluster) if lease else record)),
+        put_op(keys.active(run), active, lease) if lease else delete_op(keys.active(run)),
+        put_op(keys.running(run), active),
+        *put_attempt(keys, run, claim),
+    )
