@@ -8,7 +8,7 @@ import msgspec
 from jobguard.cli.command import Invocation, command
 from jobguard.client import Client
 from jobguard.errors import JobguardError
-from jobguard.etcd.txn import get_op
+from jobguard.etcd.probe import probe_store
 from jobguard.inputs.urls import is_database
 from jobguard.system import beat_pulse
 from jobguard.system.beat_pulse import BeatState
@@ -88,7 +88,7 @@ def _beat_health(beat: beat_pulse.Beat, outage: BeatState | None) -> BeatHealth:
 
 def _why_no_store(client: Client) -> str:
     try:
-        client.txn(success=[get_op(client.key("nothing"))], timeout=STORE_TIMEOUT_S)
+        probe_store(client, STORE_TIMEOUT_S)
     except JobguardError as error:
         return str(error)
     return ""

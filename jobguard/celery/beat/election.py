@@ -28,7 +28,8 @@ from jobguard.celery.beat.namespace import NamespaceOwner
 from jobguard.celery.beat.probe import Probe
 from jobguard.celery.beat.role import Action, Condition, Seat, is_clock_wrong
 from jobguard.client import Client
-from jobguard.errors import START_OR_ASK, JobguardError, NotHolder, Unavailable, WrongCluster
+from jobguard.errors import START_OR_ASK, JobguardError, NotHolder, OutcomeUnknown, Unavailable, WrongCluster
+from jobguard.etcd.probe import probe_store
 from jobguard.runs.transaction_parts import Fence
 from jobguard.settings import Settings
 
@@ -202,6 +203,8 @@ class BeatElection:
             if seat is Seat.QUEUED:
                 return _Check(seat, self._owner.objection(self._client, ask_workers=False))
             self._client.ping()  # the answer has the store's time
+            if seat is Seat.OUTSIDE and isinstance(self._error, Unavailable | OutcomeUnknown):
+                probe_store(self._client)  # or a campaign that hangs would look like a place in the queue
             self._emptied.check()
             objection = "" if self._is_clock_wrong() else self._owner.before_leading(self._client)
             return _Check(seat, objection, self._owner.is_unsure())

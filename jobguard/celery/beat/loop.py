@@ -39,7 +39,7 @@ from jobguard.celery.beat.store_contact import WORKERS_REPORT_S, StoreContact
 from jobguard.celery.beat.term import Lasting, Term
 from jobguard.client import Client
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable, WrongCluster
-from jobguard.etcd.txn import get_op
+from jobguard.etcd.probe import probe_store
 from jobguard.operate.audited import store_time
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.schedule import CODE
@@ -210,8 +210,8 @@ class Loop:
 
     def _store_answers(self, timeout: float = _ANSWER_S) -> bool:
         try:
-            self._client.txn(success=[get_op(self._keys.deploy())], timeout=timeout)
-        except (Unavailable, OutcomeUnknown):
+            probe_store(self._client, timeout)
+        except Unavailable:
             return False
         return True
 

@@ -22,7 +22,7 @@ from jobguard.celery.task.shared_files import NOT_SPARED, Activity, Rival, Spari
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.celery.task.without_store import UnguardedRun
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Unavailable
-from jobguard.etcd.txn import get_op
+from jobguard.etcd.probe import probe_store
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.policy import is_set
 from jobguard.runs import checkpoints, claim_endings, claims
@@ -243,8 +243,8 @@ def _may_run_unguarded(process: PoolProcess, delivery: Delivery) -> bool:
 def _store_answers(process: PoolProcess) -> bool:
     timeout_s = min(process.settings.claim_timeout / 2, _ASK_MAX_S)
     try:
-        process.client.txn(success=[get_op(process.keys.deploy())], timeout=timeout_s)
-    except (Unavailable, OutcomeUnknown):
+        probe_store(process.client, timeout_s)
+    except Unavailable:
         return False
     except ServerError:  # the key may not be read, but the store is there
         pass

@@ -157,7 +157,7 @@ def pool_process(answer: Rejected | BaseException) -> Any:
         policy=lambda job: policy_of({}, job),
         lease=WorkerLease,
         lease_to_claim_on=lambda until: WorkerLease(1, 1.0, 1.0),
-        client=SimpleNamespace(txn=give, store_replaced_at=0.0),
+        client=SimpleNamespace(txn=give, key=str, urls=("http://store",), store_replaced_at=0.0),
         send=give,
         pid=1,
         report_file=None,

@@ -1,0 +1,18 @@
+"""Find out whether the store is up. A store that reads but cannot commit is down."""
+
+from jobguard.errors import OutcomeUnknown, Unavailable
+from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.txn import delete_op, get_op
+from jobguard.inputs.urls import is_database
+
+
+def probe_store(client: EtcdClient, timeout_s: float | None = None) -> None:
+    """Raise Unavailable if the store could not record a run now. This changes nothing."""
+    key = client.key("nothing")
+    # Nodes need a quorum even for a read. But a database serves reads while a commit waits for an absent
+    # standby. A transaction that might write waits behind that commit, although `failure` is never chosen.
+    never = (delete_op(key),) if is_database(client.urls[0]) else ()
+    try:
+        client.txn(success=(get_op(key),), failure=never, timeout=timeout_s)
+    except OutcomeUnknown as error:
+        raise Unavailable(str(error)) from error
