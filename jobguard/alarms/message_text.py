@@ -124,7 +124,8 @@ class Writer:
             seen = report.alarm.jobs
             by_operator = any(name in jobs and is_closed(jobs[name], seen[name].at) for name in seen)
             if by_operator or _never_recovers(report.alarm):
-                return self.closed(report.alarm, now, by_operator=by_operator)
+                closed = self.closed(report.alarm, now, by_operator=by_operator)
+                return replace(closed, body="\n".join((closed.body, *_undone(undone or {}, jobs))))
             ending = "Recovered" if _has_succeeded(report.alarm, jobs) else "Disabled or removed"
             title = f"{ending}: {report.alarm.headline}"
             lines = self._recovery(report.alarm, undone or {}, jobs, now)

@@ -17,7 +17,7 @@ from jobguard.jobs.time_zones import zone_called
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.undone import is_news
-from jobguard.observe.problems import KINDS, REPORT, Kind
+from jobguard.observe.problems import BEATS, KINDS, REPORT, Kind
 from jobguard.runs.records.alarm import Alarm, Named
 from jobguard.runs.setbacks import KEPT, Setback, What
 
@@ -96,8 +96,8 @@ def after_outage(named: Named, jobs: Jobs, alarms: Iterable[Alarm], now: datetim
 
 
 def left_by(alarm: Alarm, named: Named, jobs: Jobs, others: Iterable[Alarm]) -> Undone:
-    """Return what stays undone when an alarm ends. After a problem of the system, these are missed runs."""
-    if not alarm.jobs:
+    """Return what stays undone when an alarm ends. After a problem of the beats, these are missed runs."""
+    if not alarm.jobs and alarm.subject == BEATS:
         return _missed(named, jobs, others)
     undone = {}
     for name, seen in alarm.jobs.items():

@@ -110,7 +110,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
 
     A skipped run does not become the `last` one, nor does one that was given up after a later run had ended.
     """
-    today, recent = _add_to_day(summary.today, done), after_verdict(summary.recent, done)
+    today, recent = _add_to_day(summary.today, done), after_verdict(_recent(summary), done)
     verdict = str(done.verdict)
     ended = {**summary.ended, verdict: summary.ended.get(verdict, 0) + done.count}
     if done.verdict is Verdict.SKIPPED:
@@ -147,6 +147,13 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         pace=summary.pace,
         recent=recent,
     )
+
+
+def _recent(summary: JobSummary) -> Recent | None:
+    """Return the job's recent record. A build before 0.5.0 keeps none, so its last bad run begins one."""
+    if summary.recent is None and summary.last and not summary.last.is_fine:
+        return after_verdict(None, summary.last)
+    return summary.recent
 
 
 def _blocked(before: Blocked | None, done: Done) -> Blocked | None:

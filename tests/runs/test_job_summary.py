@@ -134,3 +134,10 @@ def test_a_clock_that_is_behind_does_not_end_the_day_twice() -> None:
     late = ended(Verdict.RAN, 21.5 * 60 - 0.2, seconds=1)
     _, days = summed_up(JobSummary(), [ended(Verdict.RAN, 21.5 * 60), late, ended(Verdict.RAN, 1441 + 1290)])
     assert [(day.date.day, day.ran) for day in days] == [(25, 2)]
+
+
+def test_the_last_bad_run_of_an_older_build_stays_undone_after_a_success() -> None:
+    older = msgspec.structs.replace(after(ended(Verdict.FAILED, 0)), recent=None)
+    recent = add(older, ended(Verdict.RAN, 1)).recent
+    assert recent
+    assert [(each.what, each.due) for each in recent.setbacks] == [("failed", NIGHT)]
