@@ -128,15 +128,18 @@ ERRORS = {
 }
 
 
-def test_the_error_is_shown_while_the_run_waits_and_in_its_verdict(stage: Stage) -> None:
+UNSENDABLE = {"signature", "serializer"}
+
+
+def test_a_run_fails_if_its_message_is_at_fault_and_otherwise_waits_with_the_error(stage: Stage) -> None:
     def router(name: str, args: list[object], *_: object, **__: object) -> None:
         if args and args[0] == "secret":
             raise ValueError("no route for password=hunter2")
 
-    def explained(verdict: str) -> bool:
+    def explained(verdict: str, jobs: set[str]) -> bool:
         scheduler.tick()
         runs = observe.runs(client, verdict=verdict).items
-        return {run.job for run in runs if ERRORS[run.job] in run.why} == ERRORS.keys()
+        return {run.job for run in runs if ERRORS[run.job] in run.why} == jobs
 
     messages = {
         "signature": {"kwargs": {"typo": 1}},
@@ -161,10 +164,23 @@ def test_the_error_is_shown_while_the_run_waits_and_in_its_verdict(stage: Stage)
         )
         scheduler = Scheduler(app)
         try:
-            until(lambda: explained("waiting"), "the waiting runs show their errors")
-            until(lambda: explained("late"), "the verdicts show the errors")
+            others = ERRORS.keys() - UNSENDABLE
+            until(lambda: explained("waiting", others), "the waiting runs show their errors")
+            until(lambda: explained("failed", UNSENDABLE), "the failed runs show their errors")
+            until(lambda: explained("late", others), "the verdicts show the errors")
         finally:
             scheduler.close()
+
+
+def test_an_unsendable_message_is_tried_once_and_the_corrected_job_recovers(stage: Stage) -> None:
+    leader = stage.term(job(every_s=3600))
+    stage.broker, stage.error = Sent.UNSENDABLE, ERRORS["signature"]
+    assert setback_after(stage, leader, 3600, 3631) == Setback()
+    assert (stage.tried, stage.open()) == (["work"], [])
+    assert [(each.state, ERRORS["signature"] in each.text) for each in concerns(stage)] == [("failed", True)]
+    stage.broker = Sent.YES
+    setback_after(stage, leader, 7200)
+    assert ([each.job for each in work(stage)], problems(stage)) == (["work"], [])
 
 
 def test_the_error_is_forgotten_once_the_message_is_published(stage: Stage) -> None:

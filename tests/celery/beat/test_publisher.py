@@ -7,7 +7,8 @@ from typing import Any
 import celery.beat
 import msgspec
 import pytest
-from amqp.exceptions import MessageNacked
+from amqp.exceptions import MessageNacked, PreconditionFailed
+from amqp.spec import Basic, Queue
 from celery import Celery
 from celery._state import task_join_will_block
 from kombu.exceptions import OperationalError
@@ -20,6 +21,7 @@ from jobguard.runs.keys import task_id
 from jobguard.runs.records.header import read_header
 from tests.celery.beat.messages import NOON, record
 from tests.celery.stage import publish
+from tests.harness import sqs
 from tests.harness.ports import REFUSING
 
 # --- the message ---
@@ -242,6 +244,36 @@ def test_after_a_rejected_message_the_next_one_does_not_wait(
     scheduler = once_connected(app, transport)
     monkeypatch.setattr(scheduler.producer, "_publish", refuse)
     assert publish(scheduler, record()).sent is Sent.REJECTED
+
+
+@pytest.mark.parametrize(
+    ("refusal", "confirms", "sent"),
+    [
+        (PreconditionFailed("message size is larger than max size", Basic.Publish), True, Sent.UNSENDABLE),
+        (PreconditionFailed("of the message before", Basic.Publish), False, Sent.REJECTED),
+        (PreconditionFailed("inequivalent arg 'durable'", Queue.Declare), True, Sent.REJECTED),
+        (TypeError("this host has the wrong release of amqp"), True, Sent.REJECTED),
+    ],
+)
+def test_only_a_fault_of_the_message_itself_makes_it_unsendable(
+    app: Celery, refusal: Exception, confirms: bool, sent: Sent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: Any, **options: Any) -> None:
+        raise refusal
+
+    scheduler = once_connected(app, "pyamqp")
+    app.conf.broker_transport_options["confirm_publish"] = confirms
+    monkeypatch.setattr(scheduler.producer, "_publish", refuse)
+    assert publish(scheduler, record()).sent is sent
+
+
+@pytest.mark.slow
+def test_a_message_that_is_too_large_for_sqs_is_unsendable(app: Celery) -> None:
+    app.conf.beat_schedule["work"]["args"] = ["x" * 2**20]
+    with sqs.running() as broker:
+        app.conf.broker_url = broker.url
+        result = publish(Scheduler(app), record())
+    assert (result.sent, "must be shorter" in result.why) == (Sent.UNSENDABLE, True)
 
 
 def test_without_a_connection_nothing_was_sent(app: Celery) -> None:

@@ -146,7 +146,7 @@ class Dispatcher:
                 return planned, result.queue
             case Sent.UNCLAIMABLE:
                 self._end(planned, Verdict.UNCLAIMED, reason=result.why, ground=result.ground)
-            case Sent.FORBIDDEN:
+            case Sent.FORBIDDEN | Sent.UNSENDABLE:
                 self._end(planned, Verdict.FAILED, reason="its message was not sent", error=result.why)
             case Sent.NO | Sent.REJECTED | Sent.MAYBE:
                 self._note_failure(planned, result.why)

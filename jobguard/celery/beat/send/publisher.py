@@ -26,7 +26,7 @@ import celery.beat
 import msgspec
 from celery.result import denied_join_result
 from celery.utils.log import get_logger
-from kombu.exceptions import OperationalError
+from kombu.exceptions import EncodeError, OperationalError
 
 from jobguard.celery import compat
 from jobguard.celery.ask_workers import connection_error
@@ -50,6 +50,7 @@ _CONFIRM_S = 3.0
 wait forever."""
 _REMEMBERED_MAX = 10_000
 _ERROR_MAX = 300
+_INVALID_PUBLISH = (406, (60, 40))  # in AMQP: PRECONDITION_FAILED, in answer to Basic.Publish
 _UNSEEN = SendResult(Sent.MAYBE)  # a hook has not called `apply_async`, and may have sent it another way
 
 
@@ -162,6 +163,8 @@ class Publisher:
             return SendResult(Sent.YES, queue=seen.queue)
         wrapped = error.__context__ if isinstance(error, celery.beat.SchedulingError) else None
         why = stored_error(wrapped or error)
+        if not seen.has_left and self._is_unsendable(wrapped or error, seen):
+            return SendResult(Sent.UNSENDABLE, why)
         is_unanswered = _is_unanswered(error, self._scheduler.connection.connection_errors)
         # RabbitMQ refuses a login and a single message with the same error. Only a new connection can tell.
         is_refused = any(getattr(each, "reply_code", None) == 403 for each in _causes(error))
@@ -173,6 +176,15 @@ class Publisher:
         timed_out = any(isinstance(each, TimeoutError) for each in _causes(error))
         is_gone = not seen.has_left and not timed_out and self.broker_error()
         return SendResult(Sent.NO if is_gone else Sent.UNANSWERED, why)
+
+    def _is_unsendable(self, error: BaseException, seen: Departure) -> bool:
+        """Return whether the message itself is at fault: its arguments are wrong, or it is too large."""
+        if isinstance(error, TypeError):  # once Celery has built the message, it comes from the transport
+            return not seen.task_id
+        if (getattr(error, "reply_code", None), getattr(error, "method_sig", None)) == _INVALID_PUBLISH:
+            # Without confirmations, RabbitMQ's complaint is about an earlier message.
+            return bool((self._scheduler.app.conf.broker_transport_options or {}).get("confirm_publish"))
+        return isinstance(error, EncodeError) or _sqs_code(error) == "InvalidParameterValue"
 
     def _options(self, message: Message, options: dict[str, Any], *, is_run: bool) -> dict[str, Any]:
         changed = timed_options(message.record, options)
@@ -229,6 +241,11 @@ def _is_unanswered(error: BaseException, connection_errors: tuple[type[Exception
         or (isinstance(each, OperationalError) and isinstance(each.__cause__, connection_errors))
         for each in _causes(error)
     )
+
+
+def _sqs_code(error: BaseException) -> object:
+    response = getattr(error, "response", None)  # of botocore's ClientError
+    return response.get("Error", {}).get("Code") if isinstance(response, dict) else None
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

@@ -25,6 +25,9 @@ class Sent(Enum):
     NOT_YET = auto()  # not tried, for a reason that concerns this job alone
     PENDING = auto()  # a project's own scheduler is still sending it; the next try gets the outcome
     REJECTED = auto()  # by Celery or by the broker, so it has not arrived
+    UNSENDABLE = (
+        auto()
+    )  # likewise, for a fault of the message itself that no later try can fix; the run fails
     MAYBE = auto()
     UNANSWERED = auto()  # perhaps sent, but the broker is silent or gone, so the next message has to wait
     UNCLAIMABLE = auto()  # it counts as sent, but no worker can claim it, as with a broadcast
@@ -51,7 +54,7 @@ class SendResult:
     @property
     def may_be_out(self) -> bool:
         """Whether sending the run again could make a second message."""
-        return self.sent not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED)
+        return self.sent not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED, Sent.UNSENDABLE)
 
 
 PublishRun = Callable[[Open, Job], SendResult]
