@@ -89,11 +89,16 @@ def pause(
     """
     if not actor.reason.strip():
         raise ConfigurationError("a pause needs a reason")
-    if until is not None and until <= store_time(client):
+    now = store_time(client)
+    if until is not None and until <= now:
         raise ConfigurationError(f"a pause until {until:%Y-%m-%dT%H:%M:%SZ} would end in the past")
-    # Each skipped run repeats the reason. The audit log keeps all of it.
-    control = Control(paused=True, by=actor.by, why=actor.reason[:1000], until=until)
-    return _write_control(client, job, "pause", actor, lambda _: control, revision)
+
+    def begin(control: Control) -> Control:
+        since = control.since if control.pauses(now) else now
+        # Each skipped run repeats the reason. The audit log keeps all of it.
+        return Control(paused=True, by=actor.by, why=actor.reason[:1000], until=until, since=since)
+
+    return _write_control(client, job, "pause", actor, begin, revision)
 
 
 def resume(client: "Client", job: str, *, actor: Actor, revision: int | None = None) -> Control:

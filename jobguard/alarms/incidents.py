@@ -123,7 +123,7 @@ def event_of(job: JobHealth) -> str:
 def is_alarming(job: JobHealth) -> bool:
     """Whether a job has a problem that is worth an alarm. `alert_after` counts only runs that have ended."""
     is_tolerated = job.kind and job.kind.is_verdict and max(job.failed_in_a_row, 1) < job.about.alert_after
-    return bool(event_of(job)) and not is_tolerated
+    return bool(event_of(job)) and not is_tolerated and not job.silenced_until
 
 
 def has_recovered(job: JobHealth, seen: Sighting, unended: Container[str]) -> bool:
@@ -295,7 +295,7 @@ def _alarming(
 def _raises(kind: Kind, job: JobHealth) -> bool:
     """Whether people get an alarm for a job's problem of this kind. Otherwise the daily report has it."""
     if kind is Kind.FAILS_OFTEN:
-        return job.about.alert_after == 1
+        return job.about.alert_after == 1 and not job.silenced_until
     return is_alarming(job) and not job.has_routine_failure
 
 

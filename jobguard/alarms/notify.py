@@ -18,6 +18,7 @@ from jobguard.alarms.outbox import BURST, BURST_WINDOW, Outbox, write
 from jobguard.alarms.reports import Report, Undone
 from jobguard.alarms.services import services
 from jobguard.alarms.shell import own_shell
+from jobguard.alarms.silence import without_silenced
 from jobguard.client import Client
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp
@@ -75,6 +76,8 @@ class Notify:
         due = reports.last_due(self._report_at or time(), jobs, view.at)
         stored = first_readable(named, Named)
         self._named = stored or Named(reported_at=due)
+        for step in without_silenced([*self._open.values()], jobs):
+            self._write(self._carry_out(step, jobs, view.at))
         for step in self._causes.steps(
             concerns, jobs, self._open, view.at, settled=settled, unended=view.unended
         ):

@@ -27,7 +27,7 @@ from jobguard.client import Client
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.problems import CLOSABLE, KINDS, Kind
+from jobguard.observe.problems import ABSENT, CLOSABLE, KINDS, Kind
 from jobguard.observe.reader import Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
@@ -58,7 +58,12 @@ class Webhook:
 
     def write_news(self, view: Overview, fence: Fence, *, settled: bool) -> None:
         read_again(Reader(self._client), [self._last_events])
-        muted = {job for each in view.attention if each.acknowledged for job in each.jobs}
+        muted = {
+            job
+            for each in view.attention
+            if each.acknowledged and each.kind not in ABSENT
+            for job in each.jobs
+        }
         last_events = self._last_events.records
         events = list(
             news(

@@ -49,6 +49,11 @@ def pause_text(schedule: observe.Schedule) -> str:
     return f"by {schedule.paused_by}{until}: {schedule.paused_why}"
 
 
+def _silence_text(job: JobHealth) -> str:
+    why = f": {job.silenced_why}" if job.silenced_why else ""
+    return f"by {job.silenced_by} until {utc(job.silenced_until)}{why}" if job.silenced_until else ""
+
+
 def delay_text(schedule: observe.Schedule) -> str:
     """Say how long `spread` holds back each run of the job; empty if it has no such policy."""
     if not schedule.delay_seconds:
@@ -69,6 +74,9 @@ def _print_jobs(call: Invocation, page: observe.Page[observe.Schedule]) -> None:
     ]
     heads = ("JOB", "STATE", "LAST RUN", "DUE NEXT", "TIMES", "TASK", "FROM", "PAUSED")
     print_table(heads, rows, "No jobs are planned.", page.next_cursor)
+    for each in page.items:
+        if each.job in health and (silence := _silence_text(health[each.job])):
+            click.echo(one_line(f"{each.job} is silenced {silence}"), err=True)
     if any(_SHIFTED in each.text for each in page.items):
         click.echo(_SHIFT_EXPLAINED, err=True)
     if not page.next_cursor and (unsent := schedulers(call.client, stale=call.stale).unsent).disabled:
@@ -85,6 +93,7 @@ def _print_job(job: observe.JobOverview, health: JobHealth) -> None:
     facts = {
         "why": health.why,
         "paused": pause_text(schedule),
+        "silenced": _silence_text(health),
         **{row.title.lower(): text for row, text in about_facts(schedule)},
         "task": schedule.task,
         "times": _times(schedule),

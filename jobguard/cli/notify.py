@@ -17,10 +17,12 @@ from jobguard.alarms.outbox import JobEvent, delivered
 from jobguard.alarms.services import services
 from jobguard.alarms.webhook import Webhook
 from jobguard.cli.command import REASON, Invocation, by_cli, command, one_line, print_table, utc
+from jobguard.cli.schedule_options import read_end
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.observe.facts.alarms import alarms
-from jobguard.observe.problems import Kind
+from jobguard.observe.problems import WITHDRAWN, Kind
+from jobguard.observe.wording import named
 from jobguard.operate import acknowledge as operations
 from jobguard.runs.keys import Keys
 from jobguard.settings import Settings
@@ -110,19 +112,36 @@ def status(call: Invocation) -> None:
 
 @command(reads=False, epilog="Example: jobguard acknowledge digest --reason 'restoring the database'")
 @click.argument("problem")
-@click.option("--undo", is_flag=True, help="Take the acknowledgement back.")
+@click.option(
+    "--until",
+    callback=read_end,
+    help="Silence the job until then, even if it is healthy: 2h, 3d, or a time such as 2026-12-01T06:00Z.",
+)
+@click.option("--undo", is_flag=True, help="End the silence, or take the acknowledgement back.")
 @click.option("--close", is_flag=True, help="End a problem of failed, lost or unreported subtasks.")
 @REASON
-def acknowledge(call: Invocation, problem: str, undo: bool, close: bool, reason: str) -> None:
+def acknowledge(
+    call: Invocation, problem: str, until: datetime | None, undo: bool, close: bool, reason: str
+) -> None:
     """Acknowledge a problem that you are working on. Its alarm is then not repeated.
 
     PROBLEM is the name of one of its jobs, or its `cause` in `jobguard status -o json`. `emptied` and
-    "lost writes" dismiss the warning that the store has lost data.
+    "lost writes" dismiss the warning that the store has lost data. `gone` and "all gone" confirm that jobs
+    were removed on purpose.
     """
     if undo and close:
         raise click.UsageError("--undo and --close cannot be combined")
+    if until:
+        if undo or close:
+            raise click.UsageError("--until cannot be combined with --undo or --close")
+        concern = operations.acknowledge(call.client, problem, actor=by_cli(reason), until=until)
+        call.answer(concern, f"{one_line(concern.headline)} until {utc(until)}.")
+        return
     change = operations.unacknowledge if undo else operations.close if close else operations.acknowledge
     concern = change(call.client, problem, actor=by_cli(reason))
-    is_closed = close or concern.kind is Kind.SUBTASKS_NOT_REPORTED
+    if undo and concern.kind is Kind.SILENCED:
+        call.answer(concern, f"Not silenced any more: {one_line(named(concern.jobs))}.")
+        return
+    is_closed = close or concern.kind in (Kind.SUBTASKS_NOT_REPORTED, *WITHDRAWN)
     text = "Not acknowledged any more" if undo else "Closed" if is_closed else "Acknowledged"
     call.answer(concern, f"{text}: {one_line(concern.headline)}.")

@@ -17,7 +17,8 @@ def status(call: Invocation) -> None:
     """Show whether everything is healthy. If not, show what is wrong, why, and what to do.
 
     The exit code is 0 if all is healthy, 1 if a job or the beats need attention, and 6 if the store does not
-    answer or accepts no writes.
+    answer or accepts no writes. Paused jobs are listed. They make it 1 only if all jobs have been paused for
+    a day, without an end.
     """
     found = observe.status(call.client, stale=call.stale)
     call.answer(found, lambda: _print_status(found))

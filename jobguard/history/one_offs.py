@@ -41,7 +41,7 @@ def remove_finished(client: EtcdClient, now: datetime, fine: timedelta, other: t
     """
     keys, removed = Keys(client.namespace), 0
     imported = {keys.parts(kv.key)[-1] for kv in client.prefix(keys.prefix("imported"), keys_only=True).kvs}
-    for seen in _records(client, keys.prefix("schedules"), StoredSchedule):
+    for seen in stored_schedules(client, keys.prefix("schedules"), StoredSchedule):
         job, moment = seen.record.job, _only_time(seen.record)
         if moment is None or job in imported or now - moment < min(fine, other):
             continue
@@ -82,7 +82,7 @@ def _last_verdict(client: EtcdClient, job: str, moment: datetime) -> Done | None
 def forget_ended_jobs(client: EtcdClient, now: datetime) -> None:
     """Delete APScheduler's jobs whose last run was planned more than `REMEMBERED` ago, with their history."""
     keys = Keys(client.namespace)
-    for seen in _records(client, keys.prefix("once"), OnceJob):
+    for seen in stored_schedules(client, keys.prefix("once"), OnceJob):
         job = seen.record
         if has_ended(job) and not job.runs and now - job.latest > REMEMBERED:
             deletes = [delete_op(key(job.job)) for key in (keys.once, keys.summary, keys.days, keys.control)]
@@ -95,7 +95,7 @@ def has_ended(job: OnceJob) -> bool:
     return job.fingerprint == At(job.latest).fingerprint
 
 
-def _records(client: EtcdClient, prefix: bytes, kind: type[S]) -> Iterator[Seen[S]]:
+def stored_schedules(client: EtcdClient, prefix: bytes, kind: type[S]) -> Iterator[Seen[S]]:
     start = prefix
     while page := client.range(start, prefix_end(prefix), limit=_PAGE).kvs:
         yield from (Seen(record, kv.mod_revision) for kv in page for record in readable([kv], kind))

@@ -12,6 +12,7 @@ from typing import Self
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import KeyValue, RangeResponse
+from jobguard.history.notes import forget_old_notes
 from jobguard.history.one_offs import REMEMBERED, forget_ended_jobs, remove_finished
 from jobguard.history.summarise import catch_up, has_beat
 from jobguard.jobs.times import CLOCK_LIMIT_S
@@ -115,6 +116,7 @@ class Trimmer:
             now = self.client.store_time()
             remove_finished(self.client, now, REMEMBERED, self.limits.age)
             forget_ended_jobs(self.client, now)
+            forget_old_notes(self.client, now)
             self._one_offs_at = time.monotonic() + _ONE_OFFS_EVERY_S
         return 0.0 if has_deleted else min(max(_ALL_S / max(jobs, 1), _PAUSE_MIN_S), _ROUND_S)
 

@@ -368,6 +368,31 @@ class Kind(StrEnum):
         fix="check that the beats run with the right app and scheduler",
         check="entries",
     )
+    ALL_GONE = KindRow(
+        "all gone", SCHEDULE, URGENT, "The schedule has lost all its jobs",
+        text="After a deploy or an edit, the beat on {host} found its schedule empty. It no longer plans "
+        "{them}.",
+        fix="check the beats' app, settings and scheduler, or roll the deploy back. If you meant to remove "
+        'all jobs: jobguard acknowledge "all gone"',
+        check="entries",
+    )
+    GONE = KindRow(
+        "gone", SCHEDULE, ADVICE, "{jobs_are} gone from the schedule",
+        text="A deploy or an edit has removed or renamed {them}.",
+        fix="if that was a mistake, undo it. This ends after a day, or with: jobguard acknowledge gone",
+        check="entries",
+        told_by=REPORT,
+    )
+    PAUSED = KindRow(
+        "paused", SCHEDULE, ADVICE, "{jobs_are} paused",
+        fix="when the pause is no longer needed: jobguard resume {name}",
+        told_by=REPORT,
+    )
+    SILENCED = KindRow(
+        "silenced", SCHEDULE, ADVICE, "{jobs_are} silenced",
+        fix="to get alarms again before then: jobguard acknowledge --undo {name}",
+        told_by=REPORT,
+    )
     TOO_LARGE = KindRow("too large", SCHEDULE, ADVICE, "The schedule has {count:,} jobs", check="size")
     LONG_NAMES = KindRow(
         "long names", SCHEDULE, ADVICE, "Some names are too long",
@@ -451,10 +476,16 @@ WORST = (Kind.DOWN, Kind.SPLIT, *DATA_LOST, Kind.NO_LEADER, Kind.NO_BROKER, Kind
 FAILURES = (Kind.FAILED, Kind.LOST, Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST)
 """The problems that make up an episode."""
 
+WITHDRAWN = (Kind.ALL_GONE, Kind.GONE)
+"""The problems about jobs that have left the schedule. An acknowledgement ends them."""
+
+ABSENT = (*WITHDRAWN, Kind.PAUSED, Kind.SILENCED)
+"""The concerns that name jobs, but say nothing about their runs."""
+
 CLOSABLE = (Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST, Kind.SUBTASKS_NOT_REPORTED)
 """The problems that an operator can close, because their task may never be sent again."""
 
-NEVER_RECOVER = (Kind.UNGUARDED, Kind.WITHOUT_JOB, Kind.ENDED_WITHOUT_JOB, Kind.RESTORED)
+NEVER_RECOVER = (Kind.UNGUARDED, Kind.WITHOUT_JOB, Kind.ENDED_WITHOUT_JOB, Kind.RESTORED, Kind.ALL_GONE)
 """The problems about runs that also disappear if the work was not done."""
 
 KINDS = {kind.row.name: kind for kind in Kind}

@@ -8,11 +8,15 @@ from msgspec.structs import replace
 from jobguard import observe
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
-from jobguard.etcd.txn import compare_mod, delete_op, put_op
+from jobguard.etcd.txn import compare_mod, delete_op, delete_prefix_op, put_op
 from jobguard.etcd.wire import RequestOp
+from jobguard.observe.facts.schedules import no_such_job
+from jobguard.observe.health.absent_jobs import silenced
 from jobguard.observe.health.concern import LASTS, Acknowledged
-from jobguard.observe.problems import DATA_LOST, Kind
+from jobguard.observe.problems import ABSENT, DATA_LOST, WITHDRAWN, Kind
+from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, commit
+from jobguard.operate.silence import check_note, end_silence, silence
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import JOBS_KEPT, Acknowledgement
 from jobguard.runs.records.encoding import encode, readable
@@ -20,16 +24,20 @@ from jobguard.runs.records.subtasks import OpenAccount
 from jobguard.runs.subtasks.patience import GIVEN_UP_WITHIN
 from jobguard.runs.transaction_parts import TOGETHER, nested
 
-_NOTE_MAX = 500
 
-
-def acknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
+def acknowledge(
+    client: Client, problem: str, *, actor: Actor, until: datetime | None = None
+) -> observe.Concern:
     """Take on a problem, also from whoever had it before. `problem` is its `cause`, or one of its jobs.
 
     The actor's reason is shown as a note. Subtasks that have not reported raise no alarm, so this closes
     their problem. Raises NotFound if there is no such problem now.
+
+    With `until`, this silences the job, which may be healthy now, or all jobs of the cause.
     """
-    _check_note(actor)
+    if until:
+        return _silence(client, problem, until, actor)
+    check_note(actor)
     concerns, keys = observe.overview(client).attention, Keys(client.namespace)
     concern, now = _find(concerns, problem), client.store_time()
     if concern.kind is Kind.SUBTASKS_NOT_REPORTED:  # it has no alarm to mute
@@ -41,6 +49,8 @@ def acknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concer
         writes.append(put_op(keys.acknowledged(concern.kind), encode(replace(record, at=concern.since))))
     if concern.kind is Kind.EMPTIED:  # nothing else would end it
         writes = [delete_op(keys.emptied())]
+    if concern.kind in WITHDRAWN:
+        writes = [delete_prefix_op(keys.prefix("gone"))]
     # `before` and `after` stay empty, because released builds read them as schedules for an unknown action.
     commit(client, actor.audit("acknowledge", concern.headline), (), writes)
     return replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
@@ -52,7 +62,7 @@ def close(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
     `problem` is its `cause`, or one of its jobs to close it for that job alone. Raises NotFound if there is
     no such problem now, and ConfigurationError if it is of another kind.
     """
-    _check_note(actor)
+    check_note(actor)
     concern = _find(observe.overview(client).attention, problem)
     if not concern.can_be_closed:
         raise ConfigurationError(
@@ -79,14 +89,31 @@ def _close(client: Client, concern: observe.Concern, problem: str, actor: Actor)
     return replace(concern, acknowledged=Acknowledged(by=record.by, at=record.at, note=record.note))
 
 
-def _check_note(actor: Actor) -> None:
-    if len(actor.reason) > _NOTE_MAX:
-        raise ConfigurationError(f"the note may have {_NOTE_MAX} characters at most: shorten it")
+def _silence(client: Client, problem: str, until: datetime, actor: Actor) -> observe.Concern:
+    view = observe.overview(client)
+    if jobs := [each for each in view.health if each.job == problem]:
+        return silence(client, jobs, until, actor=actor)
+    concern = next((each for each in view.attention if problem in (each.cause, each.kind)), None)
+    if concern is None:
+        raise no_such_job(Reader(client), problem)
+    if not concern.is_about_jobs or problem != concern.cause:
+        raise ConfigurationError("only jobs can be silenced: name a job, or acknowledge this without an end")
+    return silence(client, view.jobs_of(concern), until, actor=actor)
 
 
 def unacknowledge(client: Client, problem: str, *, actor: Actor) -> observe.Concern:
-    """Take back an acknowledgement, if there is one. Raises NotFound if there is no such problem now."""
-    concern = _find(observe.overview(client).attention, problem)
+    """End the silence of a job or of a cause's jobs. Without one, take back an acknowledgement, if any.
+
+    Raises NotFound if there is no such problem now.
+    """
+    view = observe.overview(client)
+    causes = (each for each in view.attention if each.cause == problem and not each.acknowledged)
+    names = {problem, *(job for each in causes if each.is_about_jobs for job in each.jobs)}
+    if silent := [each for each in view.health if each.job in names and each.silenced_until]:
+        for each in silent:
+            end_silence(client, each, actor=actor)
+        return silenced(silent)
+    concern = _find(view.attention, problem)
     if concern.acknowledged:
         forget = delete_op(Keys(client.namespace).acknowledged(concern.cause))
         commit(client, actor.audit("unacknowledge", concern.headline), (), [forget])
@@ -97,7 +124,9 @@ def _find(concerns: Sequence[observe.Concern], problem: str) -> observe.Concern:
     found = [
         each
         for each in concerns
-        if problem in (each.cause, *each.jobs) or (problem == each.kind and each.kind in DATA_LOST)
+        if problem == each.cause
+        or (problem in each.jobs and each.kind not in ABSENT)
+        or (problem == each.kind and each.kind in (*DATA_LOST, *WITHDRAWN))
     ]
     if not found:
         raise observe.NotFound(f"{problem!r} names no current problem, and no job that has one")

@@ -35,7 +35,7 @@ SECRET = "s3cr3t"
 
 _AS_A_NAME = "".join(f"(?<!{word} )" for word in ("with", "without", "switch", "upgrade", "and"))
 _OPTION = r"--(?:reason|verdict) \w+|--[\w-]+"
-_ARGUMENT = rf"""(?:{_OPTION}|[A-Z]+\b|"[^"]+"|[\w:-]*\d[\w:-]*|digest|backup|old|removed|emptied)"""
+_ARGUMENT = rf"""(?:{_OPTION}|[A-Z]+\b|"[^"]+"|[\w:-]*\d[\w:-]*|digest|backup|old|removed|emptied|gone)"""
 _SHOWING = (["runs", "show"], ["locks", "list"], ["workers"], ["leaders"])
 
 

@@ -170,7 +170,7 @@ def test_a_removed_job_needs_no_attention(client: Client) -> None:
     schedules.add(client, "old", YEARLY, actor=ANN)
     schedules.pause(client, "old", actor=ANN)
     ended(client, done("old", 60, Verdict.FAILED))
-    assert (observe.overview(client).paused, concerns(client)) == (1, {"old": "failed"})
+    assert (observe.overview(client).paused, concerns(client)) == (1, {"old": "failed", "1 job": "paused"})
     client.delete(Keys(client.namespace).schedule("old"))
     assert (observe.overview(client).paused, concerns(client)) == (0, {})
 

@@ -130,6 +130,10 @@ def test_a_generated_client_works_for_every_operation(
         cause = next(each.cause for each in observe.status(client).attention if "nightly" in each.jobs)
         assert ask("alarms_acknowledge", cause, body=why).parsed.acknowledged.note == "a test"
         ask("alarms_unacknowledge", cause, body=why)
+        silence = models.Silence(until=datetime(2100, 1, 1, tzinfo=UTC))
+        assert ask("alarms_silence_problem", cause, body=silence).parsed.jobs == ["nightly"]
+        assert ask("alarms_silence", job.id, body=silence).parsed.kind == "silenced"
+        ask("alarms_unsilence", job.id, body=why)
         failing = Failing(nominal=NOW, sent=2, failed=1, error="no such mailbox", since=NOW, at=NOW)
         put(client, Keys(client.namespace).failed_subtasks("nightly"), failing)
         ended(client, done("nightly", 50))

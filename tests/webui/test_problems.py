@@ -47,6 +47,7 @@ from jobguard.runs.records.run import Active, Checkpoint, Ground, Open, Verdict,
 from jobguard.runs.records.schedule import (
     CLEAN_UP,
     HOSTS,
+    Gone,
     Obstacle,
     Outage,
     Outages,
@@ -220,6 +221,7 @@ FAILING = Failing(nominal=occurrence("digest", 60).nominal, sent=412, failed=3, 
 TWICE = OtherBeats(worker="w1", messages=(BeatMessage(task="t", call="", origin="gen7@old", at=NOW),))
 SOON = wire.NodeReport(certificates={"node.pem": int(NOW.timestamp()) + 86400})
 UNREADABLE = wire.NodeReport(certificate_errors=("node.pem cannot be read: Permission denied",))
+GONE = Gone(at=NOW, by="a")
 
 CASES = {
     Kind.HANGING: Case(Scene.hangs, "hanging"),
@@ -288,6 +290,12 @@ CASES = {
         lambda s: s.put(s.keys.outages(), Outages(latest=[Outage.of(NOW, NOW, {"digest": 20}, ["digest"])]))
     ),
     Kind.EMPTY: advice(lambda s: s.client.delete(s.keys.schedule("digest"))),
+    Kind.ALL_GONE: Case(
+        lambda s: (s.client.delete(s.keys.schedule("digest")), s.put(s.keys.key("gone", "digest"), GONE))
+    ),
+    Kind.GONE: advice(lambda s: s.put(s.keys.key("gone", "old"), GONE)),
+    Kind.PAUSED: advice(lambda s: s.paste("jobguard pause digest --reason migration")),
+    Kind.SILENCED: advice(lambda s: s.paste("jobguard acknowledge digest --until 3d")),
     Kind.TOO_LARGE: advice(lambda s: s.patch.setattr("jobguard.observe.health.attention.JOBS_MAX", 0)),
     Kind.LONG_NAMES: advice(lambda s: s.job("é" * 501)),
     Kind.UNREADABLE_RECORDS: Case(lambda s: s.client.put(s.keys.schedule("digest"), b'{"v":2}')),

@@ -268,6 +268,16 @@ def next_morning(now: datetime) -> datetime:
     return morning if morning > now else morning + timedelta(days=1)
 
 
+def end_of_silence(form: Mapping[str, str]) -> datetime:
+    """Return when a silence ends: at the time in `until` if there is one, or else after so many `hours`."""
+    if form.get("until", "").strip() and (until := end_of_pause(form)):
+        return until
+    hours = form.get("hours", "")
+    if not (hours.isdecimal() and len(hours) < 5):
+        raise ConfigurationError("choose when the silence ends")
+    return datetime.now(UTC) + timedelta(hours=int(hours))
+
+
 def end_of_pause(form: Mapping[str, str]) -> datetime | None:
     """Return when a pause ends, or None if it lasts until the job is resumed.
 

@@ -21,7 +21,7 @@ from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.health.job_health import JobHealth, failing_often, need_beat
 from jobguard.observe.health.store_health import Cluster, store_concerns
 from jobguard.observe.health.undone import undone_runs
-from jobguard.observe.problems import BEATS, STORE_FIRST, WORST, Kind
+from jobguard.observe.problems import ABSENT, BEATS, STORE_FIRST, WORST, Kind
 from jobguard.observe.wording import named, sentence, what_outage_did
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.schedule import (
@@ -61,11 +61,13 @@ def attention(
     *,
     has_workers: bool = True,
     outages: Sequence[Outage] = (),
+    absent: Iterable[Concern] = (),
     now: datetime | None = None,
 ) -> list[Concern]:
     """Return what is wrong: the worst first, then the store's problems, what is urgent, and what can wait.
 
-    `others` has the beats without jobguard. `outages` are the recent ones, the newest first.
+    `others` has the beats without jobguard. `outages` are the recent ones, the newest first. `absent`
+    has the concerns about jobs that are paused, silenced or gone.
     """
     sources = schedulers or Schedulers()
     beat = leading_beat(leaders)
@@ -86,25 +88,29 @@ def attention(
         *(undone_runs(jobs, now) if now else ()),
         *_schedule(sources, jobs, held_up),
         *_job_concerns(each for each in jobs if each.state not in blocked),
+        *absent,
     ]
+    if any(each.kind is Kind.ALL_GONE for each in found):
+        found = [each for each in found if each.kind is not Kind.EMPTY]
     found = [*store_concerns(cluster), *sorted(found, key=_order)]
     return sorted(found, key=lambda each: WORST.index(each.kind) if each.kind in WORST else len(WORST))
 
 
-def _order(concern: Concern) -> tuple[bool, bool, bool, bool, float]:
+def _order(concern: Concern) -> tuple[bool, bool, bool, bool, bool, float]:
     """Put what is urgent first and advice last. Then come the beats, running problems, and the newest."""
     kind, since = concern.kind, concern.since.timestamp() if concern.since else 0.0
     return (
         not concern.urgent,
         not concern.needs_attention,
+        kind in ABSENT,
         kind.row.part is not BEATS,
         kind.is_verdict,
         -since,
     )
 
 
-def headline(concerns: Sequence[Concern], jobs: int) -> str:
-    """Say in a sentence or two what is wrong, or that all is well."""
+def headline(concerns: Sequence[Concern], jobs: int, nothing_runs: str = "") -> str:
+    """Say in a sentence or two what is wrong, or else that `nothing_runs`, or that all is well."""
     problems = [each for each in concerns if each.needs_attention]
     if len(problems) > 1:
         return f"{problems[0].headline}. {len(problems)} problems need attention."
@@ -112,6 +118,8 @@ def headline(concerns: Sequence[Concern], jobs: int) -> str:
         return f"{problems[0].headline}."
     if not jobs:
         return "No jobs are planned yet."
+    if nothing_runs:
+        return nothing_runs
     advice = sum(each.kind is not Kind.ALONE for each in concerns)
     later = {0: "", 1: " One thing can wait."}.get(advice, f" {advice} things can wait.")
     return f"{'Nothing is urgent' if advice else 'All is well'}.{later}"

@@ -5,11 +5,13 @@ that have changed, and a job at rest is judged again only if its facts have chan
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache
 from operator import is_
 from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from jobguard.client import Client
 from jobguard.history.one_offs import has_ended
@@ -34,10 +36,10 @@ from jobguard.observe.reader import ConsistentRead, KeyValues, Reader
 from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, RecordsByRun, read_again
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import Keys
-from jobguard.runs.records.alarm import Acknowledgement
+from jobguard.runs.records.alarm import Acknowledgement, Silence
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Open
-from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control
+from jobguard.runs.records.schedule import CLEAN_UP, NAME_BYTES_MAX, Control, Gone
 from jobguard.runs.records.subtasks import FailedDays, Failing, OpenAccount
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks.problems import RETIRED_FOR
@@ -59,6 +61,8 @@ class LooseEnds:
     unknown_times: Sequence[str] = ()  # the jobs of hosts whose times cannot be read here
     shared_names: Sequence[str] = ()  # the jobs of hosts whose name is also in a beat's code or table
     long_names: Sequence[str] = ()
+    gone: Mapping[str, Gone] = field(default_factory=dict)  # the withdrawn jobs that have not come back
+    is_emptied: bool = False  # jobs are gone, and the beats' own schedule has none left
 
 
 class HealthReport(Page[JobHealth], frozen=True, kw_only=True):
@@ -80,6 +84,8 @@ class HealthCheck:
         self._closed = RecordsByJob(keys, "closed-subtasks", Acknowledgement)
         self._days = RecordsByJob(keys, "subtask-days", FailedDays)
         self._accounts = RecordsByRun(keys, "open-accounts", OpenAccount)
+        self._silences = RecordsByJob(keys, "silenced", Silence)
+        self._gone = RecordsByJob(keys, "gone", Gone)
         self._workers = RecordsByJob(keys, "workers", Worker)
         self._at_rest: dict[str, tuple[tuple[object, ...], JobHealth]] = {}
         self._minute = 0.0
@@ -99,6 +105,7 @@ class HealthCheck:
         gone = (late.keys() | summaries.keys() | self._failing.records.keys()) - {each.job for each in items}
         retired = gone.union(each.job for each in items if each.disabled) - {CLEAN_UP}
         waiting = (each for job in sorted(gone) for each in late.get(job, ()))
+        withdrawn = {job: each for job, each in self._gone.records.items() if not self._is_planned(job)}
         loose_ends = LooseEnds(
             unguarded=behind.unguarded,
             without_job=[each for each in waiting if is_overdue(each, NOTHING, find)],
@@ -107,6 +114,8 @@ class HealthCheck:
             unknown_times=self._unknown_times(),
             shared_names=self._shared_names(),
             long_names=self._long_names(),
+            gone=withdrawn,
+            is_emptied=bool(withdrawn) and self._is_schedule_empty(),
         )
         return HealthReport(
             items=items, revision=snapshot.revision, stale=stale, runs=runs, loose_ends=loose_ends
@@ -116,6 +125,7 @@ class HealthCheck:
         """Bring all records up to date, and read the open runs, the elections and the latest verdicts."""
         others: list[RecordsByJob[Any]] = [self._summaries.written, self._accounts]
         others += self._failing, self._unreported, self._closed, self._days
+        others += self._silences, self._gone
         while True:
             wanted = [*open_ranges(reader), reader.part("elections"), *self._summaries.asked(reader)]
             snapshot = read_again(reader, [*self.jobs.records, *others], *wanted)
@@ -182,7 +192,7 @@ class HealthCheck:
                 health = judge(facts, find, now)
             if job not in busy and not health.route:  # a route changes with the workers
                 self._at_rest[job] = basis, health
-            yield health
+            yield with_silence(health, self._silences.records.get(job), now)
 
     def _bad_ends(
         self, jobs: set[str], summaries: Mapping[str, JobSummary], now: datetime
@@ -198,6 +208,15 @@ class HealthCheck:
             shown = {keys.open(run.occurrence) for run in runs}
             jobs |= {keys.parts(kv.key)[1] for kv in opened if kv.key not in shown}
         return sorted(jobs)
+
+    def _is_planned(self, job: str) -> bool:
+        return job in self.jobs.schedules.revisions or job in self.jobs.of_hosts.revisions
+
+    def _is_schedule_empty(self) -> bool:
+        schedules = self.jobs.schedules
+        return not (
+            schedules.unreadable or any(each.fills_the_schedule for each in schedules.records.values())
+        )
 
     def _unknown_times(self) -> list[str]:
         records = self.jobs.of_hosts.records
@@ -216,6 +235,12 @@ class HealthCheck:
         planned, by_hosts = self.jobs.schedules.records, self.jobs.of_hosts.records
         jobs = {job for job in (*planned, *by_hosts) if len(job.encode()) > NAME_BYTES_MAX}
         return sorted(jobs.union(job for job in planned if len(planned[job].task.encode()) > NAME_BYTES_MAX))
+
+
+def with_silence(job: JobHealth, silence: Silence | None, now: datetime) -> JobHealth:
+    if silence is None or silence.until <= now:
+        return job
+    return replace(job, silenced_until=silence.until, silenced_by=silence.by, silenced_why=silence.note)
 
 
 def job_health(client: Client, *, stale: bool = False) -> HealthReport:

@@ -94,6 +94,10 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     paused_by: str = ""
     paused_why: str = ""
     paused_until: datetime | None = None
+    paused_since: datetime | None = None  # null if a release before 0.5.0 has paused it
+    silenced_until: datetime | None = None  # it raises no alarm before then; null if it is not silenced now
+    silenced_by: str = ""
+    silenced_why: str = ""
     last_run: datetime | None = None  # the planned time of the latest run that has ended and was not skipped
     last_verdict: str = ""
     last_succeeded: bool = False
@@ -208,6 +212,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         paused_by=control.by if paused else "",
         paused_why=control.why if paused else "",
         paused_until=control.until if paused else None,
+        paused_since=control.since if paused else None,
         last_run=last.nominal if last else None,
         last_verdict=str(last.verdict) if last else "",
         last_succeeded=last is not None and (last.verdict is Verdict.RAN or last.is_broadcast),

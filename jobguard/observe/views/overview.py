@@ -21,12 +21,14 @@ from jobguard.observe.facts.beats import other_beats, schedulers
 from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_locks, with_leases
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.runs import Run, ended_runs, with_subtasks
+from jobguard.observe.health.absent_jobs import absent_jobs, nothing_runs
 from jobguard.observe.health.attention import attention, headline
 from jobguard.observe.health.check import HealthCheck, HealthReport, ended_after_removal
 from jobguard.observe.health.concern import Concern, with_acknowledgements
 from jobguard.observe.health.job_health import BadEnd, JobHealth, need_beat
 from jobguard.observe.health.lateness import PlannedJobs
 from jobguard.observe.health.store_health import Cluster, cluster, emptied, why_unreadable
+from jobguard.observe.problems import ABSENT
 from jobguard.observe.reader import Reader, last_keys
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
@@ -117,6 +119,9 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     def unended(self) -> set[str]:
         return {run.id for run in self.open_runs}
 
+    def problem_of(self, job: str) -> Concern | None:
+        return next((each for each in self.attention if job in each.jobs and each.kind not in ABSENT), None)
+
     def jobs_of(self, concern: Concern) -> list[JobHealth]:
         return [self.troubled[job] for job in concern.jobs if job in self.troubled]
 
@@ -179,7 +184,7 @@ class FirstPage:
         )
         up_next, frequent_left_out = _next(self._health.jobs, health, now)
         return Overview(
-            headline=headline(concerns, len(health)),
+            headline=headline(concerns, len(health), nothing_runs(health)),
             attention=concerns,
             troubled={each.job: each for each in health if each.troubled},
             health=health,
@@ -218,6 +223,7 @@ class FirstPage:
         client, stale, retired = self._client, reader.stale, report.loose_ends.retired
         ended = self._ended.get(lambda: ended_after_removal(reader, retired), about=retired)
         latest = (each for stored in readable(outages, Outages) for each in stored.latest)
+        gone, is_empty = report.loose_ends.gone, report.loose_ends.is_emptied
         found = attention(
             store,
             leaders,
@@ -227,6 +233,7 @@ class FirstPage:
             replace(report.loose_ends, retired=ended),
             has_workers=has_workers,
             outages=[each for each in latest if client.store_time() - each.until < _DAY],
+            absent=absent_jobs(report.items, gone, client.store_time(), is_empty=is_empty),
             now=client.store_time(),
         )
         return with_acknowledgements(reader, found, report.items)
@@ -273,7 +280,7 @@ def _last_hours(
 ) -> LastHours:
     """Read the recent runs of the jobs that `concerns` name."""
     keys, start = reader.keys, (now - BEFORE).replace(minute=0, second=0, microsecond=0)
-    shown = [each for each in concerns if each.jobs][:_LANES]
+    shown = [each for each in concerns if each.jobs and each.kind not in ABSENT][:_LANES]
     names = sorted({job for each in shown for job in each.jobs[:_JOBS]})
     changed = last_keys(keys.prefix("audit"), _ENTRIES, start=keys.key("audit", f"{start:%Y-%m-%dT%H:%M}"))
     first = [Occurrence(job, start - _DAY) for job in names]
@@ -320,6 +327,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     jobs: int
     healthy: int = 0
     new: int = 0
+    paused: int = 0
     running: int
     stale: bool = False
 
@@ -348,6 +356,7 @@ def status_of(page: Overview) -> Status:
         jobs=page.jobs,
         healthy=page.well,
         new=page.new,
+        paused=page.paused,
         running=page.running_now,
         stale=page.stale,
     )

@@ -92,6 +92,14 @@ class Named(Record, frozen=True, kw_only=True):
     jobs: dict[str, datetime] = {}
 
 
+class Silence(Record, frozen=True, kw_only=True):
+    """A job raises no alarms `until` a time, stored under silenced/<job>. Builds before 0.5.0 ignore it."""
+
+    by: str
+    until: datetime
+    note: str = ""
+
+
 class Emptied(Record, frozen=True, kw_only=True):
     """This `cluster` has started empty in place of the `former` one, stored under the key emptied."""
 

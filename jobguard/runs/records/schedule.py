@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from jobguard.jobs.policy import ABOUT, NOTHING, About
-from jobguard.jobs.times import Times, delay_of, times_of
+from jobguard.jobs.times import At, Times, delay_of, times_of
 from jobguard.runs.records.encoding import Record
 from jobguard.system.struct_types import build_decoders, structs_in
 
@@ -36,6 +36,9 @@ NAME_BYTES_MAX = 1000
 """A name is a part of addresses, where a byte may take three. gunicorn reads addresses of up to 4094.
 
 A longer name is refused in a run-time schedule. Elsewhere it may work, so it is only reported."""
+
+GONE_FOR = timedelta(days=1)
+"""For how long a job that has left the schedule is mentioned."""
 
 _UNSENT_NAMED_MAX, _DISABLED_NAMED_MAX, _REASON_MAX = 20, 100, 500
 _HELD_UP_NAMED_MAX, _OUTAGES_MAX = 10, 3
@@ -93,6 +96,11 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
     @property
     def is_from_scheduler(self) -> bool:
         return self.source not in (CODE, RUN_TIME, HOSTS)
+
+    @property
+    def fills_the_schedule(self) -> bool:
+        """Whether it is one of the project's jobs in the beats' code or scheduler, and has not finished."""
+        return self.source not in (RUN_TIME, HOSTS) and self.job != CLEAN_UP and not self.finished
 
     @property
     def times(self) -> Times | None:
@@ -154,6 +162,25 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
             facts.append("on_lost set to fail" if self.fail_chosen else "on_lost back to its default")
         said += [name for name in ABOUT if getattr(before.about, name) != getattr(self.about, name)]
         return ", ".join([*facts, *(f"other {name}" for name in said)])
+
+
+class Gone(Record, frozen=True, kw_only=True):
+    """A deploy or an edit has taken a job out of the beats' schedule, stored under gone/<job>.
+
+    It means nothing while a job of that name is planned again.
+    """
+
+    at: datetime
+    by: str  # the host of the beat
+    recurring: bool = True
+
+    @classmethod
+    def of(cls, schedule: StoredSchedule, at: datetime, by: str) -> "Gone | None":
+        """Return the record for a withdrawn job; None if it had finished, or is Celery's own."""
+        once = schedule.times if isinstance(schedule.times, At) else None
+        if not schedule.fills_the_schedule or (once and once.moment <= at):
+            return None
+        return cls(at=at, by=by, recurring=once is None)
 
 
 class Imported(Record, frozen=True, kw_only=True):
@@ -285,6 +312,7 @@ class Control(Record, frozen=True, kw_only=True):
     by: str = ""
     why: str = ""
     until: datetime | None = None  # when the pause ends; once the job is resumed, when it ended
+    since: datetime | None = None  # builds before 0.5.0 do not store it
 
     @property
     def skip_reason(self) -> str:

@@ -132,7 +132,7 @@ def test_a_paused_job_misses_no_runs_while_no_beat_leads(stage: Stage, minutes: 
         (Verdict.SKIPPED, "the job was paused by ann: the mail server moves")
     }
     assert len(verdict_of_each_minute(stage)) == minutes
-    assert problems_of_jobs(stage) == []
+    assert problems_of_jobs(stage) == ["paused"]
 
 
 @pytest.mark.parametrize(("paused_min", "minutes"), [(2, 5), (30, 200), (170, 200)])

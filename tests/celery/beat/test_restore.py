@@ -264,4 +264,4 @@ def test_a_pause_from_a_backup_does_not_prove_that_no_run_took_place(stage: Stag
     mark_restored(stage)
     stage.at(70)
     stage.term().plan_due()
-    assert problems_of_jobs(stage) == ["restored"]
+    assert problems_of_jobs(stage) == ["restored", "paused"]

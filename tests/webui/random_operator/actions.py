@@ -72,6 +72,20 @@ def acknowledge_a_card_and_take_that_back(operator: Operator) -> None:
     operator.submit(page, "overview.give_back")
 
 
+@action("overview.mute")
+def silence_the_jobs_of_a_card(operator: Operator) -> None:
+    operator.submit(some_subtask_problem(operator), "overview.mute", hours="72")
+    operator.expect_audit("silence", "")
+
+
+@action("schedules.mute", "schedules.unmute")
+def silence_a_job_and_end_that(operator: Operator) -> None:
+    operator.submit(page_of(job := operator.world.any_job()), "schedules.mute", hours="2")
+    operator.expect_audit("silence", job)
+    operator.submit(page_of(job), "schedules.unmute")
+    operator.expect_audit("unsilence", job)
+
+
 def some_subtask_problem(operator: Operator) -> str:
     client, job = operator.world.client, operator.world.add_job()
     record = Failing(nominal=NOW, sent=2, failed=1, error="no such mailbox", since=NOW, at=NOW)
@@ -215,6 +229,16 @@ def acknowledge_over_rest(operator: Operator) -> None:
     for verb in ("acknowledge", "unacknowledge", "acknowledge"):
         operator.call("POST", f"{path}/{verb}")
         operator.expect_audit(verb, "")
+
+
+@action("api.alarms.silence_problem", "api.alarms.silence", "api.alarms.unsilence")
+def silence_over_rest(operator: Operator) -> None:
+    path, body = f"/schedules/{job_id(operator.world.any_job())}", {"until": "2100-01-01T00:00:00Z"}
+    for silenced in (some_subtask_problem(operator), path):
+        operator.call("POST", f"{silenced}/silence", **body)
+        operator.expect_audit("silence", "")
+    operator.call("POST", f"{path}/unsilence")
+    operator.expect_audit("unsilence", "")
 
 
 @action("api.alarms.close")

@@ -8,14 +8,22 @@ from flask import Blueprint
 from jobguard import observe
 from jobguard.observe.facts.alarms import Alarms, alarms
 from jobguard.operate import acknowledge as operations
-from jobguard_webui.api.endpoint import operation
-from jobguard_webui.api.schedules import Reason
+from jobguard.operate import silence as silences
+from jobguard_webui.api.endpoint import Id, Moment, operation
+from jobguard_webui.api.schedules import Reason, utc
 from jobguard_webui.auth import by_api
 from jobguard_webui.reading import read, store
 
 bp = Blueprint("alarms", __name__)
 
 Cause = Annotated[str, msgspec.Meta(description="The `cause` of an item in the `attention` of `/status`.")]
+
+
+class Silence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """When the silence ends, and the reason for it."""
+
+    until: Moment
+    reason: str = ""
 
 
 @bp.get("/alarms")
@@ -44,3 +52,28 @@ def close(id: Cause, why: Reason) -> observe.Concern:
 def unacknowledge(id: Cause, why: Reason) -> observe.Concern:
     """Withdraw the acknowledgement of a problem."""
     return operations.unacknowledge(store().client, id, actor=by_api(why.reason))
+
+
+@bp.post("/problems/<id>/silence")
+@operation()
+def silence_problem(id: Cause, asked: Silence) -> observe.Concern:
+    """Silence all jobs of a problem until a time."""
+    return operations.acknowledge(store().client, id, actor=by_api(asked.reason), until=utc(asked.until))
+
+
+@bp.post("/schedules/<id>/silence")
+@operation()
+def silence(id: Id, asked: Silence) -> observe.Concern:
+    """Silence a job until a time, even if it is healthy now. It raises no alarm, and `/status` stays true."""
+    client, job = store().client, observe.job_of(id)
+    health = observe.health_of(client, job)
+    return silences.silence(client, [health], utc(asked.until), actor=by_api(asked.reason))
+
+
+@bp.post("/schedules/<id>/unsilence")
+@operation()
+def unsilence(id: Id, why: Reason) -> observe.Schedule:
+    """End a job's silence. If the job has a problem, its alarm is sent."""
+    client, job = store().client, observe.job_of(id)
+    silences.end_silence(client, observe.health_of(client, job), actor=by_api(why.reason))
+    return observe.schedule(client, job)

@@ -18,7 +18,7 @@ def preview() -> ResponseReturnValue:
     if id := request.args.get("run"):
         return _preview_one(read(observe.run, id))
     job, view = observe.job_of(request.args.get("job", "")), read(first_page)
-    concern = next((each for each in view.attention if job in each.jobs), None)
+    concern = view.problem_of(job)
     jobs = view.jobs_of(concern) if concern else []
     ended = [each for each in jobs if each.error]  # other runs have not ended yet
     return _page(job, concern, ended[:AT_ONCE], left=len(ended[AT_ONCE:]))

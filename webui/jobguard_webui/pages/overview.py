@@ -6,12 +6,14 @@ from markupsafe import Markup
 from msgspec.structs import replace
 
 from jobguard import observe
+from jobguard.errors import ConfigurationError
 from jobguard.observe.facts.locks import as_shown
-from jobguard.observe.problems import Kind
+from jobguard.observe.problems import WITHDRAWN, Kind
 from jobguard.operate.acknowledge import acknowledge, close, unacknowledge
 from jobguard_webui.auth import by_form
 from jobguard_webui.formats import viewer_zone
-from jobguard_webui.reading import first_page, read, stale_because, store
+from jobguard_webui.reading import first_page, read, sentence, stale_because, store
+from jobguard_webui.schedule_form import end_of_silence, in_words, pause_ends
 
 bp = Blueprint("overview", __name__)
 
@@ -46,7 +48,7 @@ def _content(view: observe.Overview) -> Markup:
 @bp.get("/problems/<cause>")
 def ask(cause: str) -> ResponseReturnValue:
     found = [each for each in read(observe.overview).attention if each.cause == cause]
-    return render_template("alarms/acknowledge.html", concern=found[0]) if found else _over()
+    return render_template("alarms/acknowledge.html", concern=found[0], **pause_ends()) if found else _over()
 
 
 @bp.post("/problems/<cause>/acknowledge")
@@ -55,7 +57,21 @@ def take_on(cause: str) -> ResponseReturnValue:
         concern = acknowledge(store().client, cause, actor=by_form())
     except observe.NotFound:
         return _over()
+    if concern.kind in WITHDRAWN:
+        return _back(f"Closed: {concern.headline}.", "good")
     return _back(f"Acknowledged: {concern.headline}. Its alarm is not repeated.", "good")
+
+
+@bp.post("/problems/<cause>/silence")
+def mute(cause: str) -> ResponseReturnValue:
+    try:
+        until = end_of_silence(request.form)
+        concern = acknowledge(store().client, cause, actor=by_form(), until=until)
+    except observe.NotFound:
+        return _over()
+    except ConfigurationError as wrong:
+        return _back(sentence(f"Nothing was silenced: {wrong}"), "warn")
+    return _back(f"{concern.headline} {in_words(until)}.", "good")
 
 
 @bp.post("/problems/<cause>/close")

@@ -16,10 +16,11 @@ from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.paging import cursor_text
 from jobguard.observe.views.jobs import JOBS_MAX
 from jobguard.observe.views.run_in_full import successful_repeats
+from jobguard.operate.silence import end_silence, silence
 from jobguard_webui.auth import by_form
 from jobguard_webui.hidden_fields import SENT_BEFORE, is_sent_first, seen_revision
 from jobguard_webui.reading import first_page, read, sentence, store
-from jobguard_webui.schedule_form import end_of_pause, in_words, pause_ends
+from jobguard_webui.schedule_form import end_of_pause, end_of_silence, in_words, pause_ends
 
 bp = Blueprint("schedules", __name__, url_prefix="/schedules")
 
@@ -83,6 +84,26 @@ def resume(id: str) -> ResponseReturnValue:
     return redirect(url_for("schedules.show", id=id), code=303)
 
 
+@bp.post("/<id>/silence")
+def mute(id: str) -> ResponseReturnValue:
+    client, job = store().client, observe.job_of(id)
+    try:
+        until = end_of_silence(request.form)
+        silence(client, [observe.health_of(client, job)], until, actor=by_form())
+    except ConfigurationError as wrong:
+        return _page(id, refused=sentence(f"Nothing was silenced: {wrong}")), 422
+    flash(f"{job} is silenced {in_words(until)}.", "good")
+    return redirect(url_for("schedules.show", id=id), code=303)
+
+
+@bp.post("/<id>/unsilence")
+def unmute(id: str) -> ResponseReturnValue:
+    client, job = store().client, observe.job_of(id)
+    end_silence(client, observe.health_of(client, job), actor=by_form())
+    flash(f"{job} is not silenced any more.", "good")
+    return redirect(url_for("schedules.show", id=id), code=303)
+
+
 @bp.post("/<id>/trigger")
 def trigger(id: str) -> ResponseReturnValue:
     job = observe.job_of(id)
@@ -100,7 +121,7 @@ def _page(id: str, given: Mapping[str, str] | None = None, *, refused: str = "")
     name = observe.job_of(id)
     job, view = read(observe.job, name), read(first_page)
     health = next((each for each in view.health if each.job == name), None)
-    concern = next((each for each in view.attention if name in each.jobs), None)
+    concern = view.problem_of(name)
     return render_template(
         "schedules/show.html",
         job=job,

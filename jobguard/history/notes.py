@@ -1,0 +1,31 @@
+"""Delete the records of silences that have ended, and of jobs that have been gone for a day."""
+
+from collections.abc import Iterable
+from datetime import datetime
+
+from jobguard.etcd.client import EtcdClient
+from jobguard.etcd.txn import compare_mod, delete_op
+from jobguard.etcd.wire import KeyValue
+from jobguard.history.one_offs import stored_schedules
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.alarm import Silence
+from jobguard.runs.records.encoding import readable
+from jobguard.runs.records.schedule import GONE_FOR, Gone, StoredSchedule
+from jobguard.runs.transaction_parts import TOGETHER, nested
+
+
+def forget_old_notes(client: EtcdClient, now: datetime) -> None:
+    """While the beats' schedule is empty, its last jobs are kept, because they make that a problem."""
+    keys = Keys(client.namespace)
+    silences, gone = (client.prefix(keys.prefix(part)).kvs for part in ("silenced", "gone"))
+    _delete(client, (kv for kv in silences for each in readable([kv], Silence) if each.until <= now))
+    old = [kv for kv in gone for each in readable([kv], Gone) if now - each.at >= GONE_FOR]
+    schedules = stored_schedules(client, keys.prefix("schedules"), StoredSchedule)
+    if old and any(each.record.fills_the_schedule for each in schedules):
+        _delete(client, old)
+
+
+def _delete(client: EtcdClient, kvs: Iterable[KeyValue]) -> None:
+    deletes = [nested((compare_mod(kv.key, kv.mod_revision),), (delete_op(kv.key),)) for kv in kvs]
+    for start in range(0, len(deletes), TOGETHER):
+        client.txn(success=deletes[start : start + TOGETHER])
