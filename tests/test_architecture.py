@@ -97,7 +97,7 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
         {"cryptography", "bcrypt"},
         {"jobguard.provision.certificates", "jobguard.provision.folders"},
     ),
-    ("jobguard", {"psycopg"}, {"jobguard.postgres.link"}),
+    ("jobguard", {"psycopg", "psycopg2"}, {"jobguard.postgres.drivers"}),
     ("jobguard", {"apscheduler"}, {"jobguard.apscheduler"}),
     ("jobguard", {"django"}, {"jobguard.fencing.django", "jobguard.celery", *DOCTOR_OF_APPS}),
     ("jobguard", {"celery", "kombu", "billiard"}, {"jobguard.celery", "jobguard.demo", *DOCTOR_OF_APPS}),

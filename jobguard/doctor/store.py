@@ -23,7 +23,7 @@ from jobguard.etcd.clocks import AGREE_S, offset_text
 from jobguard.etcd.http import NotConnected
 from jobguard.etcd.space import read_space
 from jobguard.etcd.wire import Member
-from jobguard.inputs.urls import is_database, is_loopback
+from jobguard.inputs.urls import ignored_schema, is_database, is_loopback
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times
 from jobguard.observe.facts.alarms import alarms
@@ -47,6 +47,11 @@ CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is
 _FIX_DATABASE = (
     "start the database, or correct its URL in jobguard_endpoints. If it has too many connections, raise "
     "max_connections or the CONNECTION LIMIT of the role, or use PgBouncer"
+)
+
+_FIX_SCHEMA = (
+    "if other environments use this database, give each of them its own JOBGUARD_NAMESPACE. A new namespace "
+    "begins without records. If none does, remove the schema from jobguard's URL"
 )
 
 _IF_JUST_SET = "If you have just done that, repeat this check once a beat has started"
@@ -353,11 +358,14 @@ def _check_clock(client: Client) -> Iterator[Finding]:
 
 def _check_database(client: Client) -> Iterator[Finding]:
     try:
-        server = msgspec.json.decode(client.endpoints.page(SERVER_PATH, _TIMEOUT_S).body, type=Server)
+        answer = client.endpoints.page(SERVER_PATH, max(_TIMEOUT_S, client.timeout))  # a login may be slow
+        server = msgspec.json.decode(answer.body, type=Server)
     except Unavailable as error:
         yield failed("endpoints", f"the database does not answer: {error}", _FIX_DATABASE)
         return
     yield passed("endpoints", "the database answers")
+    if text := ignored_schema(client.urls[0], client.namespace):
+        yield warned("endpoints", text, _FIX_SCHEMA)
     found = list(_obstacles(server)) or list(
         run_check("database", lambda: [passed("database", observe.cluster(client).summary)])
     )
@@ -377,7 +385,8 @@ def _obstacles(server: Server) -> Iterator[Finding]:
         yield failed("database", "the URL leads to a read-only replica", fix)
     elif server.is_read_only:
         fix = f"ALTER ROLE {role} IN DATABASE {server.database} SET default_transaction_read_only = off"
-        yield failed("database", f"all transactions of the role {role} are read-only", f"{_AS_ADMIN} {fix}")
+        fix = f"make room, if a full disk has made the database read-only. Otherwise {_AS_ADMIN} {fix}"
+        yield failed("database", f"all transactions of the role {role} are read-only", fix)
     if not server.has_rights and server.has_schema:
         fix = f"GRANT ALL ON SCHEMA jobguard TO {role}; GRANT ALL ON ALL TABLES IN SCHEMA jobguard TO {role}"
         yield failed("rights", f"the role {role} lacks rights on the schema jobguard", f"{_AS_ADMIN} {fix}")

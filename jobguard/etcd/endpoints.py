@@ -20,7 +20,6 @@ Invariant: no lock is held during I/O.
 import os
 import time
 from collections import deque
-from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from math import inf
@@ -45,10 +44,13 @@ from jobguard.etcd.login import Login, asks_for_new_token, is_denied
 from jobguard.etcd.tls import Certificates
 from jobguard.inputs.urls import is_database
 from jobguard.postgres.endpoint import DatabaseEndpoint
+from jobguard.postgres.refusals import StillLoggingIn
 
 BACKOFF_FIRST = 0.05
 BACKOFF_MAX = 1.0
 _random = SystemRandom()  # the user's program may have seeded `random`, and depend on its numbers
+HURRY_S = 2.0
+"""A request with a shorter timeout keeps it, whatever a database's `connect_timeout` allows."""
 IDLE_MAX = 16
 """Idle connections kept per node. If more threads make calls at once, some open new connections each time."""
 
@@ -150,7 +152,7 @@ class Node:
     def dial(self, deadline: float) -> Transport:
         """Open a new connection. Raises NotConnected."""
         if isinstance(self.endpoint, DatabaseEndpoint):
-            return self.endpoint.dial(self.login.credentials() if self.login else None, deadline)
+            return self.endpoint.dial(self.login.credentials if self.login else lambda: None, deadline)
         return Connection(self.endpoint, deadline - time.monotonic(), self.certificates)
 
     def worked(self) -> None:
@@ -196,16 +198,22 @@ class Endpoints:
         """POST a request to one node after the other, until one accepts it or refuses it for good.
 
         A node has `node_timeout` seconds to connect, and to answer a repeatable request. Other requests may
-        take until the deadline.
+        take until the deadline. A login that a database's `connect_timeout` allows moves the deadline.
 
         Raises Unavailable if nothing was done by the deadline, ServerError if a node refuses for good, and
         OutcomeUnknown if an unrepeatable request may have been done.
         """
         errors: dict[Node, str] = {}
-        for node in self._until(deadline):
-            limit = time.monotonic() + node_timeout
+        is_patient = deadline - time.monotonic() >= HURRY_S
+        while time.monotonic() < deadline:
+            node, limit = self.next()[0], time.monotonic() + node_timeout
             try:
                 answer = node.exchange(path, body, min(deadline, limit) if repeatable else deadline, limit)
+            except StillLoggingIn as unfinished:
+                errors.setdefault(node, str(unfinished))
+                if is_patient and unfinished.is_allowed:
+                    deadline = max(deadline, time.monotonic() + node_timeout)
+                continue
             except NotConnected as error:
                 text = str(error)
             except AnswerLost as error:
@@ -229,6 +237,7 @@ class Endpoints:
             # An attempt that the deadline cut short says less about the cause than an earlier one.
             if node not in errors or time.monotonic() < deadline:
                 errors[node] = text
+            self.wait_for_backoff(deadline)
         raise Unavailable(
             "; ".join(errors[node] for node in self.nodes if node in errors)
             or "timed out before the request was sent"
@@ -240,17 +249,15 @@ class Endpoints:
         for node in self._in_order():
             try:
                 return node.page(path, time.monotonic() + node_timeout)
+            except StillLoggingIn as unfinished:
+                if unfinished.is_allowed:
+                    return self.page(path, node_timeout)
+                text = str(unfinished)
             except NotConnected as error:
                 text = str(error)
             except AnswerLost as error:
                 text = f"{node.endpoint.url}: {error}"
         raise Unavailable(text)
-
-    def _until(self, deadline: float) -> Iterator[Node]:
-        """Yield the node to try next, until the deadline. Waits while all nodes are in back-off."""
-        while time.monotonic() < deadline:
-            yield self.next()[0]
-            self.wait_for_backoff(deadline)
 
     def wait_for_backoff(self, deadline: float) -> None:
         """Wait while all nodes are in back-off."""

@@ -29,6 +29,13 @@ _NAME = re.compile(r"api|token|key|secret|pass|signature|database|credential|aut
 _NO_SECRETS = frozenset(("routing_key",))  # an option of messages
 
 _USERINFO = re.compile(r"(://[^\s/:@]*:)[^\s/]+@")
+# In libpq's `host=… password=…` only a space ends the password, and in a database's URL a space or an &.
+_IN_CONNINFO = re.compile(
+    r"""(\b(?:host|hostaddr|port|dbname|user|sslmode)=[^\s=]+\ password=)(?!['"])(?:\\.|(?!,\s)[^\s\\])+
+      | (\bpassword=)(?!['"])(?:\\.|[^\s\\])+(?=\ (?:host|hostaddr|port|dbname|user|sslmode)=)
+      | (\bpostgres[\w+]*://[^\s?]*\?(?:[^\s&]*&)*?password=)[^\s&'"]+""",
+    re.VERBOSE,
+)
 _BEARER = re.compile(r"(\bBearer\s+)(?=\S*\d)[\w.~+/=-]{8,}", re.IGNORECASE)
 # In a text, any word before = or : looks like a name, so fewer words count: "KeyError: 'id'" holds no secret.
 # Nor does "/etc/passwd: Permission denied".
@@ -73,6 +80,8 @@ def masked(value: Any) -> Any:
     match value:
         case str():
             text = _USERINFO.sub(rf"\1{MASK}@", value)
+            if "password=" in text:
+                text = _IN_CONNINFO.sub(rf"\1\2\3{MASK}", text)
             return _BEARER.sub(rf"\1{MASK}", _IN_TEXT.sub(rf"\1{MASK}", text))
         case dict():
             return {name: _masked_item(name, each) for name, each in value.items()}

@@ -18,16 +18,27 @@ AROUND = " \t\r\n\"'"
 _LIST = re.compile(r"""\[(\s*|\s*["'h].*)\]""", re.DOTALL)
 _BETWEEN = re.compile(r",|\s+(?=https?://|[^@]*$)")  # a password may have a space
 
-# The schemes of libpq, dj-database-url and SQLAlchemy.
-_DATABASE = re.compile(r"(?:postgres(?:ql)?|pgsql|postgis|timescale(?:gis)?)(?:\+\w+)?://", re.IGNORECASE)
+# The schemes of libpq, dj-database-url, django-environ and SQLAlchemy.
+_DATABASE = re.compile(
+    r"(?:prometheus_)?(?:postgres(?:ql)?|pg?sql|postgis|timescale(?:gis)?)(?:\+\w+)?://", re.IGNORECASE
+)
 DATABASE_SCHEME = "postgresql://"
 # A password may have a bare ? or @, and so may the parameters. These are known by their names.
 _PARAMETERS = re.compile(r"\?(?=(?:\w+=[^&@]*&)*(?:user|password|host|options|application_name|ssl\w+)=)")
 _HOST = r"(?:\[[\w:.%]*\]|[^\s:/,\[\]]*)(?::\d*)?"
 _HOSTS_AND_NAME = re.compile(rf"{_HOST}(?:,{_HOST})*(?:/[^/:]*)?")
-_OF_OTHER_LIBRARIES = frozenset(
-    ("conn_max_age", "conn_health_checks", "currentSchema", "schema", "pgbouncer", "pool", "reconnect")
+# These tune a library's own connections. None of them chooses a server, a database or a schema.
+_OF_OTHER_LIBRARIES = re.compile(
+    r"atomic_requests|autocommit|conn_max_age|conn_health_checks|disable_server_side_cursors|engine"
+    r"|isolation_level|server_side_binding|prepare_threshold|prepared_statements|encoding|charset|reconnect"
+    r"|(?:prepared_)?statement_cache_size|async_fallback|pool|pool_timeout|connection_limit|pgbouncer|supa",
+    re.IGNORECASE,
 )
+_SCHEMA = re.compile(r"(?:currentSchema|schema|search_path)=(.*)")
+_SEARCH_PATH = re.compile(r"search[_-]path=(\S*)")  # among the options for the server
+_PASSWORD = re.compile(r"(?:passw(?:or)?d|pwd)\s*=", re.IGNORECASE)
+_NO_NODE = re.compile(r"\w+\s*=|=|jdbc:|(?:postg|pg?sql)[\w+]*:?/", re.IGNORECASE)
+_DATABASE_FORM = "postgres://user:password@host:port/name"
 
 
 class UrlLogin(NamedTuple):
@@ -47,12 +58,17 @@ class UrlLogin(NamedTuple):
 
 
 def split_login(urls: Iterable[str]) -> UrlLogin:
-    """Separate the endpoints from the login that they have. Raises ValueError if they have several."""
+    """Separate the endpoints from the login that they have. Raises ValueError if that is not safe."""
     urls = tuple(urls)
     if any(map(is_database, urls)):
         if len(urls) > 1 or re.search(r"[,\s][\"']?\w+://", urls[0]):
             raise ValueError("a database's URL must be the only endpoint")
         return _split_database_login(urls[0])
+    if not all(map(_may_be_node, urls)):
+        raise ValueError(
+            f"write a database's address as {_DATABASE_FORM}, with nothing before it, and a node's as "
+            "http://host:port"
+        )
     parts = [_parts(url) for url in urls]
     logins = {login for _, login, _ in parts if login}
     # A comma in a password has cut its URL in two, so a part of the password looks like a host.
@@ -71,15 +87,22 @@ def is_database(url: str) -> bool:
     return _DATABASE.match(url) is not None
 
 
+def _may_be_node(url: str) -> bool:
+    """False for a mistyped URL, JDBC's, or libpq's `host=… password=…`. Their passwords cannot be found."""
+    scheme, _, host = _parts(url)
+    if scheme:
+        return scheme.lower() in ("http://", "https://") and not _PASSWORD.search(host)
+    return not (_NO_NODE.match(url) or _PASSWORD.search(url) or re.search(r"=|/.", host))
+
+
 def _split_database_login(url: str) -> UrlLogin:
     """Take the password out of a database's URL, and write the rest as libpq reads it."""
     address, *query = _PARAMETERS.split(url.partition("://")[2], maxsplit=1)
     login, _, place = address.rpartition("@")
     place, *other_query = place.split("?", 1)
-    pairs = (each.partition("=") for text in (*other_query, *query) for each in text.split("&") if each)
-    parameters = {name: value for name, _, value in pairs if name not in _OF_OTHER_LIBRARIES}
+    parameters = _for_libpq(each for text in (*other_query, *query) for each in text.split("&") if each)
     if not _HOSTS_AND_NAME.fullmatch(place):
-        raise ValueError("a database's URL must be of the form postgres://user:password@host:port/name")
+        raise ValueError(f"a database's URL must be of the form {_DATABASE_FORM}")
     if "sslpassword" in parameters:
         raise ValueError("sslpassword would be shown with the database's URL: put it into a service file")
     username, _, password = login.partition(":")
@@ -88,7 +111,52 @@ def _split_database_login(url: str) -> UrlLogin:
     user = f"{quote(username, safe='')}@" if username else ""
     rest = "&".join(f"{name}={value.replace('@', '%40')}" for name, value in parameters.items())
     clean = f"{DATABASE_SCHEME}{user}{place}{'?' if rest else ''}{rest}"
+    if _PASSWORD.search(unquote(clean)):
+        raise ValueError(f"the password is in the wrong place: write the URL as {_DATABASE_FORM}")
     return UrlLogin((clean,), username or None, password or None)
+
+
+def _for_libpq(pairs: Iterable[str]) -> dict[str, str]:
+    """Read the parameters of a URL, also in the spellings of other libraries. They stay percent-encoded."""
+    found: dict[str, str] = {}
+    hosts = []
+    for name, equals, value in (each.partition("=") for each in pairs):
+        if _OF_OTHER_LIBRARIES.fullmatch(name):
+            continue
+        if not equals:  # it may be the rest of a password
+            raise ValueError("each parameter of a database's URL needs a value; write & in a password as %26")
+        if name == "ssl":  # asyncpg's word for it
+            name, value = "sslmode", {"true": "require", "false": "disable"}.get(value.lower(), value)
+        elif name == "options":
+            value = re.sub(r"(?<=-c)\+|\+(?=-[c-])| ", "%20", value).replace("=", "%3D")
+        elif name == "host":
+            hosts.append(re.fullmatch(r"([\w.-]+):(\d+)", unquote(value)) or (None, value, ""))
+        found[name] = value
+    if hosts:  # SQLAlchemy writes host=a:5432&host=b:5433
+        found["host"] = ",".join(each[1] for each in hosts)
+        if any(each[2] for each in hosts):
+            found["port"] = ",".join(each[2] or found.get("port", "") for each in hosts)
+    return found
+
+
+def without_schema(url: str) -> str:
+    """Return a database's URL without the parameters that name a schema. libpq does not know them."""
+    address, _, query = url.partition("?")
+    kept = "&".join(each for each in query.split("&") if not _SCHEMA.fullmatch(each))
+    return f"{address}?{kept}" if kept else address
+
+
+def ignored_schema(url: str, namespace: str) -> str:
+    """Return a warning if a URL names a schema, as if that kept environments apart. Otherwise empty."""
+    pairs = map(unquote, url.partition("?")[2].split("&"))
+    names = (found[1] for each in pairs if (found := _SCHEMA.fullmatch(each) or _SEARCH_PATH.search(each)))
+    schema = next(names, "").partition(",")[0]
+    if namespace != "default" or schema in ("", "public"):
+        return ""
+    return (
+        f"the database's URL names the schema {schema!r}, but jobguard always uses the schema jobguard. So "
+        "all environments in this database share their jobs and locks, unless their namespaces differ"
+    )
 
 
 def without_login(url: str) -> str:

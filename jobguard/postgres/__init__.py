@@ -1,4 +1,4 @@
 """A PostgreSQL database as the store. It answers the requests that the client sends to the other stores.
 
-Invariant: only `postgres.link` imports psycopg, and it is imported only when such a URL is used.
+Invariant: only `postgres.drivers` imports a driver, and only when such a URL is used.
 """

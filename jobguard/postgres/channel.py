@@ -6,6 +6,7 @@ That needs no connection for LISTEN, and works through a pooler.
 """
 
 import time
+from collections.abc import Callable
 from random import SystemRandom
 from threading import Event
 
@@ -35,12 +36,13 @@ def next_pause_s(last_s: float, quiet_s: float) -> float:
 class Channel:
     """The way of one client or watch to the database. It has the methods of `http.Connection`."""
 
-    def __init__(self, url: str, credentials: tuple[str, str] | None, deadline: float) -> None:
+    def __init__(self, url: str, credentials: Callable[[], tuple[str, str] | None], deadline: float) -> None:
         """Connect, unless this process has a connection. Raises NotConnected."""
         self._url = url
         self._parameters = parameters_of(url)
-        if credentials is not None:
-            self._parameters["user"], self._parameters["password"] = credentials
+        self._credentials, self._login, self._has_failed = credentials, credentials(), False
+        if self._login is not None:
+            self._parameters["user"], self._parameters["password"] = self._login
         self._database = shared_database(url, self._parameters)
         self._interrupted = Event()
         self._watched = wire.WatchCreateRequest()
@@ -51,10 +53,13 @@ class Channel:
         try:
             self._database.connect(self._parameters, deadline)
         except NotConnected as error:
-            raise NotConnected(f"{url}: {error}") from None
+            error.args = (f"{url}: {error}",)
+            raise
 
     def still_open(self) -> bool:
-        return True
+        """Whether the password is still the same. After a failure, its file is read again."""
+        has_failed, self._has_failed = self._has_failed, False
+        return not has_failed or self._credentials() == self._login
 
     def exchange(self, request: bytes, deadline: float) -> HttpAnswer:
         """Send a request and return its answer. Raises AnswerLost, or NotConnected if nothing was done."""
@@ -66,8 +71,9 @@ class Channel:
         except ServerError as refusal:
             return HttpAnswer(400, b"", wire.encode(wire.ErrorBody(code=refusal.code, message=refusal.text)))
         except NotConnected as error:
-            self.reusable = False  # the next channel reads the password's file again
-            raise NotConnected(f"{self._url}: {error}") from None
+            self._has_failed = True
+            error.args = (f"{self._url}: {error}",)
+            raise
         return answer._replace(body=wire.result_line(answer.body)) if path.endswith(b"/keepalive") else answer
 
     def open_stream(self, request: bytes, deadline: float) -> HttpAnswer | None:

@@ -131,7 +131,7 @@ class Database:
     def describe_server(self, parameters: Parameters, deadline: float) -> bytes:
         """Return a `Server` as JSON. That needs no schema and no rights. Raises NotConnected, AnswerLost."""
         try:
-            with self.pool.borrowed(parameters, deadline) as link:
+            with self.pool.borrowed(parameters, deadline, only_reads=True) as link:
                 return link.run(SERVER_QUERY % link.server_pid, deadline)
         except Failed as error:
             raise NotConnected(str(error)) from None

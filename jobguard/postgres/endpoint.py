@@ -1,9 +1,8 @@
 """The address of a database, which the client uses in place of the address of a node."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
-
-from jobguard.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from jobguard.postgres.channel import Channel
@@ -18,16 +17,12 @@ class DatabaseEndpoint:
 
     @classmethod
     def parse(cls, url: str) -> Self:
-        """Check the URL, and that psycopg is installed. Raises ConfigurationError."""
-        try:
-            from jobguard.postgres.link import parameters_of
-        except ImportError as error:
-            raise ConfigurationError(
-                'a store in PostgreSQL needs: pip install "/path/to/jobguard[postgres]"'
-            ) from error
+        """Check the URL, and that a driver is installed. Raises ConfigurationError."""
         import jobguard.postgres.channel  # noqa: F401 - now, because a fork during a late import may hang
+        from jobguard.postgres.link import parameters_of
+        from jobguard.postgres.login import connect_timeout
 
-        parameters_of(url)
+        connect_timeout(parameters_of(url))
         return cls(url)
 
     def request(self, path: str, body: bytes, token: str = "") -> bytes:
@@ -37,7 +32,7 @@ class DatabaseEndpoint:
     def page(self, path: str) -> bytes:
         return self.request(path, b"")
 
-    def dial(self, credentials: tuple[str, str] | None, deadline: float) -> "Channel":
+    def dial(self, credentials: Callable[[], tuple[str, str] | None], deadline: float) -> "Channel":
         """Return a channel to the database. Raises NotConnected."""
         from jobguard.postgres.channel import Channel
 

@@ -1,8 +1,8 @@
 """One connection to PostgreSQL, on which every step has a deadline.
 
-It uses psycopg's wrapper of libpq without blocking, because psycopg's own calls wait for a silent server
-forever. It waits with `selectors`, so under gevent other greenlets run meanwhile. No socket object exists, so
-any thread or greenlet may use the connection next.
+It uses libpq without blocking, because the drivers' own calls wait for a silent server forever. It waits with
+`selectors`, so under gevent other greenlets run meanwhile. No socket object exists, so any thread or greenlet
+may use the connection next.
 
 All deadlines are on the monotonic clock.
 """
@@ -10,16 +10,15 @@ All deadlines are on the monotonic clock.
 import os
 import selectors
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import suppress
+from typing import Any
 from weakref import WeakSet
-
-import psycopg
-from psycopg import pq
-from psycopg.conninfo import conninfo_attempts, conninfo_to_dict, make_conninfo
 
 from jobguard.errors import ConfigurationError
 from jobguard.etcd.http import AnswerLost, NotConnected
+from jobguard.inputs.urls import without_schema
+from jobguard.postgres import drivers, libpq
 from jobguard.system.forks import no_fork
 
 Parameters = dict[str, str | int | None]
@@ -32,6 +31,9 @@ _DEFAULTS: Parameters = {
     "keepalives_count": 3,
 }
 
+# Pgpool-II may send a single SELECT to a replica. It sends several statements to the primary, like a request.
+_IS_READ_ONLY = b"SELECT; SELECT current_setting('transaction_read_only')"
+
 
 class Failed(Exception):
     """The server has answered a statement with an error, and has rolled its transaction back."""
@@ -43,10 +45,12 @@ class Failed(Exception):
 
 def parameters_of(url: str) -> Parameters:
     """Read a URL that has no password. Raises ConfigurationError."""
+    driver = drivers.installed()
     try:
-        return _DEFAULTS | conninfo_to_dict(url) | {"client_encoding": "UTF8"}
-    except (psycopg.Error, UnicodeError) as error:
-        raise ConfigurationError(f"the database's URL cannot be used: {_one_line(error)}") from None
+        return {**_DEFAULTS, **driver.parse(without_schema(url)), "client_encoding": "UTF8"}
+    except (driver.error, UnicodeError) as error:
+        reason = _one_line(error).removeprefix("invalid dsn: ")
+        raise ConfigurationError(f"the database's URL cannot be used: {reason}") from None
 
 
 _open: "WeakSet[Link]" = WeakSet()
@@ -54,9 +58,9 @@ _open: "WeakSet[Link]" = WeakSet()
 
 def _disown_inherited() -> None:
     # To close a connection would end it for the parent too, because libpq says goodbye to the server. So the
-    # child only replaces its copy of the socket. psycopg does not close the connections of another process.
+    # child only replaces its copy of the socket. No driver closes the connections of another process.
     for link in list(_open):
-        with suppress(psycopg.OperationalError), open(os.devnull, "rb") as nothing:  # if it has no socket
+        with suppress(link._driver.error), open(os.devnull, "rb") as nothing:  # if it has no socket
             os.dup2(nothing.fileno(), link._connection.socket, inheritable=False)
     _open.clear()
 
@@ -64,102 +68,110 @@ def _disown_inherited() -> None:
 os.register_at_fork(after_in_child=_disown_inherited)
 
 
-def connect(parameters: Parameters, deadline: float) -> "Link":
-    """Connect to the first address of the database that answers. Raises NotConnected."""
-    try:
-        with no_fork():
-            attempts = conninfo_attempts(parameters)
-    except (psycopg.Error, UnicodeError) as error:
-        raise NotConnected(_one_line(error)) from None
-    reasons = []
-    for tried, attempt in enumerate(attempts):
-        now = time.monotonic()
-        try:
-            return Link(make_conninfo("", **attempt), now + (deadline - now) / (len(attempts) - tried))
-        except (psycopg.Error, TimeoutError, AnswerLost, Failed) as error:
-            reasons.append(_one_line(error).rpartition(" failed: ")[2].removeprefix("FATAL: "))
-    raise NotConnected("; ".join(dict.fromkeys(reasons)))
-
-
 class Link:
-    """A connection to the database, for one query at a time."""
+    """A connection to one address of the database, for one query at a time."""
 
-    def __init__(self, conninfo: str, deadline: float) -> None:
+    def __init__(self, parameters: Parameters) -> None:
+        """Begin to log in. `continue_login` does the rest."""
         self.on_close: Callable[[], object] = lambda: None
+        self.is_read_only = False  # as it was at the login
+        self._driver = drivers.installed()
+        self._awaited = selectors.EVENT_WRITE
+        conninfo = " ".join(f"{name}={_quoted(value)}" for name, value in parameters.items())
         with no_fork():
-            self._connection = pq.PGconn.connect_start(conninfo.encode())
+            self._connection = self._driver.start(conninfo.encode(errors="surrogateescape"))
             _open.add(self)
-        try:
-            self._log_in(deadline)
-            # A pooler lets a client in while the server is down. Each write would get an unknown outcome.
-            self.run(b"SELECT", deadline)
-        except BaseException:
-            self.close()
-            raise
+        self._login = self._log_in()
 
-    def _log_in(self, deadline: float) -> None:
-        status: int = pq.PollingStatus.WRITING
-        while status != pq.PollingStatus.OK:
-            if self._connection.status == pq.ConnStatus.BAD:
-                # Only the first line: the others are hints for people who use psql.
-                reason = self._connection.error_message.decode(errors="replace").partition("\n\t")[0]
-                raise psycopg.OperationalError(reason)
-            reads = status == pq.PollingStatus.READING
-            self._wait(selectors.EVENT_READ if reads else selectors.EVENT_WRITE, deadline)
+    @property
+    def has_reached_host(self) -> bool:
+        return bool(self._connection.status != libpq.CONNECTION_STARTED)
+
+    def continue_login(self) -> bool:
+        """Take the first step, or the next one if the link is `ready`. Return whether the login is complete.
+
+        Raises NotConnected.
+        """
+        try:
+            self._awaited = next(self._login, 0)
+        except (self._driver.error, AnswerLost, Failed) as error:
+            raise NotConnected(_reason(str(error))) from None
+        return not self._awaited
+
+    def _log_in(self) -> Iterator[int]:
+        status = libpq.POLLING_WRITING
+        while status != libpq.POLLING_OK:
+            if self._connection.status == libpq.CONNECTION_BAD:
+                raise NotConnected(_reason(self._connection.error_message.decode(errors="replace")))
+            yield selectors.EVENT_READ if status == libpq.POLLING_READING else selectors.EVENT_WRITE
             with no_fork():
                 status = self._connection.connect_poll()
         self._connection.nonblocking = 1
+        # A pooler lets a client in while the server is down. Without a first query, each write would get an
+        # unknown outcome.
+        self.is_read_only = (yield from self._exchange(_IS_READ_ONLY)) == b"on"
 
     def still_open(self) -> bool:
         """Whether this idle connection seems usable. A server that ends one sends an error first."""
-        try:
-            self._wait(selectors.EVENT_READ, 0.0)
-        except TimeoutError:
-            return True
-        return False
+        self._awaited = selectors.EVENT_READ
+        return not ready([self], 0.0)
 
     @property
     def server_pid(self) -> int:
         """The server's process, as it was named at the login. A pooler makes up a number."""
-        return self._connection.backend_pid
+        return int(self._connection.backend_pid)
 
     def literal(self, text: bytes) -> bytes:
-        return pq.Escaping(self._connection).escape_literal(text)
+        return self._driver.literal(self._connection, text)
 
     def run(self, statements: bytes, deadline: float) -> bytes:
         """Send statements as one message, and return the last value that is not empty.
 
         Raises Failed for an error that comes before any such value, and otherwise AnswerLost. After either,
-        the connection must be closed.
+        the connection must be closed, unless `roll_back` succeeds.
         """
+        return self._finish(self._exchange(statements), deadline)
+
+    def roll_back(self, deadline: float) -> bool:
+        """After Failed, end the transaction. Return whether the connection can be used again."""
         try:
-            self._connection.send_query(statements)
-            while self._connection.flush():
-                self._wait(selectors.EVENT_READ | selectors.EVENT_WRITE, deadline)
-                self._connection.consume_input()
-            return self._last_value(deadline)
-        except (psycopg.Error, TimeoutError) as error:
+            self._finish(self._last_value(), deadline)  # the rest of the failed message
+            self.run(b"ROLLBACK", deadline)
+        except (AnswerLost, Failed):
+            return False
+        return True
+
+    def _finish(self, steps: Generator[int, None, bytes], deadline: float) -> bytes:
+        try:
+            while True:
+                self._awaited = next(steps)
+                if not ready([self], deadline):
+                    raise AnswerLost("timed out")
+        except StopIteration as end:
+            return bytes(end.value)
+        except self._driver.error as error:
             raise AnswerLost(_one_line(error)) from None
 
-    def _last_value(self, deadline: float) -> bytes:
+    def _exchange(self, statements: bytes) -> Generator[int, None, bytes]:
+        """Send and receive. Whenever that would block, yield the events to wait for."""
+        self._connection.send_query(statements)
+        while self._connection.flush():
+            yield selectors.EVENT_READ | selectors.EVENT_WRITE
+            self._connection.consume_input()
+        return (yield from self._last_value())
+
+    def _last_value(self) -> Generator[int, None, bytes]:
         value = b""
         while True:
             while self._connection.is_busy():
-                self._wait(selectors.EVENT_READ, deadline)
+                yield selectors.EVENT_READ
                 self._connection.consume_input()
             if (result := self._connection.get_result()) is None:
                 return value
-            if result.status == pq.ExecStatus.FATAL_ERROR:
+            if result.status == libpq.FATAL_ERROR:
                 raise _error_of(result, is_answered=bool(value))
             if result.ntuples:
                 value = result.get_value(0, 0) or value
-
-    def _wait(self, events: int, deadline: float) -> None:
-        # After the deadline it still takes what has arrived, because this process may not have run in time.
-        with selectors.PollSelector() as selector:
-            selector.register(self._connection.socket, events)
-            if not selector.select(max(deadline - time.monotonic(), 0.0)):
-                raise TimeoutError("timed out")
 
     def close(self) -> None:
         if self in _open:  # otherwise it is closed, or belongs to the parent process
@@ -168,16 +180,34 @@ class Link:
         self.on_close()
 
 
-def _error_of(result: pq.abc.PGresult, *, is_answered: bool) -> Failed | AnswerLost:
-    def field(name: pq.DiagnosticField) -> str:
+def ready(links: Iterable[Link], deadline: float) -> list[Link]:
+    """Wait until some of the links can take their next step, and return those. Empty at the deadline."""
+    # After the deadline it still takes what has arrived, because this process may not have run in time.
+    with selectors.PollSelector() as selector:
+        for link in links:
+            selector.register(link._connection.socket, link._awaited, link)
+        return [key.data for key, _ in selector.select(max(deadline - time.monotonic(), 0.0))]
+
+
+def _error_of(result: Any, *, is_answered: bool) -> Failed | AnswerLost:
+    def field(name: int) -> str:
         return (result.error_field(name) or b"").decode(errors="replace")
 
-    state = field(pq.DiagnosticField.SQLSTATE)
-    text = field(pq.DiagnosticField.MESSAGE_PRIMARY) or "the server closed the connection"
+    state = field(libpq.SQLSTATE)
+    text = field(libpq.MESSAGE) or "the server closed the connection"
     # A connection may end after the commit, and a pooler reports that as an error of class 08.
-    is_error = field(pq.DiagnosticField.SEVERITY_NONLOCALIZED) == "ERROR" and not state.startswith("08")
+    is_error = field(libpq.SEVERITY) == "ERROR" and not state.startswith("08")
     return Failed(state, text) if is_error and not is_answered else AnswerLost(text)
 
 
-def _one_line(error: Exception) -> str:
-    return " ".join(str(error).split())
+def _quoted(value: object) -> str:
+    return "'{}'".format(str(value).replace("\\", "\\\\").replace("'", "\\'"))
+
+
+def _reason(message: str) -> str:
+    """Return why a login has failed, without the address, and without the hints for people who use psql."""
+    return _one_line(message.partition("\n\t")[0]).rpartition(" failed: ")[2].removeprefix("FATAL: ")
+
+
+def _one_line(text: object) -> str:
+    return " ".join(str(text).split())

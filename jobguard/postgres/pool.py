@@ -21,7 +21,9 @@ from functools import partial
 from weakref import finalize
 
 from jobguard.etcd.http import NotConnected
-from jobguard.postgres.link import Link, Parameters, connect
+from jobguard.postgres.link import Failed, Link, Parameters
+from jobguard.postgres.login import Login, connect_timeout
+from jobguard.postgres.refusals import Refusals, StillLoggingIn
 from jobguard.system.threads import is_beside_greenlets, start_without_signals, unpatched
 
 CONNECTIONS_MAX = 3
@@ -30,7 +32,12 @@ BUSY_S = 0.2
 SPARE_S = 5.0
 IDLE_S = 30.0
 
+READ_ONLY = "the database is read-only: either it is a replica, or its disk may be full"
+
+_READ_ONLY_STATE, _CANCELLED_STATE = "25006", "57014"
 _LOOK_S = 0.001
+_PAUSED_LOOK_S = 0.02
+_REQUEST_S = 0.5  # what a request may need on a connection whose login was slow
 _BUSY = "timed out before the request was sent, because this process's other requests got no answer"
 
 
@@ -43,30 +50,71 @@ class Pool:
         self._idle: deque[Link] = deque()
         self._unopened = deque([None] * CONNECTIONS_MAX)  # an item for each connection that may be opened
         self._no_closer = deque([None])  # empty while a thread closes unused connections
+        self._unfinished: deque[Login] = deque()  # those for which no request waits now
         self._used_at = 0.0
+        self._is_well = True  # nothing has failed since the last answer
+        self._refusals = Refusals()
 
     @contextmanager
-    def borrowed(self, parameters: Parameters, deadline: float, *, urgent: bool = False) -> Iterator[Link]:
-        """Lend a connection for a `with` block, and close it if the block raises. Raises NotConnected."""
+    def borrowed(
+        self, parameters: Parameters, deadline: float, *, urgent: bool = False, only_reads: bool = False
+    ) -> Iterator[Link]:
+        """Lend a connection for a `with` block. Raises NotConnected.
+
+        A read-only database serves only a caller that `only_reads`. It gets no statement from the others,
+        because it would write each one into its log.
+        """
         with nullcontext() if urgent or is_beside_greenlets() else self._turn(deadline):
             link = self._take(parameters, deadline)
             try:
+                if link.is_read_only and not only_reads:
+                    raise Failed(_READ_ONLY_STATE, READ_ONLY)
                 yield link
+            except Failed as error:
+                self._after_error(link, error, deadline)
+                raise
             except BaseException:
                 link.close()
+                self._is_well = False
                 raise
-            self._used_at = time.monotonic()
-            self._idle.append(link)
-            if _took(self._no_closer):
-                start_without_signals(
-                    partial(unpatched("_thread", "start_new_thread"), self._close_unused, ())
-                )
+            if not only_reads:
+                self._is_well = True
+                self._refusals.end()
+            self._keep(link)
+
+    def _after_error(self, link: Link, error: Failed, deadline: float) -> None:
+        """Keep the connection after a single error, such as a missing schema, because a login may be slow."""
+        if error.state == _READ_ONLY_STATE:
+            link.close()  # after a failover, the same name leads to another server
+            self._refusals.note(READ_ONLY)
+            raise NotConnected(READ_ONLY) from None
+        if error.state != _CANCELLED_STATE:
+            self._refusals.note(str(error))
+        if self._refusals.allows_try and link.roll_back(deadline):
+            self._refusals.count_try()
+            self._keep(link)
+        else:
+            link.close()
 
     def open_one(self, parameters: Parameters, deadline: float) -> None:
         """Open a connection if there is none. Raises NotConnected."""
-        if len(self._unopened) == CONNECTIONS_MAX:
-            with self.borrowed(parameters, deadline):
+        if self._has_none:
+            with self.borrowed(parameters, deadline, only_reads=True):
                 return
+
+    @property
+    def _has_none(self) -> bool:
+        """Whether no connection is open, and no request waits for a login."""
+        return len(self._unopened) + len(self._unfinished) >= CONNECTIONS_MAX
+
+    def _keep(self, link: Link) -> None:
+        self._used_at = time.monotonic()
+        self._idle.append(link)
+        self._start_closer()
+
+    def _start_closer(self) -> None:
+        if _took(self._no_closer):
+            start_without_signals(partial(unpatched("_thread", "start_new_thread"), self._close_unused, ()))
 
     def close_idle(self, *, keep: int = 0) -> None:
         with suppress(IndexError):  # another thread took the last one
@@ -82,7 +130,7 @@ class Pool:
             self._line.append(asleep)
             while asleep not in self._line[: CONNECTIONS_MAX - 1]:
                 if not asleep.acquire(timeout=max(deadline - time.monotonic(), 0.0)):
-                    raise NotConnected(_BUSY)
+                    raise NotConnected(self._refusals.recent or _BUSY)
             yield
         finally:
             self._line.remove(asleep)
@@ -96,17 +144,49 @@ class Pool:
         while (now := time.monotonic()) < deadline:
             if (link := self._idle_link()) is not None:
                 return link
-            if (len(self._unopened) == CONNECTIONS_MAX or now > patient_until) and _took(self._unopened):
-                try:
-                    link = connect(parameters, deadline)
-                except BaseException:
-                    self._unopened.append(None)
-                    raise
-                # Also if it is only dropped, as when a signal handler raises at a bad moment.
-                link.on_close = finalize(link, self._unopened.append, None)
+            if self._refusals.at > began:  # another request has just tried
+                break
+            if (self._has_none or now > patient_until) and (link := self._log_in(parameters, deadline)):
                 return link
-            time.sleep(_LOOK_S)
-        raise NotConnected(_BUSY if began < deadline else "timed out before the request was sent")
+            time.sleep(_LOOK_S if self._refusals.allows_try else min(_PAUSED_LOOK_S, deadline - now))
+        reason = _BUSY if began < deadline else "timed out before the request was sent"
+        raise NotConnected(self._refusals.recent or reason)
+
+    def _log_in(self, parameters: Parameters, deadline: float) -> Link | None:
+        """Continue a login, or begin one. Returns None if none may begin now. Raises NotConnected."""
+        began = time.monotonic()
+        try:
+            if (login := self._unfinished_login() or self._new_login(parameters)) is None:
+                return None
+            link = login.wait(deadline)
+        except NotConnected as error:
+            self._is_well = False
+            self._refusals.note(str(error))
+            raise
+        if link is None:
+            self._unfinished.append(login)
+            self._start_closer()
+        else:
+            # The link takes over the login's place. It also frees it if it is only dropped, as when a signal
+            # handler raises at a bad moment.
+            link.on_close = finalize(link, self._unopened.append, None)
+            login.hand_over()
+            if (now := time.monotonic()) + min(now - began, _REQUEST_S) < deadline:
+                return link
+            self._keep(link)  # a request that timed out now would cost this connection
+        is_allowed = self._is_well and connect_timeout(parameters) > 0
+        raise StillLoggingIn(self._refusals.recent or "timed out while logging in", is_allowed=is_allowed)
+
+    def _unfinished_login(self) -> Login | None:
+        with suppress(IndexError):  # none is left
+            return self._unfinished.pop()
+        return None
+
+    def _new_login(self, parameters: Parameters) -> Login | None:
+        if not (self._refusals.allows_try and _took(self._unopened)):
+            return None
+        self._refusals.count_try()
+        return Login(parameters, on_close=partial(self._unopened.append, None))
 
     def _idle_link(self) -> Link | None:
         with suppress(IndexError):  # none is left
@@ -114,16 +194,22 @@ class Pool:
                 if (link := self._idle.pop()).still_open():
                     return link
                 link.close()
+                self._is_well = False
         return None
 
     def _close_unused(self) -> None:
-        """Run in a thread of the operating system, for as long as a connection is idle."""
+        """Run in a thread of the operating system, for as long as a connection or a login is unused."""
         while True:
             unpatched("time", "sleep")(SPARE_S)
             self.close_idle(keep=1 if time.monotonic() - self._used_at < IDLE_S else 0)
+            if login := self._unfinished_login():
+                if login.is_overdue:
+                    login.close()
+                else:
+                    self._unfinished.append(login)
             self._no_closer.append(None)
             # In this order, a request that ends just now either is seen here or starts the next thread.
-            if not self._idle or not _took(self._no_closer):
+            if not (self._idle or self._unfinished) or not _took(self._no_closer):
                 return
 
 

@@ -18,7 +18,9 @@ from typing import Any
 
 import psycopg
 
+from jobguard.postgres import drivers
 from tests.harness import debian
+from tests.harness.certificates import Authority
 from tests.harness.databases import workplace
 from tests.harness.ports import free_ports
 from tests.harness.stores import Node, eventually
@@ -38,6 +40,7 @@ CREATE ROLE app LOGIN;
 CREATE ROLE guarded LOGIN PASSWORD '{PASSWORD}';
 CREATE DATABASE app OWNER app;
 """
+DRIVERS = {"psycopg3": drivers.psycopg3, "psycopg2": drivers.psycopg2}
 _number = itertools.count(1)
 
 
@@ -117,6 +120,18 @@ class Postgres(Node):
             quickly = " STRATEGY file_copy" if admin.info.server_version >= 150000 else ""
             admin.execute(f"CREATE DATABASE {name} OWNER {owner} TEMPLATE {template}{quickly}")
         return name
+
+    def offer_tls(self, authority: Authority) -> str:
+        """Restart with a certificate, and return the parameters of a URL that insist on it."""
+        pair, owner = authority.issue("postgres"), self.data.stat()
+        for source, name in ((pair.cert, "server.crt"), (pair.key, "server.key")):
+            os.chown(copy := shutil.copy(source, self.data / name), owner.st_uid, owner.st_gid)
+            os.chmod(copy, 0o600)
+        self.kill(signal.SIGINT)
+        self.command.append("--ssl=on")
+        self.start()
+        self.wait_until_ready()
+        return f"?sslmode=verify-full&sslrootcert={authority.cacert}"
 
     def snapshot(self) -> Path:
         """Stop the server, copy its files, and start it again. Returns the copy."""

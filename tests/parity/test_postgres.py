@@ -7,6 +7,8 @@ import json
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -17,8 +19,10 @@ from jobguard import Client
 from jobguard.errors import ServerError
 from jobguard.etcd import wire
 from jobguard.etcd.space import compact
+from tests.harness import postgres
+from tests.harness.certificates import Authority
 from tests.harness.gateway import Gateway
-from tests.harness.postgres import Postgres, pgbouncer
+from tests.harness.postgres import DRIVERS, Postgres, pgbouncer
 from tests.harness.stores import Cluster, Kind
 from tests.parity import requests
 from tests.parity.agreement import check
@@ -87,18 +91,8 @@ def replay(client: Client, steps: list[Call]) -> list[Any]:
     raise AssertionError("the watch has ended")
 
 
-@pytest.mark.parametrize("examples", [6, pytest.param(100, marks=pytest.mark.long)])
-def test_postgresql_answers_as_etcd_does(
-    oracle: Gateway, stores: Callable[[Kind], Cluster], examples: int
-) -> None:
-    (server,) = stores("postgres").nodes
-    assert isinstance(server, Postgres)
-    database = server.new_database()
-    with (
-        pgbouncer(server, database) if server.pooler else nullcontext() as pooler,
-        Client(pooler.url if pooler else server.url_of(database), timeout=60) as ours,
-        Client(oracle.url, timeout=60) as etcd,
-    ):
+def compare(url: str, oracle: Gateway, examples: int) -> None:
+    with Client(url, timeout=60) as ours, Client(oracle.url, timeout=60) as etcd:
 
         def agree(steps: list[Call]) -> int:
             for own, theirs in zip(replay(ours, steps), replay(etcd, steps), strict=True):
@@ -106,3 +100,31 @@ def test_postgresql_answers_as_etcd_does(
             return len(steps)
 
         check(agree, sequences, examples=examples, requests=15 * examples)
+
+
+@pytest.fixture(params=DRIVERS, autouse=True)
+def each_driver(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobguard.postgres.drivers.installed", cache(DRIVERS[request.param]))
+
+
+@pytest.mark.parametrize("examples", [6, pytest.param(100, marks=pytest.mark.long)])
+def test_postgresql_answers_as_etcd_does(
+    oracle: Gateway, stores: Callable[[Kind], Cluster], examples: int
+) -> None:
+    (server,) = stores("postgres").nodes
+    assert isinstance(server, Postgres)
+    database = server.new_database()
+    with pgbouncer(server, database) if server.pooler else nullcontext() as pooler:
+        compare(pooler.url if pooler else server.url_of(database), oracle, examples)
+
+
+def test_it_does_so_over_tls_and_also_with_values_that_fill_many_records(
+    oracle: Gateway, tmp_path: Path
+) -> None:
+    with postgres.server(tmp_path) as server:
+        url = server.url + server.offer_tls(Authority(tmp_path))
+        compare(url, oracle, 6)
+        with Client(url, timeout=60) as client:
+            for size in (6_000, 12_200, 1_000_000):
+                client.put("large", b"v" * size)
+                assert len(client.range("large").kvs[0].value) == size

@@ -1,6 +1,7 @@
 """One server for all tests, with a new database for each; a server of its own for a test that ends it."""
 
 from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest
 
 from jobguard import Client
 from tests.harness import postgres
-from tests.harness.postgres import Postgres
+from tests.harness.postgres import DRIVERS, Postgres
 from tests.harness.stores import Cluster, Kind
 
 Admin = psycopg.Connection[Any]
@@ -50,6 +51,11 @@ def client(url: str) -> Iterator[Client]:
 def admin(server: Postgres, database: str) -> Iterator[Admin]:
     with server.admin(database) as connection:
         yield connection
+
+
+@pytest.fixture(params=DRIVERS)
+def each_driver(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobguard.postgres.drivers.installed", cache(DRIVERS[request.param]))
 
 
 def value(admin: Admin, query: str) -> Any:

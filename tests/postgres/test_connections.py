@@ -21,6 +21,8 @@ from tests.harness.proxy import proxied
 from tests.harness.stores import eventually
 from tests.postgres.conftest import Admin, connections, value
 
+pytestmark = pytest.mark.usefixtures("each_driver")
+
 WAITS = "wait_event = 'advisory'"
 
 
@@ -90,7 +92,7 @@ def test_a_forked_child_has_its_own_connection_and_leaves_the_parents_open(
 
 
 def test_under_gevent_a_lease_is_renewed_while_greenlets_with_connections_cannot_run(
-    url: str, client: Client
+    url: str, client: Client, request: pytest.FixtureRequest
 ) -> None:
     program = f"""
 from gevent import monkey
@@ -98,7 +100,9 @@ monkey.patch_all()
 import sys
 import gevent, psycopg
 from jobguard import Client
+from jobguard.postgres import drivers
 
+drivers.installed = drivers.{request.node.callspec.params["each_driver"]}
 client = Client(sys.argv[1], timeout=60)
 session = client.session(ttl=6)
 with psycopg.connect(sys.argv[1], autocommit=True) as other:

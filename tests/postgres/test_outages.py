@@ -64,7 +64,7 @@ def test_a_promoted_standby_that_lagged_is_a_new_cluster_with_higher_tokens(own_
         lost = client.put("k", "lost")
         with client.watch("k") as watch:
             own_server.go_back_to(lagging, as_standby=True)
-            with pytest.raises(Unavailable, match="read-only: jobguard needs the primary server"):
+            with pytest.raises(Unavailable, match="read-only: either it is a replica"):
                 client.status(own_server.url)
             assert "the URL leads to a read-only replica" in run(own_server.url, "doctor").output
             with own_server.admin() as admin:

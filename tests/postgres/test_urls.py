@@ -2,12 +2,15 @@
 
 import subprocess
 import sys
+from itertools import islice
 from urllib.parse import quote
 
 import pytest
 
 from jobguard import Client
+from jobguard.doctor.store import check_store
 from jobguard.errors import ConfigurationError, Unavailable
+from jobguard.inputs.urls import ignored_schema
 from jobguard.postgres.link import parameters_of
 from jobguard.settings import Settings
 from tests.harness.postgres import PASSWORD, Postgres
@@ -37,8 +40,15 @@ from tests.harness.postgres import PASSWORD, Postgres
         ("postgres://app:@db/shop", None, {"user": "app"}),
         ("postgis://app:SECRET@[::1]:6432/shop?conn_max_age=600", "SECRET", {"host": "::1", "port": "6432"}),
         ("'postgresql+psycopg2://app:SECRET@a:1,b:2/shop'", "SECRET", {"host": "a,b", "port": "1,2"}),
+        ("psql://app:SECRET@db/shop?ATOMIC_REQUESTS=True&encoding=utf8&supa=x", "SECRET", {"host": "db"}),
+        ("postgresql+asyncpg://app@db/shop?ssl=prefer", None, {"sslmode": "prefer"}),
+        ("postgres://app@db/shop?ssl=true&connection_limit=1&schema=shop", None, {"sslmode": "require"}),
+        ("postgres://app@db/shop?options=-c search_path=app", None, {"options": "-c search_path=app"}),
+        ("postgres://app@db/shop?options=-c+a%3D1+-c+b%3DUTC+1", None, {"options": "-c a=1 -c b=UTC+1"}),
+        ("postgresql+psycopg://app@/shop?host=a:1&host=b%3A2", None, {"host": "a,b", "port": "1,2"}),
     ],
 )
+@pytest.mark.usefixtures("each_driver")
 def test_a_url_is_read_and_kept_without_its_password(
     url: str, password: str | None, expected: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,6 +71,21 @@ def test_a_url_is_read_and_kept_without_its_password(
         ("postgres://app:SECRET@db/shop?sslmod=require", 'invalid URI query parameter: "sslmod"'),
         ("postgres://app@db/shop?sslpassword=SECRET", "put it into a service file"),
         ("postgres://db/shop?password=SECRET", "a password needs a username"),
+        ("postgres://app@db/shop?password=x&SECRET", "write & in a password as %26"),
+        ("postgres://app@db/shop?sslmode=require;Password=SECRET", "the password is in the wrong place"),
+        ("postgres://app:SECRET@db/shop?connect_timeout=soon", "must be a whole number of seconds"),
+        *(
+            (mistyped, "write a database's address as postgres://")
+            for mistyped in (
+                "jdbc:postgresql://db/shop?user=app&password=x@SECRET",
+                "host=db user=app password=SECRET",
+                "host = db password = SECRET",
+                "postgress://app:SECRET@db/shop",
+                "postgres:/app:SECRET@db",
+                "DATABASE_URL=postgres://app:SECRET@db",
+                "app:SECRET@db:5432/shop",
+            )
+        ),
     ],
 )
 def test_a_bad_url_gets_one_sentence(url: str, says: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,11 +95,28 @@ def test_a_bad_url_gets_one_sentence(url: str, says: str, monkeypatch: pytest.Mo
     assert "SECRET" not in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    "parameter",
+    ["currentSchema=staging", "schema=staging", "search_path=staging", "options=-csearch_path=staging"],
+)
+def test_a_schema_in_the_url_gets_a_warning_and_the_data_stays_where_it_is(
+    url: str, client: Client, parameter: str
+) -> None:
+    client.put("k", "v")
+    with Client.from_settings(Settings(endpoints=(f"{url}?{parameter}",), timeout=60)) as staging:
+        assert staging.get("k") is not None
+        _, warning = islice(check_store(staging), 2)
+    assert (warning.status, "names the schema 'staging'" in warning.text) == ("warn", True)
+    assert not ignored_schema(staging.urls[0], namespace="staging")
+    assert not ignored_schema(staging.urls[0].replace("staging", "public"), namespace="default")
+
+
 def test_certificates_for_nodes_are_not_silently_ignored() -> None:
     with pytest.raises(ConfigurationError, match="put sslmode"):
         Client("postgres://db/shop", cacert="ca.pem")
 
 
+@pytest.mark.usefixtures("each_driver")
 def test_a_socket_leads_to_the_same_store(server: Postgres, database: str, client: Client) -> None:
     client.put("k", "v")
     folder = quote(str(server.data), safe="")
@@ -86,6 +128,7 @@ def test_a_socket_leads_to_the_same_store(server: Postgres, database: str, clien
             assert near.get("k") is not None
 
 
+@pytest.mark.usefixtures("each_driver")
 def test_the_password_and_sslmode_reach_the_server(server: Postgres) -> None:
     name = server.new_database(owner="guarded")
     url = server.url_of(name, f"guarded:{PASSWORD}")
@@ -103,18 +146,30 @@ def test_the_password_and_sslmode_reach_the_server(server: Postgres) -> None:
         secure.status(secure.urls[0])
 
 
-def test_psycopg_is_needed_only_for_such_a_url() -> None:
-    program = """
+@pytest.mark.parametrize(
+    ("missing", "says"),
+    [
+        (["psycopg"], "psycopg2 works"),
+        (["psycopg2"], "psycopg works"),
+        (
+            ["psycopg", "psycopg2"],
+            'a store in PostgreSQL needs psycopg2 or psycopg 3: pip install "/path/to/jobguard[postgres]"',
+        ),
+    ],
+)
+def test_either_driver_will_do_and_only_such_a_url_needs_one(url: str, missing: list[str], says: str) -> None:
+    program = f"""
 import sys
-sys.modules["psycopg"] = None  # now importing it fails
+sys.modules.update(dict.fromkeys({missing}))  # now importing them fails
+loaded = lambda: [name for name in ("psycopg", "psycopg2") if sys.modules.get(name)]
 import jobguard.celery.worker.boot, jobguard.celery.beat, jobguard.cli.cluster
 jobguard.Client("http://node:2379")
+assert not loaded()
 try:
-    jobguard.Client("postgres://db/shop")
+    jobguard.Client(sys.argv[1], timeout=60).put("k", "v")
+    print(*loaded(), "works")
 except jobguard.ConfigurationError as error:
     print(error)
 """
-    ran = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=100, check=True
-    )
-    assert ran.stdout == 'a store in PostgreSQL needs: pip install "/path/to/jobguard[postgres]"\n'
+    ran = subprocess.run([sys.executable, "-c", program, url], capture_output=True, text=True, timeout=100)
+    assert (ran.stdout, ran.stderr) == (f"{says}\n", "")

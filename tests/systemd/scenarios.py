@@ -135,7 +135,7 @@ def go_to_production(server: Server, *, postgresql: bool = False) -> None:
         create = "CREATE ROLE shop LOGIN PASSWORD 'PASSWORD'; CREATE DATABASE shop OWNER shop"
         server.run(f'echo "{create}" | sudo -u postgres psql')
         production = production.replace("After=jobguard-store", "After=postgresql")
-        production = production.replace("[notify]", "[postgres,notify]")
+        production = production.replace("[notify]", "[postgres,notify]")  # this project has no driver
         server.follow(*blocks(section("django.md", "With PostgreSQL as the store"), "console"))
     else:
         server.follow(blocks(production, "console")[0])

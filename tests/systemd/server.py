@@ -67,7 +67,9 @@ def collect_wheels(folder: Path) -> None:
         subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", folder / name, source], check=True)
         (wheel,) = (folder / name).iterdir()
         options = ["--python-version=3.11", "--only-binary=:all:", f"--constraint={ROOT}/constraints.txt"]
-        subprocess.run([*pip, "download", *options, "--dest", folder, f"{wheel}[all]", *PROJECT], check=True)
+        subprocess.run(
+            [*pip, "download", *options, "--dest", folder, f"{wheel}[all,postgres]", *PROJECT], check=True
+        )
 
 
 class Server(Container):

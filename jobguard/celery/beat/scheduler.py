@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any
 
 import celery.beat
+from celery.utils.log import get_logger
 
 from jobguard.celery import compat
 from jobguard.celery.beat.loop import Loop
@@ -29,8 +30,11 @@ from jobguard.celery.beat.schedule.job_source import BeatSchedule, JobSource
 from jobguard.celery.beat.send.publisher import Publisher
 from jobguard.celery.compat import in_one_sentence
 from jobguard.errors import ConfigurationError
+from jobguard.inputs.urls import ignored_schema
 from jobguard.settings import Settings
 from jobguard.system.threads import green
+
+logger = get_logger(__name__)
 
 _EXIT_S = 3.0
 """A beat that was closed has ended within this time, unless its SystemExit was swallowed."""
@@ -59,6 +63,8 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
 
     def setup_schedule(self) -> None:
         """Load the jobs. Raises ConfigurationError if Celery's own beat could not read them either."""
+        if text := ignored_schema(self._settings.endpoints[0], self._settings.namespace):
+            logger.warning("jobguard: %s", text)
         self._loop.source.load()
 
     @property

@@ -2,6 +2,7 @@
 
 import logging
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -16,7 +17,7 @@ import click
 from jobguard import Client, JobguardError, observe
 from tests.celery.setups.day import Day
 from tests.celery.setups.table import SETUPS, Setup, packages_of
-from tests.harness import rabbitmq, redis_broker, sqs
+from tests.harness import postgres, rabbitmq, redis_broker, sqs
 from tests.harness.beats import beats
 from tests.harness.stores import Node, make
 from tests.harness.workers import Bench
@@ -46,6 +47,14 @@ def play(brokers: dict[str, str], setup: Setup, folder: Path, store: Node) -> bo
     return True
 
 
+def stopped_store(stack: ExitStack, setup: Setup, folder: Path) -> Node:
+    if setup.store == "jobguard":
+        return make("jobguard", folder / "store").nodes[0]
+    server = stack.enter_context(postgres.server(folder / "store"))
+    server.kill(signal.SIGINT)
+    return server
+
+
 def evidence(client: Client, folder: Path) -> str:
     lines = []
     with suppress(JobguardError):
@@ -68,8 +77,8 @@ def main(at_once: int, values: tuple[str, ...]) -> None:
     root, needed = Path(tempfile.mkdtemp(prefix="jobguard-setups-")), {each.broker for each in chosen}
     chosen.sort(key=lambda each: each.broker != "sqs")  # the longest days first
     folders = [root / str(each).replace(" ", "-") for each in chosen]
-    stores = [make("jobguard", folder / "store").nodes[0] for folder in folders]
     with ExitStack() as stack:
+        stores = [stopped_store(stack, *each) for each in zip(chosen, folders, strict=True)]
         brokers = {"redis": stack.enter_context(redis_broker.running(root)).url}
         if "rabbitmq" in needed:
             brokers["rabbitmq"] = stack.enter_context(rabbitmq.running(root / "rabbitmq")).url

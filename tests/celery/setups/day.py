@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 from jobguard import Client, observe, schedules
@@ -37,6 +38,8 @@ class Day:
         self.setup, self.beats, self.client = setup, beats, client
         self.bench: Bench = beats.bench
         paths = [str(packages_of(setup.celery)), *filter(None, [os.environ.get("PYTHONPATH")])]
+        if setup.store == "psycopg2":
+            paths.append(str(Path(__file__).with_name("without_psycopg3")))
         self.variables = {
             "PYTHONPATH": os.pathsep.join(paths),
             "TEST_SETUP": str(setup),

@@ -15,7 +15,7 @@ from kombu import Exchange, Queue
 
 import jobguard
 
-RELEASE, _, BROKER, EXCHANGE, SCHEDULE = os.environ["TEST_SETUP"].split()
+RELEASE, _, BROKER, EXCHANGE, SCHEDULE, _ = os.environ["TEST_SETUP"].split()
 JOURNAL, QUEUE = Path(os.environ["TEST_JOURNAL"]), os.environ["TEST_NAMESPACE"]
 PERIODS = {"digest": 4, "poll": 4, "mailing": 10**9, "export": 10**9}  # the day starts the last two by hand
 

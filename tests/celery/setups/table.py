@@ -22,12 +22,14 @@ class Setup(NamedTuple):
     broker: str
     exchange: str
     schedule: str
+    store: str = "jobguard"  # or the only driver of a project whose store is PostgreSQL
 
     def __str__(self) -> str:
         return " ".join(self)
 
 
 # Every pair of values occurs, except SQS with a topic exchange, which kombu does not offer there.
+# The store is no part of the pairs.
 _TABLE = """
 5.3  prefork  redis     topic   django
 5.3  threads  rabbitmq  direct  code
@@ -49,6 +51,8 @@ _TABLE = """
 5.7  threads  redis     direct  django
 5.7  solo     sqs       direct  django
 5.7  gevent   rabbitmq  direct  code
+5.7  prefork  redis     direct  code    psycopg2
+5.7  gevent   redis     direct  code    psycopg2
 """
 SETUPS = [Setup(*line.split()) for line in _TABLE.strip().splitlines()]
 
