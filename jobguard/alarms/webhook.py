@@ -8,8 +8,6 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any
 
-import msgspec
-
 from jobguard.alarms.call_url import call
 from jobguard.alarms.incidents import (
     Present,
@@ -79,10 +77,9 @@ class Webhook:
     def post(self, event: JobEvent) -> None:
         """Raises NotTaken unless the receiver has accepted the event."""
         optional = {
-            **msgspec.structs.asdict(event.about),
+            **event.about.for_webhook(),
             "url": link(self._ui_url, event.job, event.run_id),
         }
-        del optional["alert_after"], optional["alert_if_waiting"]
         body = to_json(
             {
                 "type": event.event,

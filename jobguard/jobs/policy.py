@@ -49,6 +49,7 @@ class AboutField:
     hint: str
     title: str  # among the job's facts
     shown: str = "{}"
+    in_webhook: bool = False
 
 
 class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -78,6 +79,9 @@ class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             except ValueError as error:
                 raise ConfigurationError(f"{name} cannot be used: {error}") from None
         return About(**found)
+
+    def for_webhook(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name, row in ABOUT.items() if row.in_webhook}
 
 
 def shortened(description: str) -> str:
@@ -128,6 +132,7 @@ ABOUT = {
         label="Description",
         hint="What the job does. Its page and its alarms show this.",
         title="Description",
+        in_webhook=True,
     ),
     "owner": AboutField(
         read=_line(100),
@@ -136,6 +141,7 @@ ABOUT = {
         label="Owner",
         hint="A person or a team.",
         title="Owner",
+        in_webhook=True,
     ),
     "runbook": AboutField(
         read=_link,
@@ -144,6 +150,7 @@ ABOUT = {
         label="Runbook",
         hint="A link to the runbook for this job.",
         title="Runbook",
+        in_webhook=True,
     ),
     "alert_after": AboutField(
         read=_failures,
@@ -164,7 +171,7 @@ ABOUT = {
         shown="{} before an alarm",
     ),
 }
-"""The fields of `About`. The commands' options, the form and a job's facts follow this table."""
+"""The fields of `About`. The commands' options, the form, a job's facts and the webhook follow this table."""
 
 NOTHING = About()
 
