@@ -48,6 +48,7 @@ help:
 	@echo "                     (ARGS=\"--fleet --storm\" has a fault each second; ARGS=\"--fleet --first 0\" repeats earlier histories,"
 	@echo "                     to check a fix; ARGS=--days compares ordinary days with plain Celery)"
 	@echo "                     (ARGS=--truth compares status and the alarms with the work that subtasks have really done)"
+	@echo "                     (ARGS=\"--truth --weeks 20\" scores the alarms in simulated weeks of one team)"
 	@echo "  make fuzz          run the tests that draw their input with new seeds, such as garbage for every decoder (SEED=N repeats a round)"
 	@echo "  make parity        compare more random requests with a real etcd (TIMES=20 as many as in make test-long; SEED=N for others)"
 	@echo "  make chaos         kill, stop, cut off and replace nodes of the store under load, and check the answers that clients got"

@@ -1,7 +1,7 @@
 """Compare `jobguard status` and the alarms with the work that was really done (`make sim ARGS=--truth`).
 
 They must tell the truth, except where the manual says otherwise. For each history that breaks this law, this
-program prints the command that replays it.
+program prints the command that replays it. With `--weeks N`, it scores the alarms of whole weeks instead.
 """
 
 import os
@@ -9,6 +9,8 @@ import sys
 
 from tests.simulation.fleet import standard_library
 
+if any(each.startswith("--weeks") for each in sys.argv):
+    os.execv(sys.executable, [sys.executable, "-m", "tests.simulation.truth.week", *sys.argv[1:]])
 if os.environ.get("PYTHONHASHSEED") != "0":  # Celery iterates over sets of strings
     os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, "PYTHONHASHSEED": "0"})
 standard_library.install()  # before Celery is imported

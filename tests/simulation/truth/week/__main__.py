@@ -1,0 +1,136 @@
+"""Score the alarms in simulated weeks of one team (`make sim ARGS="--truth --weeks 200"`).
+
+It counts incidents without a timely alarm, undone runs that no message names within a day, and surplus
+messages. It fails if one of the first two counts is above zero. A week depends only on its seed and the code.
+"""
+
+import argparse
+import gc
+import json
+import logging
+import os
+import pickle
+import sys
+import traceback
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import TypeVar
+
+from tests.harness import releases
+from tests.simulation.fleet import standard_library
+from tests.simulation.truth.week import team
+from tests.simulation.truth.week.judge import Score, findings, judge
+from tests.simulation.truth.week.ledger import Ledger, when
+
+T = TypeVar("T")
+SAMPLE = Path(__file__).with_name("sample.txt")
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog='make sim ARGS="--truth --weeks N"', description=__doc__)
+    add = parser.add_argument
+    add("--weeks", type=int, default=1, help="so many, on one core")
+    add("--first", "--seed", type=int, default=0, help="the seed to begin with")
+    add("--release", metavar="COMMIT", help="score this released commit instead of the working copy")
+    add("--show", action="store_true", help="also print what happened, and all messages")
+    add("--write-sample", action="store_true", help=f"write the first week's messages to {SAMPLE.name}")
+    add("--scene", action="store_true", help="print one scene as JSON, played by the model and by a fleet")
+    add("--seconds", help=argparse.SUPPRESS)  # make sim always passes it
+    return parser
+
+
+def _in_a_fork(work: Callable[[], T]) -> T:
+    """Do `work` in a process of its own, because a real process can have only one virtual time."""
+    reader, writer = os.pipe()
+    if not (pid := os.fork()):
+        try:
+            gc.disable()
+            with open(writer, "wb") as pipe:
+                pickle.dump(work(), pipe)
+        except BaseException:  # noqa: BLE001 - the parent fails
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+    os.close(writer)
+    with open(reader, "rb") as pipe:
+        answer = pipe.read()
+    if os.waitpid(pid, 0)[1]:
+        sys.exit("the simulation has crashed")
+    return pickle.loads(answer)
+
+
+def _live(play: Callable[[team.Week], Ledger], seed: int) -> tuple[Score, list[tuple[float, str]]]:
+    """Return a week's score, and all that happened in it."""
+    week = team.draw(seed)
+    ledger = play(week)
+    score = judge(week, ledger)
+    story = [(step.at, f"--- {when(step.at)}  {step.act.name} {step.of}") for step in week.steps]
+    story += [(each.at, f"--- {when(each.at)}  INCIDENT: {each.kind}") for each in week.incidents]
+    story += [(each.at, "\n" + "SURPLUS " * (each in score.surplus) + f"{each}\n") for each in ledger.mails]
+    return score, sorted(story)
+
+
+def _sample(play: Callable[[team.Week], Ledger], seed: int) -> str:
+    """Return all messages of a week, with the paths of the team's host in place of this one's."""
+    text = "\n\n".join(map(str, play(team.draw(seed)).mails))
+    return text.replace(sys.prefix, "/srv/shop/.venv").replace(str(releases.ROOT), "/srv/shop") + "\n"
+
+
+def _summary(scores: list[Score]) -> Iterator[str]:
+    untimely = Counter(kind for each in scores for kind, _ in each.untimely)
+    incidents = sum(each.incidents for each in scores)
+    yield f"incidents without a timely alarm: {untimely.total():,} of {incidents:,}"
+    yield from (f"    {kind}: {count:,}" for kind, count in untimely.most_common())
+    unnamed = Counter(run.outcome for each in scores for run in each.unnamed)
+    yield f"undone runs that no message names: {unnamed.total():,} of {sum(each.undone for each in scores):,}"
+    yield from (f"    {outcome}: {count:,}" for outcome, count in unnamed.most_common())
+    surplus, messages = [len(each.surplus) for each in scores], [each.messages for each in scores]
+    yield f"surplus messages in the median week: {median(surplus):g} of {median(messages):g}"
+    for kind, name in (("failure", "alarms"), ("success", "all-clears"), ("info", "reports")):
+        yield f"    {name}: {median(sum(mail.kind == kind for mail in each.surplus) for each in scores):g}"
+
+
+def main() -> None:
+    asked = _parser().parse_args()
+    if asked.release:
+        sys.path.insert(0, str(releases.build(asked.release)))
+    standard_library.install()  # before Celery and jobguard are imported
+    from tests.simulation.truth.week.model import Model
+
+    if asked.scene:
+        from tests.simulation.truth.week import scene
+
+    standard_library.install_datetime("celery", "kombu", "jobguard", "tests")
+    logging.basicConfig(level=logging.ERROR)
+
+    def play(week: team.Week) -> Ledger:
+        return Model(week).play()
+
+    if asked.scene:
+        logging.disable()
+        print(json.dumps([_in_a_fork(partial(scene.play, real=real)) for real in (False, True)], indent=1))
+        return
+    if asked.write_sample:
+        SAMPLE.write_text(_in_a_fork(partial(_sample, play, asked.first)))
+        return
+    scores = []
+    for seed in range(asked.first, asked.first + asked.weeks):
+        score, story = _in_a_fork(partial(_live, play, seed))
+        scores.append(score)
+        for line in (
+            *(text for _, text in story if asked.show),
+            *(f"seed {seed}: {each}" for each in findings(score)),
+        ):
+            print(line, flush=True)
+    print(f"{asked.weeks} weeks from seed {asked.first} on; {sum(os.times()[:4]):.0f} s of CPU time")
+    print(*_summary(scores), sep="\n")
+    sys.exit(any(each.untimely or each.unnamed for each in scores))
+
+
+if __name__ == "__main__":
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, "PYTHONHASHSEED": "0"})
+    main()
