@@ -344,6 +344,8 @@ def _print_subtasks(found: RunSubtasks) -> None:
     lines = [f"Subtasks: {found.sent:,} sent, {found.counts}.{last}"]
     if found.incomplete:
         lines.append("Some subtasks could not be counted, so these counts are incomplete.")
+    if found.retrying:
+        lines.append(f"  {found.about_retries}")
     if found.why_not_reported:
         lines.append(f"  {found.not_reported:,} not reported: {found.why_not_reported}")
     for each in found.errors:

@@ -137,6 +137,22 @@ class Kind(StrEnum):
         "jobguard runs stop {name}",
         state="hanging",
     )
+    RETRYING = _job(
+        "retrying", ADVICE, "", "{job} is retrying", "{jobs} are retrying",
+        fix="nothing yet, because a retry may succeed. You get an alarm if this lasts far longer than usual",
+    )
+    KEEPS_RETRYING = _job(
+        "keeps retrying", URGENT, "hanging", "{job} keeps retrying", "{jobs} keep retrying",
+        fix="fix the cause, and the next retry does the work; {show} lists the retries; to abandon the run: "
+        "jobguard runs stop {name}",
+    )
+    SUBTASKS_KEEP_RETRYING = _job(
+        "subtasks keep retrying", URGENT, "hanging", "Subtasks of {job} keep retrying",
+        several="Subtasks of {jobs} keep retrying",
+        fix="fix the cause, and their next retries do the work; {show} counts the subtasks. If such retries "
+        "are normal, raise the policy subtasks_timeout",
+        state="keeps retrying",
+    )
     CRASHING = _job(
         "crashing", URGENT, "lost", "A run of {job} keeps crashing", "Runs of {jobs} keep crashing",
         fix="{show}; look for a memory limit or restarts of hosts; to stop it: jobguard runs stop {name}",

@@ -7,7 +7,7 @@ from functools import lru_cache
 import msgspec
 
 from jobguard.jobs.time_zones import zone_called
-from jobguard.runs.records.run import Active, Done, Ground, Open, Verdict
+from jobguard.runs.records.run import Active, Done, Ground, Open, Retries, Verdict
 from jobguard.runs.records.schedule import Outage
 from jobguard.runs.recovery import with_send_error
 from jobguard.runs.state import Phase
@@ -86,7 +86,9 @@ def why_open(record: Open, phase: Phase, holder: Active | None) -> str:
     if phase is Phase.LAPSED and holder:
         return f"{who} lost its claim on {attempt}; the leading beat decides."
     if phase is Phase.RETRYING and record.retry_at:
-        return f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
+        error = record.retries.error if record.retries else ""
+        why = f"The task asked for a retry; {attempt} is due at {clock(record.retry_at)}."
+        return f"{why} Its latest error: {error}." if error else why
     if record.unguarded:
         unclaimed = f"No guarded worker has claimed {attempt}; {record.unguarded} may have run it"
         return f"{with_send_error(unclaimed, record)}."
@@ -95,6 +97,16 @@ def why_open(record: Open, phase: Phase, holder: Active | None) -> str:
     again = f" after {record.lost} lost" if record.lost else ""
     next_step = "the leading beat publishes it, and keeps trying until the run is late"
     return f"Planned as {attempt}{again}; {with_send_error(next_step, record)}."
+
+
+def retries_text(retries: Retries) -> str:
+    """Return the end of a sentence about a task that is retrying, with its latest error."""
+    text = "has asked for a retry"
+    if retries.count > 1:
+        text = f"has asked for {retries.count:,} retries"
+    if retries.seconds >= 1:
+        text = f"has been retrying for {duration(retries.seconds)} ({retries.count:,} retries)"
+    return f"{text}: {retries.error}".rstrip(":. ") + "."
 
 
 def why_ended(done: Done, zone: str = "UTC") -> str:

@@ -34,6 +34,7 @@ from jobguard.runs.records.run import (
     Ground,
     Open,
     Outcome,
+    Retries,
     Verdict,
     Waiting,
 )
@@ -186,19 +187,25 @@ def retry(
     ended: Attempt,
     eta: datetime,
     own_call: bool,
+    is_replaced: bool = False,
 ) -> Transaction[Written | Gone]:
     """End an attempt whose task has asked for a retry, so that a worker can claim that retry.
 
     Celery has already sent the retry's message. A worker that gets it before this step is done waits.
 
     `record` is the run as the claim found it, and `claimed` the attempt's record as the claim wrote it.
-    `ended` replaces that, with the outcome "retry". `eta` is when the retry is due. `own_call` says that the
-    retry calls another task than planned, or has other arguments.
+    `ended` replaces that, with the outcome "retry" and its error. `eta` is when the retry is due. `own_call`
+    says that the retry calls another task than planned, or has other arguments. A task that `is_replaced` by
+    another continues in the same way, but the run is not retrying then.
 
     If the worker's lease has expired, the retry is opened nevertheless, as long as the attempt has not been
     recorded as lost or released. If it has, the result is Gone, and the store rejects the retry's message.
     """
     following = next_retry(record, ended.r + 1, due=eta, own_call=own_call)
+    before, at = record.retries, ended.ended or eta
+    since, count = (before.since, before.count) if before else (at, 0)
+    retries = None if is_replaced else Retries(since=since, at=at, count=count + 1, error=ended.error)
+    following = msgspec.structs.replace(following, retries=retries)
     return _continue_as(keys, record, following, token, claimed, ended)
 
 

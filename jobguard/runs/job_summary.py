@@ -80,6 +80,7 @@ class JobSummary(Record, frozen=True, kw_only=True):
     skipped: int = 0  # how many runs were skipped since a run that had started has ended
     blocked: Blocked | None = None
     took: list[float] = []  # how many seconds the latest runs took that returned, the oldest first
+    retried: list[float] = []  # how many seconds they were retrying; empty if none of them was
     today: Today | None = None  # of the day of the latest verdict
     ended: dict[str, int] = {}  # how many runs have ended with each verdict since the job's first run
     pace: Pace | None = None  # of the days before `today`
@@ -142,6 +143,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         bad_since=(summary.bad_since or began) if bad else None,
         skipped=summary.skipped if done.verdict in NOT_STARTED else 0,
         took=summary.took if seconds is None else [*summary.took, seconds][-LATEST:],
+        retried=with_retried(summary.retried, done.retried_s) if ran else summary.retried,
         today=today,
         ended=ended,
         pace=summary.pace,
@@ -154,6 +156,12 @@ def _recent(summary: JobSummary) -> Recent | None:
     if summary.recent is None and summary.last and not summary.last.is_fine:
         return after_verdict(None, summary.last)
     return summary.recent
+
+
+def with_retried(latest: list[float], seconds: float) -> list[float]:
+    """Add how long one more run was retrying. A job that does not retry stores nothing."""
+    kept = [*latest, seconds][-LATEST:]
+    return kept if any(kept) else []
 
 
 def _blocked(before: Blocked | None, done: Done) -> Blocked | None:

@@ -217,6 +217,7 @@ def next_attempt(record: Open, *, lost: int, not_before: datetime) -> Open:
         lost=lost,
         not_before=not_before,
         retry_at=None,
+        retries=None,
         published=0,
         published_at=None,
         planner="",

@@ -43,7 +43,7 @@ from jobguard.runs.job_summary import JobSummary, Pace, add
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.alarm import NOTIFY, Emptied
 from jobguard.runs.records.operator import Audit
-from jobguard.runs.records.run import Active, Checkpoint, Ground, Open, Verdict, Waiting
+from jobguard.runs.records.run import Active, Checkpoint, Ground, Open, Retries, Verdict, Waiting
 from jobguard.runs.records.schedule import (
     CLEAN_UP,
     HOSTS,
@@ -55,7 +55,7 @@ from jobguard.runs.records.schedule import (
     Unfit,
     Unsent,
 )
-from jobguard.runs.records.subtasks import Failing, OpenAccount, Origin, Series, Tally
+from jobguard.runs.records.subtasks import Failing, OpenAccount, Origin, RetryingSubtask, Series, Tally
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.subtasks.counting import packed
@@ -166,7 +166,7 @@ class Scene:
         self.put(self.keys.audit(entry.at, "n"), entry)
         ended(self.client, done("old", 60, Verdict.FAILED))
 
-    def hears_nothing(self, seconds: float) -> None:
+    def hears_nothing(self, seconds: float, **fields: Any) -> None:
         """Let a run send five subtasks, of which none has ended for so long."""
         run = done("digest", seconds)
         ended(self.client, run)
@@ -175,7 +175,7 @@ class Scene:
             run.finished,
         )
         account = OpenAccount(
-            origin=origin, look_at=since + HOUR, quiet_since=since, text="5 are outstanding"
+            origin=origin, look_at=since + HOUR, quiet_since=since, text="5 are outstanding", **fields
         )
         self.put(self.keys.open_account(run.occurrence), account)
 
@@ -222,11 +222,21 @@ TWICE = OtherBeats(worker="w1", messages=(BeatMessage(task="t", call="", origin=
 SOON = wire.NodeReport(certificates={"node.pem": int(NOW.timestamp()) + 86400})
 UNREADABLE = wire.NodeReport(certificate_errors=("node.pem cannot be read: Permission denied",))
 GONE = Gone(at=NOW, by="a")
+ONE_RETRY = Retries(since=NOW, at=NOW, count=1, error="ConnectionError: refused")
+MANY_RETRIES = Retries(since=NOW - 2 * HOUR, at=NOW, count=37, error="ConnectionError: refused")
 
 CASES = {
     Kind.HANGING: Case(Scene.hangs, "hanging"),
     Kind.SUBTASKS_HANGING: Case(
         lambda s: (ended(s.client, *(done("digest", 86400 * day) for day in (3, 2, 1))), s.awaits(3600)),
+        "hanging",
+    ),
+    Kind.RETRYING: advice(lambda s: s.waits(60, r=1, retry_at=after(60), retries=ONE_RETRY)),
+    Kind.KEEPS_RETRYING: Case(lambda s: s.waits(r=37, retry_at=after(60), retries=MANY_RETRIES), "hanging"),
+    Kind.SUBTASKS_KEEP_RETRYING: Case(
+        lambda s: s.hears_nothing(
+            5, retrying=(RetryingSubtask(sender="a", number=0, task="mail", retries=MANY_RETRIES),)
+        ),
         "hanging",
     ),
     Kind.CRASHING: Case(lambda s: s.runs(5, n=4, lost=3), "lost"),

@@ -71,11 +71,12 @@ def _lines(view: observe.Overview) -> Iterator[str]:
         "How many jobs are in each state. A job is new, and not well, until a run has succeeded.",
         [({"state": state}, count) for state, count in Counter(each.state for each in jobs).items()],
     )
+    troubled = [each for each in jobs if each.troubled and each.kind is not Kind.RETRYING]  # that is routine
     yield from _family(
         "jobguard_schedule_trouble",
         "gauge",
         "1 for each job that needs attention. The state says why, as on the first page.",
-        [({"schedule": each.job, "state": each.state}, 1) for each in jobs if each.troubled],
+        [({"schedule": each.job, "state": each.state}, 1) for each in troubled],
     )
     yield from _by_job(
         "jobguard_schedule_last_success_timestamp_seconds",

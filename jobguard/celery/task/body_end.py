@@ -47,6 +47,7 @@ class BodyFacts:
     skipped: str = ""  # why it did not begin: it did not get its key, or `before_start` objected
     skip_ground: Ground = Ground.OTHER
     retry_at: datetime | None = None  # Celery has published a retry, so the run does not end with this body
+    retry_error: str = ""
     asked_to_leave: bool = False  # `checkpoint` has raised HandedOver, so its work is not done
     failure: str = ""  # the error, if FAILURE is the last state that it stored with `update_state`
     replaced: bool = False  # another task continues the run

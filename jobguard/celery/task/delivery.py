@@ -18,11 +18,11 @@ from jobguard.celery.task.message_fate import Death, Fate, MessageFacts, NotRun,
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
-from jobguard.inputs.masking import arguments_text
+from jobguard.inputs.masking import arguments_text, error_text
 from jobguard.runs import claims
 from jobguard.runs.keys import Keys, Occurrence, run_key
 from jobguard.runs.records.header import HEADER, Header, read_header
-from jobguard.runs.records.run import Attempt, Done, Verdict
+from jobguard.runs.records.run import RETRY_ERROR_MAX, Attempt, Done, Verdict
 from jobguard.runs.records.subtasks import Series, Subtask
 from jobguard.runs.transaction_parts import Transaction
 
@@ -181,6 +181,11 @@ def retry_due(retry: Retry) -> datetime:
         return when if when.tzinfo else when.replace(tzinfo=UTC)
     seconds = float(when) if isinstance(when, (int, float)) else 0.0
     return datetime.now(UTC) + timedelta(seconds=seconds)
+
+
+def retry_error(retry: Retry) -> str:
+    """Return the error for which a task has asked for a retry; empty if it gave none."""
+    return error_text(retry.exc)[:RETRY_ERROR_MAX] if isinstance(retry.exc, BaseException) else ""
 
 
 NAME = "_jobguard_notes"

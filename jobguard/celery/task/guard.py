@@ -363,9 +363,12 @@ class ClaimedRun:
             msgspec.structs.replace(record, queue=notes.queue or record.queue),  # beats look for it there
             token=self.claim.token,
             claimed=attempt,
-            ended=msgspec.structs.replace(attempt, outcome=Outcome.RETRY, ended=datetime.now(UTC)),
+            ended=msgspec.structs.replace(
+                attempt, outcome=Outcome.RETRY, ended=datetime.now(UTC), error=notes.body.retry_error
+            ),
             eta=eta,
             own_call=notes.own_call,
+            is_replaced=notes.body.retry_at is None,
         )
         match self._send(step):
             case Written():

@@ -26,7 +26,7 @@ from kombu.exceptions import KombuError
 from jobguard.celery.compat import context_of
 from jobguard.celery.task import canvas
 from jobguard.celery.task.call_limit_option import CallLimitOption
-from jobguard.celery.task.delivery import Dropped, Revoked, retry_due
+from jobguard.celery.task.delivery import Dropped, Revoked, retry_due, retry_error
 from jobguard.celery.task.other_libraries import takes_batches
 from jobguard.celery.task.subtasks import Counter, News, read_counter
 from jobguard.celery.worker.held_subtasks import HeldSubtasks, taken
@@ -37,7 +37,7 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.subtasks import ERROR_TEXT_MAX, SUBTASK, Cause, Origin, Subtask, read_subtask
 from jobguard.runs.records.worker import Worker
 from jobguard.runs.subtasks import transactions
-from jobguard.runs.subtasks.counting import EXPIRED, Report, SubtaskEnd
+from jobguard.runs.subtasks.counting import EXPIRED, Report, SubtaskEnd, SubtaskRetry
 
 if TYPE_CHECKING:
     from jobguard.celery.compat import Request
@@ -51,6 +51,7 @@ _BUSY_S = 0.5  # then the thread's other work comes first
 _IDLE_S = 60.0
 """A counter is removed after so long without a send. A run that the store does not know is forgotten then."""
 _WAITING_MAX = 200_000  # outcomes; about 50 MB
+_RETRIES_MAX = 10_000  # of one run, between two reports
 _TRIES = 3
 
 
@@ -59,7 +60,7 @@ class SubtaskReports:
         self._shared, self._incarnation = shared, worker.incarnation
         self.held = HeldSubtasks(worker.worker)
         self._noted: deque[tuple[SubtaskEnd, bool]] = deque()  # each with whether it ends a workflow
-        self._retries: deque[tuple[Subtask, datetime]] = deque()
+        self._retries: deque[SubtaskRetry] = deque()
         self._in_batches: deque[Subtask] = deque()
         self._unsent: dict[Origin, Report] = {}
         self._unknown_since: dict[Origin, float] = {}
@@ -87,8 +88,8 @@ class SubtaskReports:
             (replace(ended, callback=canvas.identity(chord)) if chord else ended, ends_workflow)
         )
 
-    def note_retry(self, subtask: Subtask, due: datetime) -> None:
-        self._retries.append((subtask, due))
+    def note_retry(self, retry: SubtaskRetry) -> None:
+        self._retries.append(retry)
 
     def note_batch(self, subtask: Subtask) -> None:
         """Note a subtask that celery-batches runs in its own way, so that its outcome is never seen."""
@@ -144,9 +145,11 @@ class SubtaskReports:
         noted = taken(self._noted)
         for subtask in taken(self._in_batches):
             self._report_of(subtask.origin).doubts[subtask.sender] = "tasks of celery-batches cannot report"
-        for subtask, due in taken(self._retries):
-            retries = self._report_of(subtask.origin).retries
-            retries[subtask.sender] = max(due, retries.get(subtask.sender, due))
+        for retry in taken(self._retries):
+            report, sender = self._report_of(retry.subtask.origin), retry.subtask.sender
+            report.retries[sender] = max(retry.due, report.retries.get(sender, retry.due))
+            if len(report.retrying) < _RETRIES_MAX:
+                report.retrying[sender, retry.subtask.number] = retry
         # After the outcomes, because a pool process leaves its news before its task ends.
         for news in (decode(each, News) for each in directory.take_subtask_news()):
             if news.origin.ns == namespace and news.failure:
@@ -222,7 +225,11 @@ class ReportsSubtask(Request):
             case None | Revoked() | Skipped():  # by its `jobguard` option: another call does the work
                 self._note("")
             case Retry() if self._subtask:
-                self._main.subtasks.note_retry(self._subtask, retry_due(error))
+                count = context_of(self).retries + 1
+                retry = SubtaskRetry(
+                    self._subtask, self.task.name, retry_due(error), count, retry_error(error)
+                )
+                self._main.subtasks.note_retry(retry)
             case Dropped() | Reject(requeue=True) | SystemExit() | KeyboardInterrupt():
                 pass
             case Ignore():

@@ -28,7 +28,7 @@ from jobguard.celery.compat import Context, Task
 from jobguard.celery.message_header import header_kept, hide_from_subtasks, set_header
 from jobguard.celery.task import call_limits, held_hooks, other_libraries, subtasks
 from jobguard.celery.task.call_limit_option import read_option
-from jobguard.celery.task.delivery import Notes, noted, notes_of, retry_due
+from jobguard.celery.task.delivery import Notes, noted, notes_of, retry_due, retry_error
 from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
@@ -197,7 +197,7 @@ def retry(self: Task, previous: Method, /, *args: Any, **kwargs: Any) -> Any:
 
 def _note_retry(request: Context, retry: Retry) -> None:
     if notes := _guarded(request):
-        notes.body.retry_at = retry_due(retry)
+        notes.body.retry_at, notes.body.retry_error = retry_due(retry), retry_error(retry)
         notes.own_call |= not _is_the_same_call(request, retry.sig)
         queue = retry.sig.options.get("queue") if retry.sig else None
         notes.queue = str(getattr(queue, "name", queue) or "")

@@ -36,6 +36,7 @@ from jobguard.runs.records.run import (
     Done,
     Ground,
     Open,
+    Retries,
     Verdict,
 )
 from jobguard.runs.state import Phase, RunState, states_of
@@ -154,6 +155,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     blocked_by: str | None = None
     queue: str = ""
     retry_at: datetime | None = None
+    retrying: Retries | None = None  # from its first retry until it ends, also while a retry is running
     abandoned: bool = False  # its host is gone, and only the job's next start will end it
     progress: RunProgress | None = None
     subtasks: RunSubtasks | None = None
@@ -294,10 +296,11 @@ def run(client: Client, id: str, *, stale: bool = False) -> Run:
     known += ended_runs(done)
     if not known:
         raise NotFound(f"no run of {occurrence.job} is known for {occurrence.stamp}")
+    history = (_attempt(kv, each) for kv in attempts for each in readable([kv], Attempt))
     return replace(
         with_subtasks(reader, known)[0],
         progress=_progress(known[0], checkpoint),
-        history=[_attempt(kv, each) for kv in attempts for each in readable([kv], Attempt)],
+        history=sorted(history, key=lambda each: (each.attempt, each.retry)),
         refusals=[each for each in read_refusals(refused) if each.run_id == known[0].id],
     )
 
@@ -387,6 +390,7 @@ def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
         fencing_token=int(held.create_revision) if held else None,
         sent_at=record.published_at,
         retry_at=record.retry_at,
+        retrying=record.retries,
         queue=record.queue,
         started_at=holder.since if holder else None,
         lock_id=lock_id(keys, keys.active(record.occurrence)) if holder else None,

@@ -8,8 +8,10 @@ from msgspec.structs import replace
 
 from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.reader import Reader, readable_by_name
+from jobguard.observe.wording import retries_text
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
+from jobguard.runs.records.run import Retries
 from jobguard.runs.records.subtasks import FailedDays, SubtaskError, Tally, Undone
 from jobguard.runs.subtasks import counting, patience, problems
 
@@ -22,6 +24,7 @@ class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
     `too_many_failed` goes by the policy `subtasks_may_fail`, and counts lost subtasks, too. `errors` has the
     first kinds of failure and loss. If `incomplete`, some subtasks could not be counted. `text` says it in a
     few words. If not all have succeeded, `repeat_warning` says what would go wrong in a repeat of the run.
+    If some are `retrying`, that field describes the one that has done so longest, a call of `retrying_task`.
     """
 
     sent: int
@@ -38,6 +41,12 @@ class RunSubtasks(msgspec.Struct, frozen=True, kw_only=True):
     is_loss: bool = False  # the lost subtasks are the problem, and not the failed ones
     why_not_reported: str = ""
     repeat_warning: str = ""
+    retrying: Retries | None = None
+    retrying_task: str = ""
+
+    @property
+    def about_retries(self) -> str:
+        return f"A call of {self.retrying_task} {retries_text(self.retrying)}" if self.retrying else ""
 
     @property
     def counts(self) -> str:
@@ -106,6 +115,7 @@ def repeat_warning(run: Undone | None) -> str:
 
 def _shown(tally: Tally, now: datetime) -> RunSubtasks:
     is_overdue, is_done = patience.is_overdue(tally, now), tally.succeeded == tally.sent and not tally.unsent
+    longest = min(tally.retrying, key=lambda each: each.retries.since, default=None)
     return RunSubtasks(
         sent=tally.sent + len(tally.unsent),
         succeeded=tally.succeeded,
@@ -121,4 +131,6 @@ def _shown(tally: Tally, now: datetime) -> RunSubtasks:
         errors=counting.reasons(tally),
         why_not_reported=problems.unreported(now, tally, now).error if tally.unreported else "",
         repeat_warning="" if is_done else repeat_warning(problems.undone(now, tally, now)),
+        retrying=longest.retries if longest else None,
+        retrying_task=longest.task if longest else "",
     )

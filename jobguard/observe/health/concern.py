@@ -146,6 +146,6 @@ def applies(record: Acknowledgement, concern: Concern, jobs: Mapping[str, JobHea
 
 def _has_lasted(job: JobHealth, since: datetime) -> bool:
     # Other runs may succeed next to one that hangs. And a run whose subtasks fail has succeeded by itself.
-    if job.state in (Kind.HANGING.state, *CLOSABLE):
+    if job.state in (Kind.HANGING.state, Kind.KEEPS_RETRYING.state, *CLOSABLE):
         return job.since is not None and job.since <= since
     return job.kind is Kind.SLOWER or job.succeeded_at is None or job.succeeded_at <= since

@@ -18,6 +18,7 @@ from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.episode import Episode, episode_of
 from jobguard.observe.health.lateness import Late
+from jobguard.observe.health.retrying import held_up_until, retrying
 from jobguard.observe.ids import run_id
 from jobguard.observe.problems import CLOSABLE, FAILURES, KINDS, URGENT, Kind
 from jobguard.observe.wording import clock, duration, sentence, why_ended
@@ -57,14 +58,15 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     """How a job stands.
 
     `state` is "well", "new" until a run has succeeded, "paused" or "disabled". Or it says what is wrong:
-    "hanging" if a run takes far longer than usual, the state of a late run, the latest verdict, "fails
-    often", or "slower" if runs take far longer than last month. `why` explains it in a sentence, and `since`
-    is when it began. `episode` sums up its recent failures, and `setbacks` has the work that is undone.
-    `run_id` names the run that is the cause, which was due at `nominal_time`. `lock_id` releases it if it is
-    running. `host` has it, or had it. `error` is what its task or its verdict says. If `by_hosts`, hosts
-    start the job themselves, so no beat can start or repeat it. `started_by` is then "command", "function" or
-    "apscheduler", if it is known. `route` explains why no worker starts a run, or has started it. `kind`
-    names the problem more exactly than `state`. `detail` is the part of the error that other jobs can share.
+    "hanging" if a run takes far longer than usual, "retrying" or "keeps retrying" if a task does, the state
+    of a late run, the latest verdict, "fails often", or "slower" if runs take far longer than last month.
+    `why` explains it in a sentence, and `since` is when it began. `episode` sums up its recent failures, and
+    `setbacks` has the work that is undone. `run_id` names the run that is the cause, which was due at
+    `nominal_time`. `lock_id` releases it if it is running. `host` has it, or had it. `error` is what its task
+    or its verdict says. If `by_hosts`, hosts start the job themselves, so no beat can start or repeat it.
+    `started_by` is then "command", "function" or "apscheduler", if it is known. `route` explains why no
+    worker starts a run, or has started it. `kind` names the problem more exactly than `state`. `detail` is
+    the part of the error that other jobs can share.
     """
 
     job: str
@@ -183,7 +185,7 @@ def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
         found = (
             found or _problem_of_ended_runs(job, facts, find, now) or _lesser_problem(job, facts, find, now)
         )
-    if found is None:
+    if (found := _with_retries(job, facts, found)) is None:
         return job
     if found.kind in CLOSABLE:
         found = replace(found, episode=_episode_of_subtasks(facts, now))
@@ -268,7 +270,8 @@ def _problem_of_open_runs(
         return job.having(Kind.ABANDONED, run.why, run.occurrence, error=run.why, detail=Kind.ABANDONED.value)
     running = (each for each in facts.runs if each.is_at_work)
     for run in sorted(running, key=lambda each: each.started_at or now):
-        if run.started_at and now > _hangs_from(facts.definition, summary, run, run.started_at):
+        began = held_up_until(run, facts.accounts, now) or run.started_at
+        if began and now > _hangs_from(facts.definition, summary, run, began):
             return _hanging(job, summary, run, now)
     if overdue:
         found = _late(job, overdue[0], overdue[0].kind, find)
@@ -280,6 +283,15 @@ def _problem_of_open_runs(
         why = f"{run.lost} attempts of its run were lost.{progress}"
         return job.having(Kind.CRASHING, why, run.occurrence)
     return None
+
+
+def _with_retries(job: JobHealth, facts: JobFacts, found: JobHealth | None) -> JobHealth | None:
+    """Return the job with its retries as its problem, unless the problem that was `found` matters more."""
+    case = retrying(facts.runs, facts.summary.retried, facts.accounts)
+    if case is None or (found and not case.comes_before(found.kind, is_quiet=found.has_routine_failure)):
+        return found
+    error = case.retries.error
+    return job.having(case.kind, case.why, case.run, since=case.retries.since, error=error, detail=error)
 
 
 def _hangs_from(
@@ -372,7 +384,8 @@ def _problem_of_ended_runs(
             f"No host started the run due at {clock(due, job.zone)}, and a beat took the job over only later."
         )
         return job.having(Kind.NO_HOST, why, since=due, nominal_time=due)
-    if skips and _is_blocked(skips) and not job.paused and not job.running:
+    is_busy = job.running or any(run.retrying for run in facts.runs)
+    if skips and _is_blocked(skips) and not job.paused and not is_busy:
         why = f"The last {skips.count} runs were skipped. {why_ended(skips.last, job.zone)}"
         return job.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)
     if facts.failing:

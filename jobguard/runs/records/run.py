@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import asdict
 
 from jobguard.runs.keys import Occurrence, moment
@@ -15,6 +16,23 @@ from jobguard.system.struct_types import build_decoders, structs_in
 
 RERUN_WAIT_MAX = timedelta(days=1)  # how long a rerun or retry, which blocks its job, may wait for a worker
 BY_HAND = ("manual", "backfill")  # the triggers of runs that an operator has started
+RETRY_ERROR_MAX = 300  # each retry stores its error
+
+
+class Retries(Struct, frozen=True, kw_only=True):
+    """A task has asked for `count` retries: for the first one `since`, and for the latest one `at`.
+
+    `error` is the exception of the latest one. It is empty if the task gave none.
+    """
+
+    since: datetime
+    at: datetime
+    count: int
+    error: str = ""
+
+    @property
+    def seconds(self) -> float:
+        return max((self.at - self.since).total_seconds(), 0.0)
 
 
 class Open(Record, frozen=True, kw_only=True):
@@ -34,6 +52,7 @@ class Open(Record, frozen=True, kw_only=True):
     deadline: datetime | None = None  # the latest start of the first attempt
     not_before: datetime | None = None  # the leading beat publishes attempt n no earlier, to slow down reruns
     retry_at: datetime | None = None  # when retry r is due; the attempt that asked for it has set this
+    retries: Retries | None = None  # of attempt n; builds before 0.5.0 drop it when they write the record
     published: int = 0  # how often attempt n was published; 0 also if a beat was about to, and died
     published_at: datetime | None = None  # the last time
     planner: str = ""  # the nonce of the leading beat that is about to publish attempt n, or did
@@ -74,6 +93,8 @@ class Open(Record, frozen=True, kw_only=True):
         if self.waiting:
             return Done.new(**asdict(self.waiting.done) | how | {"verdict": verdict})
         known = ("job", "nominal", "task", "trigger", "n", "r", "lost", "killed")
+        if self.retries:
+            how = {"retried_s": round(self.retries.seconds, 3), **how}
         if verdict is Verdict.LATE:
             how = {"queue": self.queue, "deadline": self.deadline, **how}
         return Done.new(verdict=verdict, **{name: getattr(self, name) for name in known}, **how)
@@ -239,6 +260,7 @@ class Done(Record, frozen=True, kw_only=True):
     deadline: datetime | None = None  # likewise
     workers: str = ""  # what they were doing when a beat dropped it as late; only for people
     killed: bool = False  # as in Open
+    retried_s: float = 0.0  # from its first retry to its last one
 
     @classmethod
     def new(cls, *, verdict: Verdict, ground: str = "", **fields: Any) -> "Done":

@@ -12,6 +12,7 @@ import msgspec
 
 from jobguard.runs.keys import Occurrence, moment
 from jobguard.runs.records.encoding import Record, decode
+from jobguard.runs.records.run import Retries
 from jobguard.runs.setbacks import Recent
 from jobguard.system.struct_types import build_decoders, structs_in
 
@@ -134,6 +135,15 @@ class WorkflowEnd(msgspec.Struct, frozen=True, kw_only=True):
     error: str
 
 
+class RetryingSubtask(_Part, frozen=True, kw_only=True):
+    """A subtask that has asked for a retry, and has not ended since. Its times are by the store's clock."""
+
+    sender: str
+    number: int
+    task: str
+    retries: Retries
+
+
 class Tally(Record, frozen=True, kw_only=True):
     """The account of one run's subtasks, stored under subtasks/<job>/<nominal>."""
 
@@ -162,6 +172,9 @@ class Tally(Record, frozen=True, kw_only=True):
     unnumbered: dict[str, int] = {}  # by task: the failures of subtasks that have no number
     chords: dict[str, str] = {}  # by a digest of each callback: its task, or "" once it was sent
     unsent: list[str] = []  # the tasks of the callbacks that can no longer be sent
+    retrying: tuple[RetryingSubtask, ...] = ()  # only some of them; see subtasks/retries.py
+    retried_s: float = 0.0  # the longest that one of those has retried before it succeeded
+    retried_until: datetime | None = None  # the latest such success
 
     @property
     def waiting(self) -> int:
@@ -179,6 +192,9 @@ class OpenAccount(Record, frozen=True, kw_only=True):
     quiet_since: datetime | None = None  # a subtask has been due since then, and none has reported
     text: str = ""  # the counts
     holders: tuple[str, ...] = ()  # as in Tally
+    retrying: tuple[RetryingSubtask, ...] = ()  # likewise
+    retried_until: datetime | None = None  # likewise
+    usually_retried: list[float] = []  # the job's `FailedDays.retried`, while subtasks are retrying
     # The run's task stores these with its outcome, because its worker may die before the next report.
     sent: dict[str, Series] = {}
     cut: bool = False
@@ -251,6 +267,7 @@ class FailedDays(Record, frozen=True, kw_only=True):
     """
 
     runs: dict[date, int] = {}
+    retried: list[float] = []  # as in JobSummary, but of the subtasks
     recent: Recent | None = None
 
 

@@ -43,6 +43,17 @@ class SubtaskEnd:
     is_once: bool = False  # its task has the option `"window": "run"`
 
 
+@dataclass(frozen=True, slots=True)
+class SubtaskRetry:
+    """A delivery of a subtask has asked for retry number `count`."""
+
+    subtask: Subtask
+    task: str
+    due: datetime
+    count: int
+    error: str = ""
+
+
 @dataclass(slots=True)
 class Report:
     """What a worker knows about the subtasks of one run, and has not stored yet."""
@@ -52,6 +63,7 @@ class Report:
     ended: list[SubtaskEnd] = field(default_factory=list)
     workflow: SubtaskEnd | None = None  # the subtask that has ended the run's workflow
     retries: dict[str, datetime] = field(default_factory=dict)  # by series: when the latest is due
+    retrying: dict[tuple[str, int], SubtaskRetry] = field(default_factory=dict)  # by series and number
     doubts: dict[str, str] = field(default_factory=dict)  # by series: as in Series
     callbacks: set[str] = field(default_factory=set)  # the digests of those that were sent
     holders: dict[str, Holding | None] = field(default_factory=dict)  # None if it holds nothing any more

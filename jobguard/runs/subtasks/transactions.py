@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, prefix_end, put_op
 from jobguard.etcd.wire import RangeRequest, RequestOp, TxnResponse, int64
-from jobguard.runs.job_summary import DAYS
+from jobguard.runs.job_summary import DAYS, with_retried
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.encoding import Record, encode, first_readable, readable
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.subtasks import FailedDays, Failing, OpenAccount, Origin, Tally
-from jobguard.runs.subtasks import problems
+from jobguard.runs.subtasks import problems, retries
 from jobguard.runs.subtasks.counting import Report, added, concluded, has_too_many_failed, text
 from jobguard.runs.subtasks.patience import Sight, deadlines, given_up
 from jobguard.runs.transaction_parts import Fence, Seen, Transaction, first, kvs, only_if, see
@@ -95,6 +95,7 @@ def store(
     tally = with_report(before, report, seen.account.record if seen.account else None, seen.now)
     if sight:
         tally = given_up(tally, sight, seen.now)
+    tally = retries.followed(tally, report.retrying.values(), seen.now)
     tally = concluded(tally, has_task_ended=seen.has_task_ended, now=seen.now)
     # A run that waits has no problem before its subtasks have ended. Its verdict then raises the alarm.
     is_judged = not (origin.waits and seen.is_open) or (seen.has_task_ended and not tally.waiting)
@@ -108,9 +109,14 @@ def store(
     if not (tally.is_problem or tally.waiting or seen.is_open) and (seen.account or tally != before):
         recent = problems.recorded_success(recent, run, tally, failing, seen.now)
     days = replace(days or FailedDays(), recent=recent) if days or recent else None
+    usual = days.retried if days else []
+    account = _open_account(seen, origin, tally, usual)
+    is_settled_now = account is None and (seen.account or not seen.tally)
+    if is_settled_now and (retried := with_retried(usual, tally.retried_s)) != usual:
+        days = replace(days or FailedDays(), retried=retried)
     changes: list[tuple[bytes, Seen[Any] | None, Record | None]] = [
         (keys.subtasks(run), seen.tally, tally),
-        (keys.open_account(run), seen.account, _open_account(seen, origin, tally)),
+        (keys.open_account(run), seen.account, account),
         (keys.failed_subtasks(run.job), seen.failing, failing),
         (keys.unreported_subtasks(run.job), seen.unreported, unreported),
         (keys.subtask_days(run.job), seen.days, days),
@@ -182,14 +188,21 @@ def _plus(days: FailedDays | None, day: date, count: int) -> FailedDays:
     return replace(days or FailedDays(), runs=kept)
 
 
-def _open_account(seen: Stored, origin: Origin, tally: Tally) -> OpenAccount | None:
+def _open_account(seen: Stored, origin: Origin, tally: Tally, usual: list[float]) -> OpenAccount | None:
     if not (waits := list(deadlines(tally))):
-        return OpenAccount(origin=origin) if seen.is_open else None
+        return OpenAccount(origin=origin, retried_until=tally.retried_until) if seen.is_open else None
     look_at = min(until for _, _, until in waits)
     if tally.sending and tally.last_sent and seen.has_task_ended:
         look_at = min(look_at, tally.last_sent + timedelta(seconds=tally.timeout_s))
     quiet_since = min(since for _, since, _ in waits)
     holders = tuple(sorted(tally.holders))
     return OpenAccount(
-        origin=origin, look_at=look_at, quiet_since=quiet_since, text=text(tally), holders=holders
+        origin=origin,
+        look_at=look_at,
+        quiet_since=quiet_since,
+        text=text(tally),
+        holders=holders,
+        retrying=tally.retrying,
+        retried_until=tally.retried_until,
+        usually_retried=usual if tally.retrying else [],
     )

@@ -10,7 +10,8 @@ import pytest
 from celery import Celery, chain, chord, group
 from celery.exceptions import ChordError, TaskRevokedError, WorkerLostError
 
-from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.encoding import readable
+from jobguard.runs.records.run import Attempt, Verdict
 from tests.celery.worker.test_deaths import stopped
 from tests.harness.celery_version import needs_celery
 from tests.harness.workers import PATIENCE_S, Bench, until
@@ -196,6 +197,9 @@ def test_autoretry_is_a_retry(bench: Bench, app: Celery) -> None:
     assert get(bench.signature(app, occurrence, "autoretry").apply_async()) == 2
     assert (bench.verdict(occurrence).verdict, bench.verdict(occurrence).r) == (Verdict.RAN, 2)
     assert [line["r"] for line in bench.journal(occurrence)] == [0, 1, 2]
+    history = readable(bench.client.prefix(bench.keys.attempts(occurrence)).kvs, Attempt)
+    assert [each.error for each in history] == ["ValueError: not yet", "ValueError: not yet", ""]
+    assert bench.verdict(occurrence).retried_s > 0
 
 
 @pytest.mark.covers("C2", "P13")

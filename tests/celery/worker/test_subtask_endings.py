@@ -1,5 +1,6 @@
 """A subtask has failed whenever Celery gives it up, also where Celery takes an unusual way."""
 
+import pickle
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -8,7 +9,7 @@ import pytest
 from billiard.einfo import ExceptionInfo
 from celery import Celery
 from celery.contrib.testing.mocks import TaskMessage
-from celery.exceptions import WorkerLostError
+from celery.exceptions import Retry, WorkerLostError
 from celery.worker.request import Request
 
 from jobguard.celery.worker.subtasks import ReportsSubtask
@@ -45,3 +46,12 @@ def test_a_death_counts_even_if_the_result_backend_refuses_it(delivery: Any) -> 
 def test_a_revoke_by_a_stamp_counts_although_the_id_is_not_revoked(delivery: Any) -> None:
     delivery.terminate(pool=Mock())
     assert errors_of(delivery) == ["it was revoked"]
+
+
+@pytest.mark.parametrize(
+    ("cause", "error"), [(OSError("password=hunter2"), "OSError: password=••••••"), (None, "")]
+)
+def test_a_retry_is_no_ending_and_has_its_error(delivery: Any, cause: Exception | None, error: str) -> None:
+    delivery.note_body_end(pickle.loads(pickle.dumps(Retry(exc=cause, when=5))))  # as from a pool process
+    (retry,) = delivery._main.subtasks.note_retry.call_args.args
+    assert (retry.count, retry.error, errors_of(delivery)) == (1, error, [])

@@ -60,7 +60,7 @@ _REGRESSIONS = [
             "jobguard.celery.worker.subtasks",
             "SubtaskReports.note_retry",
             r"""
--        self._retries.append((subtask, due))
+-        self._retries.append(retry)
 +        pass
 """,
         ),
