@@ -37,6 +37,8 @@ jobguard.celery.task
 jobguard.celery
 jobguard.cli
 jobguard.doctor.store
+jobguard.doctor.database
+jobguard.doctor.findings
 jobguard.alarms jobguard.schedules jobguard.provision
 jobguard.operate
 jobguard.observe

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from jobguard.client import Client
-    from jobguard.doctor.store import Finding
+    from jobguard.doctor.findings import Finding
     from jobguard.operate.import_schedules import OldSchedule
 
 obey_setting()

@@ -9,7 +9,8 @@ import click
 from jobguard.cli.command import OUTPUT, one_line, print_json
 from jobguard.cli.options import NAME_THE_STORE, no_store_is_set, read_settings, store_options
 from jobguard.client import Client
-from jobguard.doctor.store import NO_BEAT_NEEDED, Diagnosis, Finding, check_store, diagnosis, failed, warned
+from jobguard.doctor.findings import Diagnosis, Finding, diagnosis, failed, warned
+from jobguard.doctor.store import NO_BEAT_NEEDED, check_store
 from jobguard.errors import ConfigurationError
 from jobguard.postgres.installing import only_reading
 

@@ -12,7 +12,7 @@ from celery.exceptions import ImproperlyConfigured
 from jobguard.celery.ask_workers import WorkerNode, redelivery_s, route_of, task_names
 from jobguard.celery.beat.schedule.job import Job
 from jobguard.celery.task.call_limit_option import OPTION
-from jobguard.doctor.store import Finding, failed, passed, warned
+from jobguard.doctor.findings import Finding, failed, passed, warned
 from jobguard.observe.wording import named
 from jobguard.runs.records.schedule import CLEAN_UP
 

@@ -35,6 +35,7 @@ from jobguard.celery.worker.remote_control import SERVES, has_no_lease, read_ser
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.client import Client
 from jobguard.doctor.broker import broker, explained, messages, remedy, strangers, unserved_queues
+from jobguard.doctor.findings import Finding, failed, passed, run_check, warned
 from jobguard.doctor.schedulers import (
     Facts,
     active_schedule,
@@ -46,16 +47,11 @@ from jobguard.doctor.schedulers import (
 )
 from jobguard.doctor.store import (
     CONFIRM_DST,
-    Finding,
     check_store,
     clock_change,
-    failed,
     guarding_workers,
     latest_verdicts,
     longest_runs,
-    passed,
-    run_check,
-    warned,
 )
 from jobguard.errors import ConfigurationError, JobguardError
 from jobguard.inputs.variables import variable

@@ -30,7 +30,7 @@ from jobguard.celery.scheduler_tables import (
     shared_entries,
 )
 from jobguard.client import Client
-from jobguard.doctor.store import Finding, failed, passed, warned
+from jobguard.doctor.findings import Finding, failed, passed, warned
 from jobguard.jobs.policy import DEFAULTS, Policy
 from jobguard.jobs.times import At
 from jobguard.observe.facts.beats import Schedulers

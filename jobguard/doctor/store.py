@@ -7,23 +7,22 @@ No check changes anything, and a failed check does not stop the others.
 import math
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from importlib.metadata import version
-from typing import Literal
-
-import msgspec
 
 from jobguard import observe
 from jobguard.alarms.outbox import JobEvent
 from jobguard.client import Client
+from jobguard.doctor.database import check_database
+from jobguard.doctor.findings import Finding, failed, passed, run_check, warned
 from jobguard.errors import Compacted, JobguardError, ServerError, Unavailable
 from jobguard.etcd.clocks import AGREE_S, offset_text
 from jobguard.etcd.http import NotConnected
 from jobguard.etcd.space import read_space
 from jobguard.etcd.wire import Member
-from jobguard.inputs.urls import ignored_schema, is_database, is_loopback
+from jobguard.inputs.urls import is_database, is_loopback
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times
 from jobguard.observe.facts.alarms import alarms
@@ -33,8 +32,6 @@ from jobguard.observe.health.store_health import etcd_room_commands, store_conce
 from jobguard.observe.problems import DATA_LOST, RENEW, STORE, STORE_FIRST
 from jobguard.observe.reader import Reader, last_written
 from jobguard.observe.wording import duration, named
-from jobguard.operate.error_codes import kind_of
-from jobguard.postgres.facts import SERVER_PATH, Server
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import NOTIFY, Receipt
 from jobguard.runs.records.encoding import first_readable, readable
@@ -44,23 +41,11 @@ from jobguard.runs.records.worker import Worker
 
 CONFIRM_DST = "move it out of that hour, or confirm that the default dst=once is meant"
 
-_FIX_DATABASE = (
-    "start the database, or correct its URL in jobguard_endpoints. If it has too many connections, raise "
-    "max_connections or the CONNECTION LIMIT of the role, or use PgBouncer"
-)
-
-_FIX_SCHEMA = (
-    "if other environments use this database, give each of them its own JOBGUARD_NAMESPACE. A new namespace "
-    "begins without records. If none does, remove the schema from jobguard's URL"
-)
-
 _IF_JUST_SET = "If you have just done that, repeat this check once a beat has started"
 _SET_HEARTBEAT = (
     "set JOBGUARD_HEARTBEAT for all beats to the URL of a monitor on another machine, such as Healthchecks "
     f"(docs/alarms.md). {_IF_JUST_SET}"
 )
-
-_AS_ADMIN = "have an administrator run:"
 
 _TIMEOUT_S = 2.0
 _RUNS_MAX = 2000
@@ -75,57 +60,7 @@ _CHANGES_MAX = 10_000  # about 2,000 runs
 _FIXED = {(3, 4): 42, (3, 5): 32, (3, 6): 12}
 """The first patch of each series without known faults in leases and revisions, by etcd's changelog."""
 
-Status = Literal["pass", "warn", "fail"]
-
-
-class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of one check. `check` is its stable name. `fix` says what to do, if anything."""
-
-    check: str
-    status: Status
-    text: str
-    fix: str = ""
-
-
-class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
-    """All findings, and the status of the worst."""
-
-    worst: Status
-    findings: list[Finding]
-
-
-Check = Callable[[], Iterable[Finding]]
-
-
-def diagnosis(findings: Iterable[Finding]) -> Diagnosis:
-    found = list(findings)
-    seen = {each.status for each in found}
-    worst: Status = "fail" if "fail" in seen else "warn" if "warn" in seen else "pass"
-    return Diagnosis(worst=worst, findings=found)
-
-
-def passed(check: str, text: str) -> Finding:
-    return Finding(check=check, status="pass", text=text)
-
-
-def warned(check: str, text: str, fix: str) -> Finding:
-    return Finding(check=check, status="warn", text=text, fix=fix)
-
-
-def failed(check: str, text: str, fix: str) -> Finding:
-    return Finding(check=check, status="fail", text=text, fix=fix)
-
-
 NO_BEAT_NEEDED = passed("beats", "no beat leads, and none is needed: hosts start all jobs themselves")
-
-
-def run_check(check: str, look: Check) -> Iterator[Finding]:
-    """Run the check `look`. If it raises a JobguardError, yield a failed finding with the name `check`."""
-    try:
-        yield from look()
-    except JobguardError as error:
-        fix = kind_of(error).next_step or "see the other findings"
-        yield failed(check, f"cannot be checked: {error}", fix)
 
 
 # --- its nodes, and the way to them ---------------------------------------------------------------
@@ -134,7 +69,13 @@ def run_check(check: str, look: Check) -> Iterator[Finding]:
 def check_store(client: Client) -> Iterator[Finding]:
     """Check the store from this host. If no endpoint answers, that is the only finding."""
     if is_database(client.urls[0]):
-        yield from _check_database(client)
+        is_usable = True
+        for each in check_database(client, max(_TIMEOUT_S, client.timeout)):  # a login may be slow
+            is_usable &= each.status != "fail"
+            yield each
+        if is_usable:
+            yield from _check_clock(client)
+            yield from _check_contents(client)
         return
     nodes = [client.at([url], timeout=_TIMEOUT_S) for url in client.urls]
     with ThreadPoolExecutor(len(nodes)) as pool:
@@ -351,76 +292,6 @@ def _check_clock(client: Client) -> Iterator[Finding]:
         yield warned("clock", text, fix)
     else:
         yield passed("clock", "this host's clock agrees with the store's")
-
-
-# --- a store in PostgreSQL ------------------------------------------------------------------------
-
-
-def _check_database(client: Client) -> Iterator[Finding]:
-    try:
-        answer = client.endpoints.page(SERVER_PATH, max(_TIMEOUT_S, client.timeout))  # a login may be slow
-        server = msgspec.json.decode(answer.body, type=Server)
-    except Unavailable as error:
-        yield failed("endpoints", f"the database does not answer: {error}", _FIX_DATABASE)
-        return
-    yield passed("endpoints", "the database answers")
-    if text := ignored_schema(client.urls[0], client.namespace):
-        yield warned("endpoints", text, _FIX_SCHEMA)
-    found = list(_obstacles(server)) or list(
-        run_check("database", lambda: [passed("database", observe.cluster(client).summary)])
-    )
-    yield from found
-    yield from _check_durability(server)
-    if all(each.status == "pass" for each in found):
-        yield from run_check("connections", lambda: [_check_connections(client, server)])
-        yield from _check_clock(client)
-        yield from _check_contents(client)
-
-
-def _obstacles(server: Server) -> Iterator[Finding]:
-    """Yield the reasons why jobguard cannot use this database at all."""
-    role = server.role
-    if server.is_standby:
-        fix = "put the primary server's URL in jobguard_endpoints"
-        yield failed("database", "the URL leads to a read-only replica", fix)
-    elif server.is_read_only:
-        fix = f"ALTER ROLE {role} IN DATABASE {server.database} SET default_transaction_read_only = off"
-        fix = f"make room, if a full disk has made the database read-only. Otherwise {_AS_ADMIN} {fix}"
-        yield failed("database", f"all transactions of the role {role} are read-only", fix)
-    if not server.has_rights and server.has_schema:
-        fix = f"GRANT ALL ON SCHEMA jobguard TO {role}; GRANT ALL ON ALL TABLES IN SCHEMA jobguard TO {role}"
-        yield failed("rights", f"the role {role} lacks rights on the schema jobguard", f"{_AS_ADMIN} {fix}")
-    elif not server.has_rights:
-        fix = f"CREATE SCHEMA jobguard AUTHORIZATION {role}"
-        yield failed("rights", f"the role {role} may not create the schema jobguard", f"{_AS_ADMIN} {fix}")
-
-
-def _check_durability(server: Server) -> Iterator[Finding]:
-    if not server.synchronous_commit:
-        yield warned(
-            "durability",
-            "synchronous_commit = off, so a crash may undo the last commits of your tasks. jobguard turns it "
-            "on for its own",
-            f"unless you have chosen that: ALTER ROLE {server.role} SET synchronous_commit = on",
-        )
-    if not server.fsync:
-        text = "fsync = off, so after a power failure runs may start twice"
-        yield warned("durability", text, "set fsync = on in postgresql.conf")
-
-
-def _check_connections(client: Client, server: Server) -> Finding:
-    """Compare what the database has left with one connection for each process that may use it."""
-    beat = leading_beat(observe.leaders(client).items)
-    pools = [each.concurrency * (each.pool == "prefork") for each in guarding_workers(client).values()]
-    needed = (beat.candidates if beat else 0) + len(pools) + sum(pools) + 1
-    text = f"when all workers are busy, jobguard needs {needed}, with one for a command or the web UI"
-    if server.is_pooled:
-        return passed("connections", f"a pooler shares the server's connections, and hides its limit; {text}")
-    text = f"the database has {server.connections} connections left for jobguard; {text}"
-    if server.connections >= needed:
-        return passed("connections", text)
-    fix = f"{server.limited_by} {server.limit + needed - server.connections}"
-    return warned("connections", text, f"lower the workers' concurrency, use PgBouncer, or {_AS_ADMIN} {fix}")
 
 
 # --- its jobs, and who is notified of their problems ----------------------------------------------

@@ -14,7 +14,6 @@ class DatabaseStatus(wire.StatusResponse, frozen=True):
     began: float = 0.0  # in seconds since 1970
     first_revision: int = 0  # of this cluster, if there was a former one; 0 once it cannot be read any more
     kept_revision: int = 0  # the former cluster's last one that was not lost; 0 if that is unknown
-    has_schema: bool = True
     neighbours: Neighbours = Neighbours()
 
 
@@ -27,6 +26,8 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     is_read_only: bool
     has_schema: bool
     has_rights: bool  # to use the schema, or to create what is missing of it
+    owner: str | None  # of the schema
+    shared_role: str | None  # of which both the owner and this role are members
     synchronous_commit: bool
     fsync: bool
     is_pooled: bool
@@ -66,7 +67,15 @@ SELECT json_build_object(
             SELECT bool_and(has_table_privilege(oid, needed))
             FROM pg_class, unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) needed
             WHERE relnamespace = ours.oid AND relkind = 'r'), has_schema_privilege(ours.oid, 'CREATE'))
+            AND NOT EXISTS (SELECT FROM pg_proc
+                WHERE pronamespace = ours.oid AND NOT has_function_privilege(oid, 'EXECUTE'))
         END,
+    'owner', ours.nspowner::regrole::text,
+    'shared_role', (
+        SELECT roleid::regrole::text FROM pg_auth_members
+        WHERE member = ours.nspowner AND NOT pg_has_role(member, 'USAGE') AND pg_has_role(roleid, 'USAGE')
+            AND has_database_privilege(roleid, current_database(), 'CREATE')
+        ORDER BY roleid LIMIT 1),
     'synchronous_commit', current_setting('synchronous_commit') <> 'off',
     'fsync', current_setting('fsync')::boolean,
     'is_pooled', pg_backend_pid() <> %d,

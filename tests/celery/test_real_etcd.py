@@ -8,7 +8,8 @@ import pytest
 
 from jobguard import observe
 from jobguard.client import Client
-from jobguard.doctor.store import Finding, check_store, fixed_in
+from jobguard.doctor.findings import Finding
+from jobguard.doctor.store import check_store, fixed_in
 from tests.client.test_keys_and_transactions import compact
 from tests.harness.accounts import PASSWORD, add_user, enable
 from tests.harness.beats import PATIENT, beats

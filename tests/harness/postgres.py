@@ -62,6 +62,13 @@ def _installation() -> tuple[Path, Path, dict[str, Any]]:
     return programs, data, how
 
 
+def tool(name: str, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+    """Run one of the server's programs, such as pg_dump."""
+    programs, _, how = _installation()
+    command = [programs / name, *arguments]
+    return subprocess.run(command, input=stdin, capture_output=True, check=False, timeout=120, **how)
+
+
 @dataclass
 class Postgres(Node):
     """A server. Its `url` is that of the database `app`."""
@@ -153,11 +160,9 @@ class Postgres(Node):
 
     def backup(self) -> Path:
         """Copy the files of the running server, and return the copy."""
-        programs, _, how = _installation()
         copy = self.data.with_name(f"data{next(_number)}")
-        command = [programs / "pg_basebackup", "-d", self.url_of("postgres", "postgres"), "-D", copy]
-        command += ["--checkpoint=fast", "--no-sync"]
-        ended = subprocess.run(command, capture_output=True, check=False, timeout=120, **how)
+        source = self.url_of("postgres", "postgres")
+        ended = tool("pg_basebackup", "-d", source, "-D", str(copy), "--checkpoint=fast", "--no-sync")
         assert ended.returncode == 0, ended.stderr
         return copy
 

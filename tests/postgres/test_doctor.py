@@ -6,7 +6,8 @@ from datetime import UTC, datetime
 import pytest
 
 from jobguard import Client
-from jobguard.doctor.store import Finding, check_store
+from jobguard.doctor.findings import Finding
+from jobguard.doctor.store import check_store
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.worker import Worker
@@ -19,6 +20,11 @@ def url(server: Postgres, database: str, admin: Admin) -> str:
     """The database belongs to a role of the same name, whose limits concern no other test."""
     admin.execute(f"CREATE ROLE {database} LOGIN; ALTER DATABASE {database} OWNER TO {database}")
     return server.url_of(database, database)
+
+
+@pytest.fixture(autouse=True)
+def no_restore_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobguard.postgres.installing.WAIT_S", 0)
 
 
 def findings(url: str, check: str) -> list[Finding]:
@@ -41,6 +47,15 @@ def add_worker(client: Client) -> None:
         ),
         ("REASSIGN OWNED BY {0} TO postgres", "rights", "fail", "lacks rights on the schema"),
         ("REVOKE DELETE ON jobguard.changes FROM {0}", "rights", "fail", "lacks rights on the schema"),
+        (
+            "REVOKE ALL ON ALL FUNCTIONS IN SCHEMA jobguard FROM PUBLIC, {0}",
+            *("rights", "fail", "lacks rights on the schema"),
+        ),
+        (
+            "CREATE ROLE {0}_shared; CREATE ROLE {0}_old; GRANT {0}_shared TO {0}, {0}_old; "
+            "REASSIGN OWNED BY {0} TO {0}_old; ALTER DATABASE {0} OWNER TO {0}_shared",
+            *("rights", "fail", r"belongs to the login \w+_old, and not to \w+_shared"),
+        ),
         ("ALTER DATABASE {0} SET synchronous_commit = off", "durability", "warn", "synchronous_commit = off"),
         ("ALTER ROLE {0} CONNECTION LIMIT 5", "connections", "warn", "has 5 connections left .* needs 10,"),
         ("ALTER DATABASE {0} CONNECTION LIMIT 5", "connections", "warn", "has 4 connections left"),

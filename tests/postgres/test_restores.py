@@ -1,6 +1,5 @@
 """A restore succeeds while jobguard's processes run, and what it leaves behind heals or gets a sentence."""
 
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -13,17 +12,11 @@ from jobguard import Client, observe
 from jobguard.errors import JobguardError
 from jobguard.postgres import installing
 from jobguard.postgres.schema import schema_sql
-from tests.harness.postgres import Postgres, _installation
+from tests.harness.postgres import Postgres, tool
 from tests.harness.stores import eventually
 from tests.postgres.conftest import Admin, connections, value
 from tests.postgres.test_operators import run
 from tests.postgres.test_upgrade import OLD_PUT, create_as_0_4
-
-
-def tool(name: str, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    programs, _, how = _installation()
-    command = [programs / name, *arguments]
-    return subprocess.run(command, input=stdin, capture_output=True, check=False, timeout=120, **how)
 
 
 def dump(url: str, *options: str) -> bytes:

@@ -28,7 +28,8 @@ from jobguard.cli import main
 from jobguard.client import Client
 from jobguard.doctor.broker import redelivered_after
 from jobguard.doctor.celery_app import WorkerReports, call_limits, check_app
-from jobguard.doctor.store import Finding, check_store, clock_change, diagnosis
+from jobguard.doctor.findings import Finding, diagnosis
+from jobguard.doctor.store import check_store, clock_change
 from jobguard.jobs.times import cron
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.run import Done, Verdict

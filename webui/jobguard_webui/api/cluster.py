@@ -3,7 +3,8 @@
 from flask import Blueprint
 
 from jobguard import observe
-from jobguard.doctor.store import Diagnosis, check_store, diagnosis
+from jobguard.doctor.findings import Diagnosis, diagnosis
+from jobguard.doctor.store import check_store
 from jobguard_webui.api.endpoint import operation
 from jobguard_webui.reading import first_page, read, store
 

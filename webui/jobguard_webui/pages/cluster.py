@@ -4,7 +4,8 @@ from flask import Blueprint, render_template
 from flask.typing import ResponseReturnValue
 
 from jobguard import observe
-from jobguard.doctor import store as doctor
+from jobguard.doctor.findings import diagnosis
+from jobguard.doctor.store import check_store
 from jobguard_webui.reading import store
 
 bp = Blueprint("cluster", __name__, url_prefix="/cluster")
@@ -18,5 +19,5 @@ def show() -> ResponseReturnValue:
 
 @bp.get("/doctor")
 def examine() -> ResponseReturnValue:
-    found = doctor.diagnosis(doctor.check_store(store().client))
+    found = diagnosis(check_store(store().client))
     return render_template("cluster/doctor.html", diagnosis=found)
