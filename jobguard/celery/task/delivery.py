@@ -18,6 +18,7 @@ from jobguard.celery.task.message_fate import Death, Fate, MessageFacts, NotRun,
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.task.shared_files import WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
+from jobguard.celery.task.time_limit import time_limit_s
 from jobguard.inputs.masking import arguments_text, error_text
 from jobguard.runs import claims
 from jobguard.runs.keys import Keys, Occurrence, run_key
@@ -124,6 +125,7 @@ class Delivery:
         # A retry's arguments are not stored, because the task may have put any of its data there.
         arguments = None if self.r else arguments_text(self.request.args, self.request.kwargs)
         call: dict[str, Any] = {"task_id": self.request.id, "arguments": arguments, "spared_s": spared_s}
+        call["time_limit_s"] = time_limit_s(self.task, self.request)
         return Attempt(**self._fields(), **call, pid=pid, child=child, since=datetime.now(UTC))
 
     def done_without_claim(self, verdict: Verdict, reason: str, **more: Any) -> Done:

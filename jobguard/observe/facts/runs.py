@@ -148,6 +148,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     started_at: datetime | None = None
     finished_at: datetime | None = None
     duration_seconds: float | None = None
+    time_limit_seconds: float | None = None  # while it is running, if its task or command has one
     error: str = ""
     output: str = ""
     count: int = 1
@@ -393,6 +394,7 @@ def _open_run(keys: Keys, state: RunState, record: Open) -> Run:
         retrying=record.retries,
         queue=record.queue,
         started_at=holder.since if holder else None,
+        time_limit_seconds=holder.time_limit_s if holder else None,
         lock_id=lock_id(keys, keys.active(record.occurrence)) if holder else None,
     )
 

@@ -119,6 +119,7 @@ class Active(Record, frozen=True, kw_only=True):
     arguments: str | None = None  # of the message, masked and cut; None in a retry, and from older code
     # The body may outlive its lease, at most until its worker has been silent for so long.
     spared_s: float = 0.0
+    time_limit_s: float | None = None  # how long its task may take; workers before 0.5.0 do not say
 
     @property
     def holder(self) -> str:
