@@ -67,8 +67,8 @@ def last_due(at: time, jobs: Jobs, now: datetime) -> datetime:
 
 
 def usual_zone(jobs: Iterable[JobHealth]) -> tzinfo:
-    """Return the zone that most crontabs have, which is the application's. Intervals have UTC."""
-    for name, _ in Counter(each.zone for each in jobs if each.zone != "UTC").most_common(1):
+    """Return the zone that most jobs have, which is the application's."""
+    for name, _ in Counter(each.zone for each in jobs).most_common(1):
         with suppress(ValueError):  # this host lacks it
             return zone_called(name)
     return UTC

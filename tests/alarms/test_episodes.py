@@ -294,7 +294,7 @@ def test_the_report_can_be_turned_off(desk: Desk, service: Receiver) -> None:
 
 
 def test_the_report_is_due_at_its_time_in_the_zone_of_the_crontabs() -> None:
-    jobs = {name: replace(health(name, "well"), zone="Europe/Berlin") for name in "a"} | {
+    jobs = {name: replace(health(name, "well"), zone="Europe/Berlin") for name in "ab"} | {
         "c": health("c", "well")
     }
     spring = datetime(2027, 3, 28, 7, tzinfo=UTC)  # the clocks have changed this night

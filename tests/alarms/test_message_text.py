@@ -10,13 +10,13 @@ import pytest
 from markdown_it import MarkdownIt
 from msgspec.structs import replace
 
-from jobguard import Client, observe
+from jobguard import Client, observe, schedules
 from jobguard.alarms.incidents import Alert
 from jobguard.alarms.message_text import Writer, fitted, pasteable, plain
 from jobguard.alarms.shell import Shell
 from jobguard.observe.wording import clock
 from jobguard.runs.records.run import Verdict
-from tests.alarms.desk import Desk, chat_texts, chat_url, work
+from tests.alarms.desk import ANN, Desk, chat_texts, chat_url, work
 from tests.harness.receiver import Receiver
 from tests.harness.sample_records import done, ended
 
@@ -118,6 +118,14 @@ def test_the_times_of_an_alarm_are_in_the_zone_of_its_job(desk: Desk, service: R
     assert "Since: 2025-12-25 02:30:00 JST" in text
     assert "UTC" not in text
     assert clock(due, "Mars/Olympus") == "2025-12-24 17:30:00 UTC", "this host does not know the zone"
+
+
+def test_a_job_with_an_interval_has_the_zone_of_the_crontabs(desk: Desk, client: Client) -> None:
+    desk.add("a", "b", zone="Asia/Tokyo")
+    desk.add("c")
+    schedules.add(client, "poll", schedules.Definition(task="t", every=86400), actor=ANN)
+    zones = {each.job: each.zone for each in observe.overview(client).health}
+    assert (zones["poll"], zones["c"]) == ("Asia/Tokyo", "UTC")
 
 
 @pytest.mark.parametrize("jobs", [["digest"], []])

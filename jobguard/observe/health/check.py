@@ -4,6 +4,7 @@ Pages and alarms do this every few seconds, with up to 100,000 jobs. So a readin
 that have changed, and a job at rest is judged again only if its facts have changed.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -88,7 +89,7 @@ class HealthCheck:
         self._gone = RecordsByJob(keys, "gone", Gone)
         self._workers = RecordsByJob(keys, "workers", Worker)
         self._at_rest: dict[str, tuple[tuple[object, ...], JobHealth]] = {}
-        self._minute = 0.0
+        self._minute, self._zone = 0.0, "UTC"
 
     def look(self, *, stale: bool = False) -> HealthReport:
         reader = Reader(self._client, stale)
@@ -166,6 +167,8 @@ class HealthCheck:
         if (minute := now.timestamp() // 60) != self._minute:
             self._minute = minute
             busy.update(job for job, each in summaries.items() if each.recent)
+            if (zone := _usual_zone(jobs)) != self._zone:
+                self._zone, self._at_rest = zone, {}
         busy.update(of_subtasks)
         before, self._at_rest = self._at_rest, {}
         for job in (*jobs.schedules.revisions, *jobs.by_hosts()):
@@ -188,6 +191,7 @@ class HealthCheck:
                     accounts=accounts.get(job, []),
                     closed=closed.get(job),
                     of_subtasks=of_subtasks.get(job),
+                    usual_zone=self._zone,
                 )
                 health = judge(facts, find, now)
             if job not in busy and not health.route:  # a route changes with the workers
@@ -268,6 +272,13 @@ def ended_after_removal(reader: Reader, runs: Sequence[BadEnd]) -> list[BadEnd]:
     # A beat disables a job by installing it for the last time.
     at = {each.job: each.at for each in reversed(changes) if each.action in ("withdraw", "remove", "install")}
     return [each for each in runs if each.job in at and at[each.job] < each.finished]
+
+
+def _usual_zone(jobs: PlannedJobs) -> str:
+    """Return the zone that most crontabs have, which is the application's."""
+    definitions = (*jobs.schedules.records.values(), *jobs.of_hosts.records.values())
+    zones = Counter(each.zone for each in definitions if each.has_zone and each.job != CLEAN_UP)
+    return max(sorted(zones), key=zones.__getitem__, default="UTC")
 
 
 def _by_job(runs: Iterable[_OfJob]) -> dict[str, list[_OfJob]]:

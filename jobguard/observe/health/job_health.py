@@ -114,7 +114,7 @@ class JobHealth(msgspec.Struct, frozen=True, kw_only=True):
     usual_seconds: float | None = None
     due_next: datetime | None = None  # the first run that is not planned yet; null if paused or not known
     delay_seconds: float = 0.0  # by which `spread` holds back each run
-    zone: str = "UTC"  # of its schedule, and of the times in `why`
+    zone: str = "UTC"  # of the times in `why`: its crontab's, or else the zone of most crontabs
     about: About = NOTHING
     episode: Episode | None = None
     setbacks: list[Setback] = []
@@ -173,6 +173,7 @@ class JobFacts:
     accounts: Sequence[OpenAccount]
     closed: Acknowledgement | None
     of_subtasks: Recent | None = None
+    usual_zone: str = "UTC"  # of the other jobs
 
 
 def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
@@ -232,7 +233,7 @@ def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now
         usual_seconds=usual(summary.took),
         due_next=None if paused else facts.due_next,
         delay_seconds=definition.delay.total_seconds() if definition else 0.0,
-        zone=definition.zone if definition else "UTC",
+        zone=definition.zone if definition and definition.has_zone else facts.usual_zone,
         episode=_episode(facts, now),
         setbacks=[] if facts.job == CLEAN_UP else _setbacks(facts),  # see `_idle_clean_up`
     )

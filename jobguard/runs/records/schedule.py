@@ -103,6 +103,11 @@ class StoredSchedule(Record, frozen=True, kw_only=True):
         return self.source not in (RUN_TIME, HOSTS) and self.job != CLEAN_UP and not self.finished
 
     @property
+    def has_zone(self) -> bool:
+        """Whether `zone` means anything. An interval's is always UTC."""
+        return self.zone != "UTC" or self.fingerprint.startswith("cron ")
+
+    @property
     def times(self) -> Times | None:
         """When the job is due. None if only its beat knows that, or if this host lacks its zone or form."""
         try:
