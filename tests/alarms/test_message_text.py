@@ -123,7 +123,7 @@ def test_the_times_of_an_alarm_are_in_the_zone_of_its_job(desk: Desk, service: R
 def test_a_job_with_an_interval_has_the_zone_of_the_crontabs(desk: Desk, client: Client) -> None:
     desk.add("a", "b", zone="Asia/Tokyo")
     desk.add("c")
-    schedules.add(client, "poll", schedules.Definition(task="t", every=86400), actor=ANN)
+    schedules.add(client, "poll", schedules.Definition(task="t", every_seconds=86400), actor=ANN)
     zones = {each.job: each.zone for each in observe.overview(client).health}
     assert (zones["poll"], zones["c"]) == ("Asia/Tokyo", "UTC")
 
