@@ -323,6 +323,13 @@ class Kind(StrEnum):
         "worker without jobguard runs it unguarded.",
         fix="start a worker with jobguard; if one is running, check that it can reach the store",
     )
+    REFUSED_LOGIN = KindRow(
+        "refused login", WORKERS, URGENT, "The pool of {workers} cannot log in to the database",
+        text="Scheduled runs cannot start on {workers}, although older connections to the database still "
+        "work. A new login fails with: {error}",
+        fix="if the password has changed, restart the workers and beats with the new one. If the database "
+        "has too many connections, free some or raise its limit",
+    )
     UNGUARDED = KindRow(
         "unguarded", WORKERS, URGENT, "It is unknown whether {runs} took place",
         text="No worker with jobguard has claimed the run of {job}, and {worker} may have taken it. Such "

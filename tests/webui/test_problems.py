@@ -56,7 +56,7 @@ from jobguard.runs.records.schedule import (
     Unsent,
 )
 from jobguard.runs.records.subtasks import Failing, OpenAccount, Origin, RetryingSubtask, Series, Tally
-from jobguard.runs.records.worker import BeatMessage, OtherBeats, Worker, task_digests
+from jobguard.runs.records.worker import BeatMessage, OtherBeats, RefusedLogin, Worker, task_digests
 from jobguard.runs.restore import RESTORED
 from jobguard.runs.subtasks.counting import packed
 from jobguard.runs.subtasks.problems import entered, undone
@@ -289,6 +289,11 @@ CASES = {
     ),
     Kind.DIFFERENT_SCHEDULERS: Case(lambda s: s.beat("b", "redbeat")),
     Kind.NO_WORKER: advice(lambda s: s.client.delete(s.keys.worker("w1"))),
+    Kind.REFUSED_LOGIN: Case(
+        lambda s: s.put(
+            s.keys.key("refused-logins", "w1"), RefusedLogin(worker="w1", error="refused", since=NOW)
+        )
+    ),
     Kind.UNGUARDED: Case(lambda s: s.waits(published=1, unguarded="old@h")),
     Kind.UNREADABLE: Case(lambda s: s.put(s.keys.unsent(), Unsent(leader=s.leader, unreadable="no table"))),
     Kind.NOT_SENT: Case(

@@ -60,6 +60,7 @@ def attention(
     loose_ends: LooseEnds | None = None,
     *,
     has_workers: bool = True,
+    of_workers: Iterable[Concern] = (),
     outages: Sequence[Outage] = (),
     absent: Iterable[Concern] = (),
     now: datetime | None = None,
@@ -82,6 +83,7 @@ def attention(
     found = [
         *(_beats(beat, held_up, store_is_down=cluster.health == "down") if beat or need_beat(jobs) else ()),
         *(() if has_workers else _no_workers(jobs)),
+        *of_workers,
         *_loose_ends(loose_ends or LooseEnds()),
         *map(_sent_twice, others),
         *_held_up(outages),

@@ -27,6 +27,7 @@ from jobguard.observe.health.check import HealthCheck, HealthReport, ended_after
 from jobguard.observe.health.concern import Concern, with_acknowledgements
 from jobguard.observe.health.job_health import BadEnd, JobHealth, need_beat
 from jobguard.observe.health.lateness import PlannedJobs
+from jobguard.observe.health.refused_logins import refused_logins
 from jobguard.observe.health.store_health import Cluster, cluster, emptied, why_unreadable
 from jobguard.observe.problems import ABSENT
 from jobguard.observe.reader import Reader, last_keys
@@ -34,6 +35,7 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.schedule import Outages
+from jobguard.runs.records.worker import RefusedLogin
 
 T = TypeVar("T")
 
@@ -169,15 +171,16 @@ class FirstPage:
             *map(reader.part, ("elections", "locks", "active", "running", "once-hosts")),
             keys.emptied(),
             keys.outages(),
+            reader.part("refused-logins"),
             latest_refusals(keys, REFUSALS_READ),
             reader.part("workers", count_only=True),
         )
-        elections, *held, loss, outages, refused, _ = snapshot.ranges
+        elections, *held, loss, outages, logins, refused, _ = snapshot.ranges
         workers, now = snapshot.counts[-1], datetime.now(UTC)
         notices = [*emptied(loss, snapshot.cluster, now), *store.notices]
         store = msgspec.structs.replace(store, notices=notices)
         leaders, locks = election_leaders(keys, elections), held_locks(keys, *held)
-        concerns = self._concerns(reader, store, leaders, report, outages, has_workers=workers > 0)
+        concerns = self._concerns(reader, store, leaders, report, outages, logins, has_workers=workers > 0)
         past = self._past.get(
             lambda: _last_hours(reader, concerns, report, now),
             about=(stale, [each.jobs for each in concerns]),
@@ -217,6 +220,7 @@ class FirstPage:
         leaders: list[Leader],
         report: HealthReport,
         outages: Sequence[KeyValue],
+        logins: Sequence[KeyValue],
         *,
         has_workers: bool,
     ) -> list[Concern]:
@@ -232,6 +236,7 @@ class FirstPage:
             schedulers(client, stale=stale),
             replace(report.loose_ends, retired=ended),
             has_workers=has_workers,
+            of_workers=refused_logins(list(readable(logins, RefusedLogin))),
             outages=[each for each in latest if client.store_time() - each.until < _DAY],
             absent=absent_jobs(report.items, gone, client.store_time(), is_empty=is_empty),
             now=client.store_time(),

@@ -65,6 +65,14 @@ def task_digests(tasks: Iterable[str]) -> bytes:
     return b"".join(sorted(zlib.crc32(task.encode(errors="replace")).to_bytes(4, "big") for task in tasks))
 
 
+class RefusedLogin(Record, frozen=True, kw_only=True):
+    """Why a worker's pool processes cannot log in, stored under refused-logins/<node name> on its lease."""
+
+    worker: str
+    error: str  # in the database's own words
+    since: datetime
+
+
 class UnguardedWorkers(Record, frozen=True, kw_only=True):
     """The workers without jobguard that the leading beat has met lately, stored under the key unguarded.
 

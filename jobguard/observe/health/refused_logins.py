@@ -1,0 +1,15 @@
+"""Say which workers look healthy, but cannot start a run because the database refuses new logins."""
+
+from collections.abc import Iterator, Sequence
+
+from jobguard.observe.health.concern import Concern, system_concern
+from jobguard.observe.problems import Kind
+from jobguard.observe.wording import named
+from jobguard.runs.records.worker import RefusedLogin
+
+
+def refused_logins(refused: Sequence[RefusedLogin]) -> Iterator[Concern]:
+    """Yield one concern for all workers, because they share the database."""
+    if refused:
+        first, workers = min(refused, key=lambda each: each.since), named(each.worker for each in refused)
+        yield system_concern(Kind.REFUSED_LOGIN, since=first.since, workers=workers, error=first.error)
