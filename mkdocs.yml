@@ -18,6 +18,7 @@ nav:
   - Get started:
       - docs/tutorial.md
       - docs/concepts.md
+      - docs/django-app.md
       - docs/django.md
       - docs/celery.md
       - docs/your-scheduler.md

@@ -24,6 +24,7 @@ from urllib.parse import urlsplit
 
 from jobguard.errors import ConfigurationError, JobguardError, NotPermitted
 from jobguard.inputs import config_dir
+from jobguard.inputs.django_tests import in_django_tests
 from jobguard.inputs.harmful_text import TOO_DEEP, TooDeep, is_too_deep
 from jobguard.inputs.urls import AROUND, endpoint_urls, endpoints_and_login
 from jobguard.inputs.variables import misspelt, misspelt_variable, variable
@@ -333,7 +334,10 @@ class Settings:
         if "config_dir" in given:
             folder = _checked(*given["config_dir"], _folder, secret=False)
             given = _from_folder(folder, [*given, *_set_by_urls(given)]) | given
-        return cls._of(given) if configured("namespace") else with_namespace_in_use(cls._of(given))
+        found = cls._of(given)
+        if in_django_tests():  # as with Django's test database, so that no test reaches a real job
+            return replace(found, namespace=f"test_{found.namespace}")
+        return found if configured("namespace") else with_namespace_in_use(found)
 
     @classmethod
     def _of(cls, given: Mapping[str, tuple[str, Any]]) -> "Settings":

@@ -18,6 +18,7 @@ ROOT = Path(__file__).parents[1]
 BETWEEN = {f"celery-{release}": f"celery=={release}.*" for release in ("5.4", "5.5", "5.6")}
 SETS = ("lowest", *BETWEEN, "newest")
 WITH_THE_LOWEST_CELERY = ("kombu==5.3.4", "billiard==4.2.0", "redis==5.0.1")  # as at its release
+LOWEST_DJANGO = "django==4.2.*"  # no extra names it, because a site brings its own
 CELERY_TESTS = ("tests/celery",)
 TESTS = (
     "tests/released/test_surface.py",
@@ -25,9 +26,10 @@ TESTS = (
     "tests/api",
     "tests/cli",
     "tests/webui",
+    "tests/django",
     *CELERY_TESTS,
 )
-"""What leans on dependencies: the client, the store's API, commands, pages, and beats and workers."""
+"""What leans on dependencies: the client, the store's API, commands, pages, Django, beats and workers."""
 
 
 def lowest() -> Iterator[str]:
@@ -38,6 +40,7 @@ def lowest() -> Iterator[str]:
         name, bound = re.fullmatch(r"([\w-]+)>=([\w.]+).*", each).groups()  # type: ignore[union-attr]
         yield f"{name}=={bound}"
     yield from WITH_THE_LOWEST_CELERY
+    yield LOWEST_DJANGO
 
 
 def environment(called: str) -> Path:

@@ -25,7 +25,7 @@ OURS = set(SOURCES)
 
 # A part imports only parts of lines below its own. A module belongs to the longest name that fits it.
 LAYERS = """
-jobguard.demo jobguard.testing jobguard.apscheduler
+jobguard.demo jobguard.testing jobguard.apscheduler jobguard.django
 jobguard.celery.commands
 jobguard.doctor
 jobguard.celery.old_schedules jobguard.celery.spawned
@@ -88,7 +88,7 @@ jobguard_migrations
 CLOCKS_AND_IO = {"asyncio", "time", "random", "socket", "sqlite3", "sqlalchemy", "threading", "os", "logging"}
 DOCTOR_OF_APPS = {"jobguard.doctor.celery_app", "jobguard.doctor.broker", "jobguard.doctor.schedulers"}
 FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
-    ("jobguard", OURS - {"jobguard"} | {"flask"}, set()),
+    ("jobguard", OURS - {"jobguard"} | {"flask", "werkzeug"}, {"jobguard.django.web_ui"}),
     (
         "jobguard",
         {"sqlalchemy"},
@@ -101,8 +101,16 @@ FORBIDDEN: list[tuple[str, set[str], set[str]]] = [
     ),
     ("jobguard", {"psycopg", "psycopg2"}, {"jobguard.postgres.drivers"}),
     ("jobguard", {"apscheduler"}, {"jobguard.apscheduler"}),
-    ("jobguard", {"django"}, {"jobguard.fencing.django", "jobguard.celery", *DOCTOR_OF_APPS}),
-    ("jobguard", {"celery", "kombu", "billiard"}, {"jobguard.celery", "jobguard.demo", *DOCTOR_OF_APPS}),
+    (
+        "jobguard",
+        {"django"},
+        {"jobguard.django", "jobguard.fencing.django", "jobguard.celery", *DOCTOR_OF_APPS},
+    ),
+    (
+        "jobguard",
+        {"celery", "kombu", "billiard"},
+        {"jobguard.celery", "jobguard.demo", "jobguard.django.project", *DOCTOR_OF_APPS},
+    ),
     ("jobguard.demo", {"jobguard.demo.app"}, set()),  # users' workers load that app by its name
     ("jobguard.jobs", CLOCKS_AND_IO | {"urllib3"}, set()),
     ("jobguard", {"apprise"}, {"jobguard.alarms.services"}),
@@ -276,6 +284,7 @@ def test_every_module_that_a_docstring_or_comment_names_exists() -> None:
     """They name it as `folder.module` or module.py, which a rename may leave behind."""
     folders = {path.parent.name for path in MODULES.values()} - OURS - {"celery"}
     files = [str(path) for path in (*MODULES.values(), *ROOT.glob("tests/**/*.py"))]
+    files.append("/manage.py")  # of a user's Django project
     for path in MODULES.values():
         text = path.read_text()
         inside = [each for each in re.findall(r"`(\w+)\.(\w+)", text) if each[0] in folders]

@@ -70,7 +70,8 @@ HEADERS = {
 }
 
 
-def build(client: Client | None, token: str | None) -> Flask:
+def build(client: Client | None, token: str | None, *, site_secret: str = "") -> Flask:
+    """With `site_secret`, a site serves this application, signs people in, and deals with its own proxies."""
     if wrong := misspelt_variable("JOBGUARD_WEB_", VARIABLES):
         raise ConfigurationError(wrong)
     app = Flask("jobguard_webui")
@@ -78,12 +79,15 @@ def build(client: Client | None, token: str | None) -> Flask:
     store_client = client or client_for(Settings.from_environment())
     app.extensions["jobguard_store"] = Store(store_client)
     # Each trusted proxy adds an entry to the X-Forwarded headers. Only that many entries are believed.
-    if proxies := _trusted_proxies():
+    if not site_secret and (proxies := _trusted_proxies()):
         app.wsgi_app = ProxyFix(  # type: ignore[method-assign]
             app.wsgi_app, x_for=proxies, x_proto=proxies, x_host=proxies, x_prefix=proxies
         )
     people = People(store_client)
-    auth.install(app, token or _token_from_environment(), people, ProxySignOn.from_environment())
+    token = token or _token_from_environment()
+    auth.install(app, token, people, ProxySignOn.from_environment(), secret=site_secret or token)
+    if not site_secret:
+        app.register_blueprint(login.bp)
     errors.install(app)
     app.extensions["jobguard_log_url"] = runs.log_url_from_environment()
     formats.install(app)
@@ -102,7 +106,6 @@ def build(client: Client | None, token: str | None) -> Flask:
         config,
         cluster,
         audit,
-        login,
         search,
         time_zone,
         monitoring,
@@ -171,6 +174,7 @@ def _values_for_every_page() -> dict[str, Any]:
         "store_title": "Database" if is_database(store().client.urls[0]) else "Cluster",
         "stale_because": stale_because(),
         "visitor": visitor,
+        "edit_url": site_user.edit_url if (site_user := auth.site_user()) else None,
         "actor": visitor.name if visitor else "",
         "shown_zone": zone_name(formats.viewer_zone()),
         "may_change": may_change,

@@ -1,4 +1,4 @@
-"""Admit requests: programs by a bearer token, people by signing in with a token or through a proxy.
+"""Admit requests: programs by a bearer token, people by signing in with a token, a proxy or a site.
 
 `JOBGUARD_WEB_TOKEN` opens everything. Other tokens belong to people and programs with a role of their own.
 
@@ -12,6 +12,7 @@ import hmac
 import logging
 import time
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from hashlib import sha256
 from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
@@ -71,6 +72,18 @@ class Visitor:
     @property
     def may_change(self) -> bool:
         return self.role != "viewer"
+
+
+@dataclass(frozen=True, slots=True)
+class SiteUser:
+    """A person whom the surrounding Django site has signed in."""
+
+    visitor: Visitor
+    edit_url: Callable[[str], str]  # of the site's page where they edit a job; empty if there is none
+
+
+SITE_USER = "jobguard.site_user"
+"""Its key in the WSGI environment. No header can set that."""
 
 
 class SignedOut(Forbidden):
@@ -213,10 +226,10 @@ class Sessions(SecureCookieSessionInterface):
 # --- admit a request ------------------------------------------------------------------------------
 
 
-def install(app: Flask, token: str, people: People, sign_on: ProxySignOn | None) -> None:
+def install(app: Flask, token: str, people: People, sign_on: ProxySignOn | None, *, secret: str) -> None:
     """Require the token on every path of `app` that is not in OPEN."""
-    # This key signs the cookies, so a new token ends all sessions.
-    app.secret_key = hmac.digest(token.encode(), b"jobguard web session", sha256)
+    # This key signs the cookies, so a new secret ends all sessions.
+    app.secret_key = hmac.digest(secret.encode(), b"jobguard web session", sha256)
     # Browsers send cookies to all ports of a host, so two servers there need two names.
     suffix = sha256(app.secret_key).hexdigest()[:8]
     app.session_interface = Sessions()
@@ -241,7 +254,7 @@ def _admit() -> ResponseReturnValue | None:
     _reject_forged(request)
     if request.endpoint in OPEN:
         return None
-    g.visitor = _by_proxy() or _by_session()
+    g.visitor = user.visitor if (user := site_user()) else _by_proxy() or _by_session()
     if g.visitor is None:
         if request.method not in SAFE and request.endpoint not in FOR_VIEWERS:
             raise SignedOut
@@ -272,6 +285,10 @@ def _by_bearer_token() -> Visitor:
         _people().check_known()
         raise _unauthorized("this is not a token of this server")
     return Visitor(f"api at {_caller()}", "admin")
+
+
+def site_user() -> SiteUser | None:
+    return request.environ.get(SITE_USER)
 
 
 def _by_proxy() -> Visitor | None:
@@ -339,9 +356,10 @@ def _reject_forged(asked: Request) -> None:
     else:  # browsers send Sec-Fetch-Site only over TLS and to localhost
         ours = origin is not None and urlsplit(origin).netloc == asked.host
     if not ours:
+        fix = "set JOBGUARD_WEB_PROXIES, and let the proxy send X-Forwarded-Host"
         raise Forbidden(
-            "this request did not come from a page of this server; "
-            "if a proxy is in front of it, set JOBGUARD_WEB_PROXIES, and let the proxy send X-Forwarded-Host"
+            "this request did not come from a page of this server; if a proxy is in front of it, "
+            + ("let the proxy pass the header Host on" if site_user() else fix)
         )
 
 

@@ -1,0 +1,25 @@
+"""Register the app, and extend the admin when the site gets its first request."""
+
+from django.apps import AppConfig, apps
+from django.core.signals import request_started
+from django.urls import get_resolver
+
+
+class JobguardConfig(AppConfig):  # type: ignore[misc]
+    name = "jobguard.django"
+    label = "jobguard"
+    verbose_name = "jobguard"
+    default_auto_field = "django.db.models.AutoField"
+
+    def ready(self) -> None:
+        if apps.is_installed("django.contrib.admin") and apps.is_installed("django_celery_beat"):
+            request_started.connect(_extend_the_admin)
+
+
+def _extend_the_admin(**_: object) -> None:
+    """Not sooner, because a project may register its admin class in a later app, or beside its URLs."""
+    from jobguard.django import periodic_tasks
+
+    get_resolver().url_patterns  # noqa: B018 - it imports the project's URLs
+    periodic_tasks.extend_admins()
+    request_started.disconnect(_extend_the_admin)

@@ -1,0 +1,92 @@
+"""*Run selected tasks*: start a guarded run of each row's job, and tell the user what became of each row."""
+
+import json
+from enum import Enum, auto
+from typing import Any
+
+from django.contrib import messages
+from django.http import HttpRequest
+from django.utils.html import format_html
+
+from jobguard import observe, schedules
+from jobguard.client import Client
+from jobguard.django import links, project
+from jobguard.errors import JobguardError, OutcomeUnknown
+from jobguard.observe.facts.beats import schedulers
+from jobguard.observe.facts.schedules import defined
+from jobguard.observe.wording import named
+from jobguard.runs.records.schedule import StoredSchedule
+
+
+class Start(Enum):
+    GUARDED = auto()
+    ORDINARY = auto()  # as without jobguard; no beat plans this row, so no scheduled run is due beside it
+    NOT_YET = auto()
+
+
+def how_to_start(row: Any, stored: StoredSchedule | None) -> Start:
+    """Beats read only enabled rows, and take a few seconds. A run must not get a row's former arguments."""
+    if stored is None:
+        return Start.ORDINARY
+    if not stored.portable or _call_of(row) == (stored.task, stored.args, stored.kwargs):
+        return Start.GUARDED
+    return Start.NOT_YET if row.enabled else Start.ORDINARY
+
+
+def _call_of(row: Any) -> tuple[str, Any, Any] | None:
+    try:
+        return row.task, json.loads(row.args or "[]"), json.loads(row.kwargs or "{}")
+    except ValueError:
+        return None
+
+
+def run_selected(model_admin: Any, request: HttpRequest, queryset: Any) -> Any:
+    """Return the rows that django-celery-beat has to send itself."""
+    actor = schedules.Actor(by=request.user.get_username(), via="web", reason="Run selected tasks")
+    rows, ordinary = list(queryset), []
+    for number, row in enumerate(rows):
+        try:
+            client = project.web_ui().client
+            match how_to_start(row, _stored(client, row.name)):
+                case Start.GUARDED:
+                    level, text = _trigger(client, row.name, actor)
+                case Start.ORDINARY:
+                    ordinary.append(row.pk)
+                    level = messages.WARNING
+                    text = (
+                        f"No beat has read {row.name} as it is now, so this call is not guarded or recorded."
+                    )
+                case Start.NOT_YET:
+                    level = messages.ERROR
+                    text = (
+                        f"No beat has read the last edit of {row.name}, so it was not started. "
+                        "Try again in a few seconds."
+                    )
+        except JobguardError as error:  # the next rows would each wait for the same error
+            model_admin.message_user(
+                request, _failure(error, [each.name for each in rows[number:]]), messages.ERROR
+            )
+            break
+        model_admin.message_user(request, text, level)
+    return queryset.filter(pk__in=ordinary)
+
+
+def _stored(client: Client, job: str) -> StoredSchedule | None:
+    try:
+        return defined(client, job).record
+    except observe.NotFound:
+        return None
+
+
+def _trigger(client: Client, job: str, actor: schedules.Actor) -> tuple[int, str]:
+    warning = observe.overlap(client, job) if schedulers(client).leading else "It waits until a beat leads."
+    run = schedules.trigger(client, job, actor=actor)
+    text = format_html("{} of {} is planned. {}", links.to_run(run, "A new run"), job, warning)
+    return messages.WARNING if warning else messages.SUCCESS, text
+
+
+def _failure(error: JobguardError, jobs: list[str]) -> str:
+    if not isinstance(error, OutcomeUnknown):
+        return f"No run of {named(jobs)} was started: {error}."
+    others = f" No run of {named(jobs[1:])} was started." if jobs[1:] else ""
+    return f"A run of {jobs[0]} may have started, so look before you try again: {error}.{others}"

@@ -1,0 +1,9 @@
+"""Tell whether this process runs the tests of a project that has installed jobguard's Django app."""
+
+import sys
+
+
+def in_django_tests() -> bool:
+    """`manage.py test` and pytest-django both call Django's `setup_test_environment`, which leaves a mark."""
+    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    return "jobguard.django" in sys.modules and hasattr(state, "saved_data")

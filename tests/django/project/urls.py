@@ -1,0 +1,33 @@
+"""The site's URLs. It registers its own admin class as late as a project can."""
+
+from typing import Any
+
+from django.contrib import admin
+from django.contrib.auth.views import LoginView
+from django.urls import include, path
+from django_celery_beat.admin import PeriodicTaskAdmin
+from django_celery_beat.models import PeriodicTask
+
+admin.site.unregister(PeriodicTask)
+# Stands for a second factor that a user has not shown.
+admin.site.has_permission = lambda request: request.user.is_staff and request.user.username != "unverified"
+
+
+@admin.register(PeriodicTask)
+class OwnAdmin(PeriodicTaskAdmin):
+    def get_list_display(self, request: Any) -> tuple[str, ...]:
+        return "name", "enabled", "own_column"
+
+    def own_column(self, row: Any) -> str:
+        return "own cell"
+
+    def run_tasks(self, request: Any, queryset: Any) -> None:
+        self.message_user(request, "Own action")
+        super().run_tasks(request, queryset)
+
+
+urlpatterns = [
+    path("admin/", admin.site.urls),
+    path("login/", LoginView.as_view(template_name="admin/login.html")),
+    path("ops/jobs/", include("jobguard.django.urls")),
+]
