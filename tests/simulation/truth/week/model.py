@@ -53,7 +53,7 @@ from jobguard.runs import claim_endings, claims, recovery
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records import run as records
 from jobguard.runs.records.encoding import decode, encode
-from jobguard.runs.records.run import Attempt, Done, Open, Verdict
+from jobguard.runs.records.run import Attempt, Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import CODE
 from jobguard.runs.records.subtasks import OpenAccount, Origin, Series, Subtask
 from jobguard.runs.records.worker import Worker, task_digests
@@ -417,12 +417,14 @@ class Model:
             "worker": entry.worker,
             "nonce": secrets.token_hex(8),
         }
-        attempt = Attempt(n=record.n, r=retry, since=datetime.now(UTC), **who)
+        limit = _if_known(Attempt, time_limit_s=self._jobs[run.job].time_limit)
+        attempt = Attempt(n=record.n, r=retry, since=datetime.now(UTC), **who, **limit)
         claim = claims.claim(KEYS, occurrence, attempt, lease=worker.lease).send(self._client)
         if isinstance(claim, claims.Rejected):
             if claim.reason is claims.RejectionReason.OVERLAP:
                 how = {"reason": claim.text, "blocked_by": claim.other.nominal, "finished": attempt.since}
-                done = record.ended(Verdict.SKIPPED, **who, **how, **_in_the_way(claim))
+                how |= _if_known(Done, ground=Ground.IN_THE_WAY, detail=f"running on {claim.holder.holder}")
+                done = record.ended(Verdict.SKIPPED, **who, **how)
                 claims.settle(KEYS, occurrence, record.n, retry, done).send(self._client)
                 self._note(run, Outcome.OVERLAPPED)
             return False
@@ -447,7 +449,8 @@ class Model:
         return is_alive and retry < fate.retries
 
     def _retry(self, claim: claims.Claimed, attempt: Attempt, fate: Fate) -> None:
-        ended = replace(attempt, outcome=records.Outcome.RETRY, ended=datetime.now(UTC))
+        error = fate.error if "retries" in Open.__struct_fields__ else ""  # release 0.4.0 stores none
+        ended = replace(attempt, outcome=records.Outcome.RETRY, ended=datetime.now(UTC), error=error)
         how = {"token": claim.token, "claimed": attempt, "eta": utc(now() + RETRY_S), "own_call": False}
         claim_endings.retry(KEYS, claim.open.record, ended=ended, **how).send(self._client)
 
@@ -504,10 +507,9 @@ def _worker_name(queue: str) -> str:
     return f"{queue}@{'app1' if queue == MAIN else 'app2'}"
 
 
-def _in_the_way(refused: claims.Rejected) -> dict[str, Any]:
-    """Return the fields that say why a run was skipped. Release 0.4.0 lacks them."""
-    why = {"ground": records.Ground.IN_THE_WAY, "detail": f"running on {refused.holder.holder}"}
-    return why if "ground" in Done.__struct_fields__ else {}
+def _if_known(record: Any, **fields: object) -> dict[str, Any]:
+    """Return the `fields` that this build has in a kind of record."""
+    return {name: value for name, value in fields.items() if name in record.__struct_fields__}
 
 
 def _never_called(_task: object) -> None:

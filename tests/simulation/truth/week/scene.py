@@ -12,7 +12,7 @@ from celery import Celery
 
 import jobguard
 from jobguard.runs.records.encoding import decode
-from jobguard.runs.records.run import Done
+from jobguard.runs.records.run import Attempt, Done
 from tests.simulation.days.simulated import Stage
 from tests.simulation.fleet import broker, fleet, histories
 from tests.simulation.fleet.records import records
@@ -22,7 +22,7 @@ from tests.simulation.truth.week.model import Model
 from tests.simulation.truth.week.project import DAWN_S
 from tests.simulation.truth.week.team import MAIN, MINUTE, RETRY_S, SLOW, Act, Fate, Job, Run, Step, Week
 
-_JOBS = (Job("poll", MINUTE), Job("push", 2 * MINUTE, queue=SLOW))
+_JOBS = (Job("poll", MINUTE), Job("push", 2 * MINUTE, queue=SLOW, time_limit=900))
 SCENE = Week(
     jobs=_JOBS,
     end=12 * MINUTE - 10,
@@ -98,13 +98,15 @@ def _add_tasks(app: Celery) -> None:
 
 
 def play(*, real: bool) -> dict[str, Any]:
-    """Return the scene's verdicts and messages."""
+    """Return the scene's verdicts, the attempts that ended without one, and the messages."""
     if real:
         histories.prepare()
     place = _Fleet() if real else Model(SCENE)
     place.play()
     ended = (decode(each.value, Done) for each in records(place.store.machine, "done"))
+    attempts = (decode(each.value, Attempt) for each in records(place.store.machine, "attempts"))
     return {
+        "unfinished": [(each.outcome, each.error, each.time_limit_s) for each in attempts if each.outcome],
         "verdicts": [
             (each.job, project.seconds(each.nominal), each.verdict, each.count, each.read_reason()[0].name)
             for each in ended

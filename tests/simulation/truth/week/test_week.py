@@ -41,7 +41,7 @@ def test_a_week_is_scored() -> None:
 
 def test_the_model_has_the_verdicts_and_messages_of_real_beats_and_workers() -> None:
     model, real = json.loads(simulate("--scene").stdout)
-    assert model["verdicts"] == real["verdicts"]
+    assert (model["verdicts"], model["unfinished"]) == (real["verdicts"], real["unfinished"])
     assert {"failed", "late", "skipped", "lost", "missed"} < {each[2] for each in real["verdicts"]}
     assert len(real["messages"]) >= 4
     for (ours_at, ours), (at, title) in zip(model["messages"], real["messages"], strict=True):
