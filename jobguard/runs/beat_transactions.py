@@ -11,7 +11,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import BY_HAND, Attempt, Done, Open, Verdict
-from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, Cursor, Deploy, Identity, StoredSchedule
+from jobguard.runs.records.schedule import MESSAGE_BYTES_MAX, Cursor, Deploy, Gone, Identity, StoredSchedule
 from jobguard.runs.transaction_parts import (
     Fence,
     Led,
@@ -243,8 +243,8 @@ def finish(keys: Keys, fence: Fence, schedule: StoredSchedule, old: Seen[StoredS
 def withdraw(
     keys: Keys, fence: Fence, old: Seen[StoredSchedule], *, deploy_mod: int, audit: Audit, nonce: str
 ) -> Transaction[bool]:
-    """Stop planning a job, by deleting its schedule."""
-    job = old.record.job
+    """Stop planning a job, by deleting its schedule, and note that it is gone."""
+    job, gone = old.record.job, Gone.of(old.record, audit.at, audit.by)
     return only_if(
         (
             fence.holds(),
@@ -254,6 +254,7 @@ def withdraw(
         delete_op(keys.schedule(job)),  # but not the cursor, because the job may come back
         # An older schedule that an operator removed. Older beats would use it for the open runs.
         delete_op(keys.removed(job)),
+        *([put_op(keys.key("gone", job), encode(gone))] if gone else []),
         *keep_for_open_runs(keys, old),
         put_op(keys.audit(audit.at, nonce), encode(audit)),
     )

@@ -9,7 +9,6 @@ from flask.testing import FlaskClient
 
 from jobguard import Client, observe
 from jobguard.alarms.incidents import Alert, Causes
-from jobguard.celery.beat.schedule.definitions import noting_gone
 from jobguard.history.notes import forget_old_notes
 from jobguard.jobs.times import At
 from jobguard.observe.facts.schedules import defined
@@ -41,7 +40,7 @@ def withdraw(scene: Scene, *jobs: str) -> None:
         audit = Audit(at=NOW, by="a", via="beat", action="withdraw", target=f"schedule {job}", reason="")
         old = defined(scene.client, job)
         step = beat_transactions.withdraw(scene.keys, fence, old, deploy_mod=0, audit=audit, nonce=job)
-        assert noting_gone(step, scene.keys, old.record, audit).send(scene.client, 30)
+        assert step.send(scene.client, 30)
 
 
 def let_pass(scene: Scene, days: float) -> None:

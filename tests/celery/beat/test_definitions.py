@@ -18,6 +18,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.jobs.times import cron
 from jobguard.observe import NotFound, schedule_changes
 from jobguard.observe.facts.beats import schedulers
+from jobguard.runs.records.schedule import CLEAN_UP
 from jobguard.schedules import Definition, ScheduleChanged, ScheduleExists
 from jobguard.system.clock import boottime
 from tests.celery.stage import (
@@ -26,6 +27,7 @@ from tests.celery.stage import (
     Stage,
     job,
     operators,
+    problems,
 )
 from tests.harness.workers import until
 
@@ -330,6 +332,17 @@ def test_an_older_beat_plans_the_stored_definitions_of_newer_code(stage: Stage) 
     stored = leader.definitions.jobs["work"].stored
     assert stored
     assert (stored.args, stored.kwargs) == ([1], {"a": 2})
+
+
+def test_status_says_which_jobs_a_deploy_has_lost(stage: Stage) -> None:
+    stage.term(job("work"), job("old"), version=1)
+    assert problems(stage) == []
+    stage.term(job("work"), version=2)
+    assert problems(stage) == ["old is gone from the schedule"]
+    stage.term(job(CLEAN_UP), version=3)
+    assert problems(stage) == ["The schedule has lost all its jobs"]
+    stage.term(job("work"), job("old"), version=4)
+    assert problems(stage) == []
 
 
 def test_operators_can_list_what_a_deploy_changed(stage: Stage) -> None:

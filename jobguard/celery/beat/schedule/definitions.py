@@ -23,16 +23,15 @@ from jobguard.celery.beat.schedule.job import Job, stored_job
 from jobguard.celery.beat.schedule.original_jobs import OriginalJobs
 from jobguard.celery.beat.schedule.scheduler_rows import SchedulerRows
 from jobguard.errors import ServerError
-from jobguard.etcd.txn import get_op, put_op
+from jobguard.etcd.txn import get_op
 from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import RUNS_COMPARED, Cron, owed_run, within
 from jobguard.observe.reader import Reader, under
 from jobguard.runs import beat_transactions
-from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Open
-from jobguard.runs.records.schedule import CODE, Control, Cursor, Gone, StoredSchedule
+from jobguard.runs.records.schedule import CODE, Control, Cursor, StoredSchedule
 from jobguard.runs.restore import first_cursor, is_from_backup, start_of_new_times
 from jobguard.runs.transaction_parts import Led, Seen, Transaction, Written, first, see
 
@@ -71,16 +70,6 @@ def choose(
     if has_just_ended:
         return Choice.FINISH
     return Choice.DISABLE if is_disabled else Choice.WITHDRAW
-
-
-def noting_gone(step: Transaction[bool], keys: Keys, old: StoredSchedule, audit: Audit) -> Transaction[bool]:
-    """Let the transaction that withdraws a job also note that it is gone, if people would miss it."""
-    gone = Gone.of(old, audit.at, audit.by)
-    return (
-        replace(step, success=(*step.success, put_op(keys.key("gone", old.job), encode(gone))))
-        if gone
-        else step
-    )
 
 
 class _StoredJob(NamedTuple):
@@ -414,7 +403,6 @@ class Definitions:
         self.rows.note_withdrawn(name, old.record.row)
         audited = self._audited(name, now, old.record, None)
         step = beat_transactions.withdraw(self.store.keys, self.store.fence, old, **audited)
-        step = noting_gone(step, self.store.keys, old.record, audited["audit"])
         if self.store.send(step):  # otherwise the watch brings the change that won
             logger.info("jobguard: %s is no longer in the schedule, and is no longer planned", name)
 
