@@ -23,6 +23,7 @@ from jobguard.etcd.txn import compare_absent, compare_mod, compare_present, put_
 from jobguard.observe import schedules as list
 from jobguard.observe.facts.schedules import defined, no_such_job
 from jobguard.observe.facts.schedules import schedule as read_schedule
+from jobguard.observe.facts.skipped_runs import SkippedRuns, skipped_by_pause
 from jobguard.observe.ids import occurrence_of, run_id
 from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
@@ -56,6 +57,7 @@ __all__ = [
     "PauseChanged",
     "ScheduleChanged",
     "ScheduleExists",
+    "SkippedRuns",
     "Window",
     "add",
     "backfill",
@@ -67,6 +69,7 @@ __all__ = [
     "preview_backfill",
     "remove",
     "resume",
+    "skipped_by_pause",
     "take_over",
     "trigger",
 ]
@@ -104,7 +107,7 @@ def pause(
 def resume(client: "Client", job: str, *, actor: Actor, revision: int | None = None) -> Control:
     """Resume a paused job with its next planned time. `revision` protects newer pauses, as for `pause`.
 
-    Raises NotFound.
+    The runs that were due meanwhile do not start. `skipped_by_pause` names them. Raises NotFound.
     """
 
     def end(control: Control) -> Control:

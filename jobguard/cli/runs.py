@@ -25,6 +25,7 @@ from jobguard.cli.schedule_options import read_moment, read_start
 from jobguard.inputs.masking import arguments_text
 from jobguard.observe import run_id
 from jobguard.observe.facts.schedules import defined
+from jobguard.observe.facts.skipped_runs import skipped_by_pause
 from jobguard.observe.facts.subtasks import RunSubtasks
 from jobguard.observe.health.check import job_health
 from jobguard.observe.wording import clock, duration
@@ -263,6 +264,9 @@ def _latest_bad_run(call: Invocation, job: str) -> str:
     found = bad_runs(call.client, Wanted(job=job))
     if found.runs:
         return found.runs[0].run_id
+    skipped = None if found.busy else skipped_by_pause(call.client, job)
+    if skipped and skipped.is_latest and skipped.run_id:
+        return skipped.run_id
     why = f"the latest run of {job} did not end badly"
     if found.busy:
         why = f"another run of {job} is running or about to start"

@@ -33,11 +33,12 @@ from jobguard.hosts.crontab_file import Daemon, converted, count_not_converted, 
 from jobguard.jobs.preview import Fire
 from jobguard.jobs.time_zones import zone_name
 from jobguard.observe.facts.runs import UNENDED
+from jobguard.observe.facts.schedules import resumed_schedule
 from jobguard.observe.facts.workers import is_unknown
 from jobguard.operate.definition import Definition, likely_slips
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import Keys, stamp
 from jobguard.system.clock import host_zone
 
 _CRONTAB_BYTES_MAX = 2**20
@@ -265,9 +266,27 @@ def pause(call: Invocation, job: str, reason: str, until: datetime | None) -> No
 @click.argument("job")
 @REASON
 def resume(call: Invocation, job: str, reason: str) -> None:
-    """Resume a paused job with its next planned time."""
+    """Resume a paused job with its next planned time, and name the runs that its pause has skipped."""
     operations.resume(call.client, job, actor=by_cli(reason))
-    call.answer(lambda: observe.schedule(call.client, job), f"{job} is planned again.")
+    found = resumed_schedule(call.client, job)
+    call.answer(found, f"{job} is planned again.")
+    for line in _about_skipped(found.skipped) if found.skipped and call.output != "json" else ():
+        click.echo(line, err=True)
+
+
+def _about_skipped(runs: operations.SkippedRuns) -> Iterator[str]:
+    is_one, first, last = runs.count == 1, stamp(runs.first), stamp(runs.last)
+    many = f"{'at least ' * runs.at_least}{runs.count:,} runs, due from {first} to {last}"
+    yield f"Its last pause skipped {f'the run due at {last}' if is_one else many}."
+    if runs.by_hosts:
+        yield "If that work is still needed, start the job on one of its hosts."
+        return
+    dashes, name = "-- " * runs.job.startswith("-"), quote(runs.job)
+    if runs.run_id:
+        yield f"To start {'it' if is_one else 'the last one'}: jobguard runs again {dashes}{name} {last}"
+    if not (is_one and runs.run_id):
+        backfill = f"jobguard schedules backfill --from {first} --to {stamp(runs.end)} {dashes}{name}"
+        yield f"To start {'it' if is_one else 'all of these'}: {backfill}"
 
 
 @command(schedules, reads=False, epilog="Example: jobguard schedules trigger digest --reason 'was edited'")

@@ -56,7 +56,8 @@ def test_json_is_the_body_of_the_api(client: Client, run: Run) -> None:
     digest = f"schedules/{observe.job_id('digest')}"
     assert told("schedules", "preview", "digest", "-n", "3") == asked(f"{digest}/fires?count=3")
     assert told("schedules", "pause", "digest", "--reason", "r") == asked(digest)
-    assert told("schedules", "resume", "digest") == asked(digest)
+    resumed = told("schedules", "resume", "digest")
+    assert resumed == asked(digest) | {"skipped": resumed["skipped"]}  # only a resume's answer has them
     assert not asked(digest)["paused"]
     started = told("schedules", "trigger", "digest")
     assert asked(f"runs/{started['run_id']}")["nominal_time"] == started["nominal_time"]

@@ -19,6 +19,7 @@ from jobguard.jobs.preview import Fire, in_words, preview
 from jobguard.jobs.times import Cron, Every, times_of
 from jobguard.jobs.window import ALWAYS, split_window
 from jobguard.observe.facts.audit import latest_entries
+from jobguard.observe.facts.skipped_runs import SkippedRuns, skipped_by_pause
 from jobguard.observe.ids import NotFound, job_id
 from jobguard.observe.paging import Page, cut
 from jobguard.observe.reader import Reader
@@ -44,6 +45,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     latest pause or its end, and 0 if there was none. `until` is the job's end date. The job has `ended` if no
     more runs are due before it. While `spread` holds a run back, `due_next` is that run's planned time.
     A job that is `disabled` in the project's own scheduler has also `ended`, but has no end date.
+    Only the answer to a resume has `skipped`: the runs that the job's latest pause has skipped, if any.
     """
 
     id: str
@@ -79,6 +81,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     alert_if_waiting: float | None = None
     revision: int
     pause_revision: int = 0
+    skipped: SkippedRuns | None = None
 
     @property
     def etag(self) -> int:
@@ -101,6 +104,11 @@ def schedule(client: Client, job: str, *, stale: bool = False) -> Schedule:
     """Return one job's schedule. Raises NotFound."""
     reader = Reader(client, stale)
     return _schedules(reader, [_stored(reader, job)])[0]
+
+
+def resumed_schedule(client: Client, job: str) -> Schedule:
+    """Return a job's schedule with the runs that its latest pause has skipped. Raises NotFound."""
+    return msgspec.structs.replace(schedule(client, job), skipped=skipped_by_pause(client, job))
 
 
 def schedules(

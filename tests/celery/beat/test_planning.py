@@ -6,7 +6,9 @@ import pytest
 
 from jobguard import schedules
 from jobguard.celery.beat.leader_store import Stale
+from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Ground, Verdict
+from jobguard.runs.records.schedule import Control
 from tests.celery.stage import (
     ANN,
     START,
@@ -133,6 +135,13 @@ def test_a_paused_job_misses_no_runs_while_no_beat_leads(stage: Stage, minutes: 
     }
     assert len(verdict_of_each_minute(stage)) == minutes
     assert problems_of_jobs(stage) == ["paused"]
+    with operators(stage) as client:
+        stage.client.put(stage.keys.control("work"), encode(Control(until=stage.now)))
+        skipped = schedules.skipped_by_pause(client, "work")
+    assert skipped
+    assert (skipped.first, skipped.last) == (stage.done()[0].nominal, stage.done()[-1].nominal)
+    # The beat does not count the oldest runs of a long outage.
+    assert (skipped.count, skipped.at_least) == {5: (5, False), 200: (62, True)}[minutes]
 
 
 @pytest.mark.parametrize(("paused_min", "minutes"), [(2, 5), (30, 200), (170, 200)])

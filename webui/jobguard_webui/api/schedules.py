@@ -10,6 +10,7 @@ from werkzeug.exceptions import BadRequest
 
 from jobguard import observe, schedules
 from jobguard.jobs.preview import Fire
+from jobguard.observe.facts.schedules import resumed_schedule
 from jobguard.operate.audited import KeyReused
 from jobguard.operate.definition import Definition
 from jobguard.operate.schedules import sent_back, with_masks
@@ -199,13 +200,13 @@ def pause(id: Id, asked: Pause, revision: SeenRevision = None) -> observe.Schedu
 @bp.post("/schedules/<id>/resume")
 @operation(etag=True, raises=(schedules.PauseChanged,))
 def resume(id: Id, why: Reason, revision: SeenRevision = None) -> observe.Schedule:
-    """Resume a paused job with its next planned time.
+    """Resume a paused job with its next planned time. `skipped` names the runs that its pause has skipped.
 
     With `If-Match`, this does not end a pause that is newer than the schedule you saw.
     """
     job = observe.job_of(id)
     schedules.resume(store().client, job, actor=by_api(why.reason), revision=revision)
-    return observe.schedule(store().client, job)
+    return resumed_schedule(store().client, job)
 
 
 @bp.post("/schedules/<id>/trigger")

@@ -8,6 +8,7 @@ from werkzeug.exceptions import BadRequest
 
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
+from jobguard.observe.facts.skipped_runs import skipped_lately
 from jobguard.operate.audited import KeyReused
 from jobguard_webui.auth import by_form, own_key
 from jobguard_webui.hidden_fields import seen_revision
@@ -111,6 +112,7 @@ def _page(given: Mapping[str, str] | None = None, *, refused: str = "") -> str:
         planned=planned,
         paused=paused,
         pauses=together.values(),
+        skipped=read(skipped_lately),
         ticked=request.form.getlist("job"),
         given=given or {},
         refused=refused,

@@ -12,6 +12,7 @@ from flask.typing import ResponseReturnValue
 from jobguard import observe, schedules
 from jobguard.errors import ConfigurationError
 from jobguard.observe.facts.beats import schedulers
+from jobguard.observe.facts.skipped_runs import skipped_lately
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.paging import cursor_text
 from jobguard.observe.views.jobs import JOBS_MAX
@@ -127,6 +128,7 @@ def _page(id: str, given: Mapping[str, str] | None = None, *, refused: str = "")
         job=job,
         health=health,
         concern=concern,
+        skipped=read(skipped_lately, among={name}),
         concerned=view.jobs_of(concern) if concern else [],
         repeats=read(successful_repeats, job.runs),
         given=given or {},

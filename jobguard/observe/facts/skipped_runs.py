@@ -1,0 +1,125 @@
+"""Find the runs that a job's latest pause has skipped.
+
+The verdicts say which runs those are. If no beat has led meanwhile, some have no verdict yet, and follow from
+the job's times.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from datetime import datetime, timedelta
+from heapq import nlargest
+from itertools import islice, takewhile
+from typing import NamedTuple
+
+import msgspec
+
+from jobguard.client import Client
+from jobguard.observe.ids import run_id
+from jobguard.observe.reader import KeyValues, Reader, last_keys, readable_by_name
+from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.records.encoding import first_readable, readable
+from jobguard.runs.records.run import BY_HAND, Done, Ground
+from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
+
+JOBS_READ, RUNS_READ = 200, 200
+LATELY = timedelta(days=1)
+_CLOCKS = timedelta(seconds=1)  # the stored end of a pause may be so far ahead, because of rounding
+
+
+class SkippedRuns(msgspec.Struct, frozen=True, kw_only=True):
+    """The `count` runs that a pause has skipped, which were due from `first` to `last`.
+
+    With `at_least`, there may be more. `run_id` names the last one, which can be started again. It is empty
+    until a beat has recorded that run. A backfill from `first` to `end` starts them. If `by_hosts`, only
+    the job's hosts can start them. `is_latest` says that the job has had no other run since.
+    """
+
+    job: str
+    count: int
+    at_least: bool = False
+    first: datetime
+    last: datetime
+    end: datetime
+    run_id: str = ""
+    by_hosts: bool = False
+    is_latest: bool = False
+
+
+class _Span(NamedTuple):
+    first: datetime
+    last: datetime
+    runs: int  # 0 if the beat has not counted them
+
+
+def skipped_by_pause(client: Client, job: str) -> SkippedRuns | None:
+    """Return the runs that the job's present or latest pause has skipped; None if there are none."""
+    reader = Reader(client)
+    control = first_readable(reader.read_one(reader.keys.control(job)), Control)
+    return _skipped(reader, job, control) if control else None
+
+
+def skipped_lately(
+    client: Client, *, among: Collection[str] | None = None, stale: bool = False
+) -> list[SkippedRuns]:
+    """Return what the pauses have skipped that ended within a day. With `among`, only those jobs count."""
+    reader, now = Reader(client, stale), client.store_time() + _CLOCKS
+    wanted = [reader.part("controls")] if among is None else [reader.keys.control(job) for job in among]
+    kvs = (kv for found in reader.read_each(wanted) for kv in found)
+    pauses = readable_by_name(reader.keys, kvs, Control)
+    ends = [
+        (each.until, job) for job, each in pauses.items() if each.until and now - LATELY < each.until <= now
+    ]
+    jobs = sorted(job for _, job in nlargest(JOBS_READ, ends))
+    return [found for job in jobs if (found := _skipped(reader, job, pauses[job]))]
+
+
+def _skipped(reader: Reader, job: str, control: Control) -> SkippedRuns | None:
+    keys, now = reader.keys, reader.client.store_time()
+    until, done = (now if control.pauses(now) else control.until or now), keys.prefix("done", job)
+    during = last_keys(done, RUNS_READ, end=keys.done(Occurrence(job, until + timedelta(seconds=1))))
+    # Two of each, because the key of a whole second sorts after those of its repeats.
+    latest = (last_keys(keys.prefix(part, job), 2) for part in ("done", "open"))
+    planned, cursors, verdicts, *newest = reader.read(
+        keys.schedule(job), keys.cursor(job), during, *latest
+    ).ranges
+    recorded = list(_recorded(list(readable(verdicts, Done)), control))
+    unplanned = _unplanned(planned, cursors, control, until)
+    spans = [*recorded, *(_Span(each, each, 1) for each in unplanned)]
+    if not spans:
+        return None
+    last = max(each.last for each in spans)
+    return SkippedRuns(
+        job=job,
+        count=sum(each.runs or 1 for each in spans),
+        at_least=RUNS_READ in (len(recorded), len(unplanned)) or not all(each.runs for each in spans),
+        first=min(each.first for each in spans),
+        last=last,
+        end=min(last + timedelta(seconds=1), until),
+        run_id=run_id(Occurrence(job, last)) if any(each.first == last for each in recorded) else "",
+        by_hosts=not planned,
+        is_latest=not _has_run_after(keys, newest, last),
+    )
+
+
+def _recorded(newest_first: Sequence[Done], control: Control) -> Iterator[_Span]:
+    """Yield the skipped runs back to the start of the pause, which builds before 0.5.0 do not store."""
+    for each in newest_first:
+        if each.read_reason()[0] is Ground.PAUSED:
+            if control.since and each.finished < control.since:
+                return
+            yield _Span(each.nominal, each.until or each.nominal, each.count)
+        elif not control.since and each.trigger not in BY_HAND and control.skips(each.nominal):
+            return
+
+
+def _unplanned(planned: KeyValues, cursors: KeyValues, control: Control, until: datetime) -> list[datetime]:
+    """Return the times of the runs that the next leading beat will skip."""
+    schedule, cursor = first_readable(planned, StoredSchedule), first_readable(cursors, Cursor)
+    if schedule is None or schedule.times is None:
+        return []
+    after = max(cursor.nominal, schedule.since) if cursor else schedule.since
+    due = takewhile(lambda each: each + schedule.delay < until, schedule.times.after(after))
+    return list(islice(due, RUNS_READ))
+
+
+def _has_run_after(keys: Keys, newest: Sequence[KeyValues], moment: datetime) -> bool:
+    return any(keys.occurrence(kv.key).nominal > moment for kvs in newest for kv in kvs)
