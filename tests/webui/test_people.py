@@ -85,7 +85,7 @@ def test_a_viewer_sees_no_forms_and_no_buttons_that_lead_to_them(app: Flask, cli
     for role in ("viewer", "operator"):
         page = sign_in(app, people.add(client, role, role, actor=ANN)).get(url).text
         forms[role] = (page.count("<fieldset"), page.count(" disabled>"), "Backfill…" in page)
-    assert forms == {"viewer": (0, 0, False), "operator": (2, 0, True)}
+    assert forms == {"viewer": (0, 0, False), "operator": (3, 0, True)}
 
 
 def test_a_removed_person_is_signed_out_within_a_minute(
