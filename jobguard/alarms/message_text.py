@@ -127,7 +127,7 @@ class Writer:
                 closed = self.closed(report.alarm, now, by_operator=by_operator)
                 return replace(closed, body="\n".join((closed.body, *_undone(undone or {}, jobs))))
             ending = "Recovered" if _has_succeeded(report.alarm, jobs) else "Disabled or removed"
-            title = f"{ending}: {report.alarm.headline}"
+            title = f"{ending}: {_headline(report.alarm)}"
             lines = self._recovery(report.alarm, undone or {}, jobs, now)
             return self._message(report.alarm.cause, "success", title, lines, now)
         concern = report.concern
@@ -157,13 +157,16 @@ class Writer:
     def acknowledged(self, alarm: Alarm, seen: Acknowledged, now: datetime) -> Message:
         lines = [f"Acknowledged by {plain(seen.by, 100)}. This alarm is not repeated."]
         lines += [f"Note: {plain(seen.note)}"] if seen.note else []
-        message = self._message(alarm.cause, "info", f"Acknowledged: {alarm.headline}", lines, now)
+        message = self._message(alarm.cause, "info", f"Acknowledged: {_headline(alarm)}", lines, now)
         return replace(message, acknowledges=True)
 
     def closed(self, alarm: Alarm, now: datetime, *, by_operator: bool = False) -> Message:
         lines = ["This alarm has ended, or another one has taken its place."]
         if by_operator:
             lines = ["An operator has closed this problem."]
+        elif alarm.kind == Kind.ALL_GONE:
+            lines = ["The schedule has jobs again, or an operator has said that it should be empty."]
+            lines.append("Runs that were due meanwhile were never planned, so no report lists them.")
         if by_operator or _never_recovers(alarm):
             lines.append("That does not mean that the work was done.")
         return self._message(alarm.cause, "success", f"Closed: {alarm.headline}", lines, now)
@@ -215,7 +218,9 @@ class Writer:
         if concern.fix:
             app = f"celery -A {shlex.quote(self.shell.app)} " if self.shell and self.shell.app else ANY_APP
             yield f"What to do: {pasteable(concern.fix.replace(ANY_APP, app))}"
-        if named and (named[0].run_id or len(named) == 1):
+        if concern.kind is Kind.FAILS_OFTEN and concern.job:  # its latest run may be any
+            yield from self._link("Job", concern.job)
+        elif named and (named[0].run_id or len(named) == 1):
             label = "One of the runs" if len(named) > 1 else "Run" if named[0].run_id else "Job"
             yield from self._link(label, named[0].job, named[0].run_id)
         else:
@@ -266,7 +271,8 @@ class Writer:
         yield from (*_undone(undone, jobs), *repeat)
         if disabled := [name for name in alarm.jobs if name in jobs and jobs[name].disabled]:
             yield f"Disabled: {_some(disabled, _JOBS_NAMED)}"
-        if succeeded := [name for name in alarm.jobs if name in jobs and not jobs[name].disabled]:
+        succeeded = [name for name in alarm.jobs if name in jobs and not jobs[name].disabled]
+        if succeeded and not (repeat and len(alarm.jobs) == 1):  # that would read as if its work was done
             label = "Succeeded" if len(alarm.jobs) < JOBS_KEPT else "Succeeded, among others"
             yield f"{label}: {_some(succeeded, _JOBS_NAMED)}"
         if removed := [name for name in alarm.jobs if name not in jobs]:
@@ -315,6 +321,13 @@ def _noted(concern: Concern) -> str:
 
 def _runs(count: int) -> str:
     return f"{count:,} run{'s' * (count != 1)}"
+
+
+def _headline(alarm: Alarm) -> str:
+    """Return what an alarm was about. The share of failures in its first message is long out of date."""
+    if alarm.kind == Kind.FAILS_OFTEN:
+        return f"{alarm.subject} failed often"
+    return alarm.headline
 
 
 def _never_recovers(alarm: Alarm) -> bool:

@@ -89,7 +89,7 @@ def _is_listed(concern: Concern) -> bool:
 def after_outage(named: Named, jobs: Jobs, alarms: Iterable[Alarm], now: datetime) -> Report | None:
     """Return the report of the runs that were missed while no beat led, if that has lasted."""
     missed = _missed(named, jobs, alarms)
-    every = [each for setbacks in missed.values() for each in setbacks]
+    every = [each for setbacks in missed.values() for each in setbacks if each.what == What.MISSED]
     if any(each.at - each.due >= OUTAGE for each in every) and all(now - e.at >= _SETTLED for e in every):
         return Report(missed)
     return None
@@ -126,7 +126,7 @@ def _missed(named: Named, jobs: Jobs, alarms: Iterable[Alarm]) -> Undone:
     return {
         job: setbacks
         for job, setbacks in _unnamed(named, jobs, alarms).items()
-        if any(each.what == What.MISSED for each in setbacks)
+        if any(each.what == What.MISSED for each in setbacks) and not jobs[job].silenced_until
     }
 
 

@@ -27,6 +27,7 @@ _MICROSECOND = timedelta(microseconds=1)
 _LEAP_YEAR = 2024
 _DST_SHIFT_MAX = timedelta(hours=3)
 _KEEP = 60  # so many missed runs get a record each, and all before them share one
+_COUNTED = 5000  # and that record has their number, up to so many
 _SHARED = 2048  # results that are kept, because thousands of jobs have the same few schedules
 _EACH, _EITHER = "each-", "+either-day"  # in the last word of a cron's fingerprint
 _BY_POSITION = re.compile(r"LW?|[0-6](L|#[1-5])")  # a day that is named by its position in the month
@@ -502,13 +503,22 @@ def _missed(
     single, merged = rest[-_KEEP:], rest[:-_KEEP]
     if merged:
         first = merged[0] if complete else next(times.after(cursor))
-        yield Missed(first, merged[-1], len(merged) if complete else 0, reason, detail)
+        yield Missed(
+            first, merged[-1], len(merged) if complete else _count(times, cursor, merged[-1]), reason, detail
+        )
     for each in single:
         yield (
             Missed(each, each, 1, late)
             if each is rest[-1] and late
             else Missed(each, each, 1, reason, detail)
         )
+
+
+@lru_cache(maxsize=_SHARED)
+def _count(times: Times, after: datetime, until: datetime) -> int:
+    """Count the nominal times in between. Return 0 if there are too many."""
+    count = sum(1 for _ in islice(takewhile(lambda each: each <= until, times.after(after)), _COUNTED + 1))
+    return count if count <= _COUNTED else 0
 
 
 def _newest(times: Times, cursor: datetime, now: datetime, want: int) -> tuple[list[datetime], bool]:

@@ -71,6 +71,7 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     at: datetime
     until: datetime | None = None
     runs: int = 1
+    is_more: bool = False  # than `runs`, because a beat has missed too many to count
     subtasks: int = 0
     error: str = ""  # only a job's latest setback of each kind keeps it
 
@@ -85,6 +86,7 @@ class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             at=max(self.at, later.at),
             until=max(self.last_due, later.last_due),
             runs=self.runs + later.runs,
+            is_more=self.is_more or later.is_more,
             subtasks=self.subtasks + later.subtasks,
             error=later.error or self.error,
         )
@@ -141,8 +143,8 @@ def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
         recent = after_failure(recent, done.job, f"{what} {cause}", error, done.finished)
     if repeats_setback(recent, done.occurrence):
         return recent
-    new = Setback(what=what, due=done.nominal, at=done.finished, until=done.until, runs=done.count)
-    new = replace(new, error=error)
+    new = Setback(what=what, due=done.nominal, at=done.finished, until=done.until, error=error)
+    new = replace(new, runs=max(done.count, 1), is_more=not done.count)
     for last in recent.setbacks[-1:]:  # a job that always fails needs only one setback for each hour
         is_unbroken = not recent.succeeded_at or recent.succeeded_at < last.at
         if last.what == what and is_unbroken and _hour(last) == _hour(new):

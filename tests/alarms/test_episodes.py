@@ -181,7 +181,7 @@ def test_such_a_job_hides_no_new_error_no_outage_and_no_other_job(team: Team) ->
 def test_its_incident_ends_after_a_quiet_day(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     team.play("poll", "x.x.x.")
     monkeypatch.setattr("jobguard.runs.setbacks.QUIET", timedelta())
-    assert team.play("poll", ".") == ["Recovered: poll fails often: 3 of 5 runs"]
+    assert team.play("poll", ".") == ["Recovered: poll failed often"]
     assert team.status() == ("well", ["undone runs"])
 
 
@@ -253,8 +253,12 @@ def test_a_beat_that_is_back_says_what_was_missed(team: Team, monkeypatch: pytes
     monkeypatch.setattr(reports, "_SETTLED", timedelta())
     team.end("digest", Verdict.MISSED, 20, ground=Ground.NO_BEAT)
     assert team.play("digest", ".") == [], "a short restart can wait for the daily report"
+    team.end("digest", Verdict.EXPIRED, 200)
+    assert team.play("digest", ".") == [], "only missed runs show how long no beat has led"
     team.end("poll", Verdict.MISSED, 140, ground=Ground.NO_BEAT, count=6, until=datetime.now(UTC))
-    assert team.play("poll", ".") == ["A beat leads again, and 7 runs of 2 jobs were missed"]
+    caught_up = Open(n=1, r=0, job="poll", nominal=datetime.now(UTC), task="t", published=1)
+    put(team.desk.client, Keys(team.desk.client.namespace).open(caught_up.occurrence), caught_up)
+    assert team.news() + team.play("poll", ".") == ["A beat leads again, and 7 runs of 2 jobs were missed"]
     assert team.status() == ("well", ["undone runs"])
     assert team.next_morning() == []
 

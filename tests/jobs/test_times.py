@@ -198,7 +198,7 @@ def test_every_time_is_either_started_or_missed_and_none_twice(catch_up: int, mi
     now = cursor + timedelta(minutes=minutes)
     found = due(MINUTELY, cursor, now, catch_up=catch_up)
     told = len(found.starts) + sum(each.count for each in found.missed)
-    assert told == minutes or any(each.count == 0 for each in found.missed)
+    assert told == minutes
     ends = [*(each.until for each in found.missed), *found.starts]
     assert ends == sorted(set(ends))
     assert found.upto == (now - timedelta(seconds=30) if minutes else None)

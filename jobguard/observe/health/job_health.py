@@ -399,8 +399,12 @@ def _problem_of_ended_runs(
 
 def _is_replaced(job: JobHealth, facts: JobFacts, now: datetime) -> bool:
     """Whether the job's last runs were only dropped, and a newer one can start before the job is overdue."""
+    if job.kind is Kind.MISSED:  # the beat that is back catches up, and reports the outage as a whole
+        return bool(facts.runs) and not job.by_hosts
     if job.kind not in (Kind.LATE, Kind.EXPIRED) or job.since is None:
         return False
+    if job.running:
+        return True
     has_newer = bool(facts.runs) or job.paused
     is_due_soon = facts.due_next is not None and (facts.due_next - job.since).total_seconds() <= BUSY_S
     patience_s = job.about.alert_if_waiting or _patience_s(job.route)

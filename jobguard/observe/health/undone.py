@@ -58,9 +58,9 @@ def described(setbacks: Sequence[Setback], zone: str) -> str:
 
 
 def _phrase(setback: Setback, zone: str) -> str:
-    is_one, due = setback.runs == 1, clock(setback.due, zone)
+    is_one, due = setback.runs == 1 and not setback.is_more, clock(setback.due, zone)
     span = (clock(each, zone, with_date=True) for each in (setback.due, setback.last_due))
-    several = f"{setback.runs:,} runs due between {' and '.join(span)}"
+    several = f"{'far more than ' * setback.is_more}{setback.runs:,} runs due between {' and '.join(span)}"
     text = _PHRASES.get(setback.what, "{runs} went wrong").format(
         runs=f"the run due at {due}" if is_one else several,
         were="was" if is_one else "were",

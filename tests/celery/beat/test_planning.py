@@ -125,7 +125,10 @@ def verdict_of_each_minute(stage: Stage) -> list[Verdict]:
 
 
 @pytest.mark.parametrize("minutes", [5, 200])
-def test_a_paused_job_misses_no_runs_while_no_beat_leads(stage: Stage, minutes: int) -> None:
+def test_a_paused_job_misses_no_runs_while_no_beat_leads(
+    stage: Stage, minutes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jobguard.jobs.times._count", lambda *_: 0)  # as after days without a beat
     stage.term()
     pause(stage)
     stage.at(60 * minutes + 10)
@@ -158,7 +161,7 @@ def test_only_the_runs_after_the_end_of_a_pause_are_missed(
     verdicts = verdict_of_each_minute(stage)
     assert verdicts == [Verdict.SKIPPED] * paused_min + [Verdict.MISSED] * (minutes - paused_min - 1)
     assert len(stage.sent) == 1
-    assert problems_of_jobs(stage) == ["missed"]
+    assert problems_of_jobs(stage) == ["replaced"]
 
 
 def test_a_paused_job_is_not_late_while_no_beat_leads(stage: Stage) -> None:
