@@ -26,6 +26,7 @@ nav:
   - Go to production:
       - docs/choose-a-store.md
       - docs/postgresql.md
+      - docs/postgresql-administrators.md
       - docs/production.md
       - docs/platforms.md
       - docs/alarms.md

@@ -26,7 +26,7 @@ from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.lateness import LATE
 from jobguard.observe.ids import occurrence_of
-from jobguard.observe.problems import ALARM, DATA_LOST, FAILURES, KINDS, STORE, Kind
+from jobguard.observe.problems import ALARM, DISMISSIBLE, FAILURES, KINDS, STORE, Kind
 from jobguard.runs.keys import REPEATS
 from jobguard.runs.records.alarm import JOBS_KEPT, Alarm, Sighting
 
@@ -220,7 +220,7 @@ class Causes:
         """
         before, self._gathering = self._gathering, {}
         alarming = {concern.cause: (concern, names) for concern, names in _alarming(concerns, jobs)}
-        system = [each for each, names in alarming.values() if not names and each.kind not in DATA_LOST]
+        system = [each for each, names in alarming.values() if not names and each.kind not in DISMISSIBLE]
         troubled = {name for _, names in alarming.values() for name in names}
         ending = {cause: _without_newcomers(each, troubled) for cause, each in alarms.items()}
         reported = {
@@ -390,8 +390,8 @@ def _recoveries(over: Sequence[Alarm]) -> Iterator[Step]:
     """A job that hung and then failed has two alarms. One success ends both, with one message."""
     covered: set[str] = set()
     for alarm in sorted(over, key=lambda each: (len(each.jobs), each.at), reverse=True):
-        # The warning about lost data ends although nothing has come back.
-        is_news = alarm.state not in DATA_LOST and not (len(alarm.jobs) == 1 and covered >= {*alarm.jobs})
+        # A dismissed warning ends although nothing may have been fixed.
+        is_news = alarm.state not in DISMISSIBLE and not (len(alarm.jobs) == 1 and covered >= {*alarm.jobs})
         covered |= {*alarm.jobs}
         yield Step(close=[alarm.cause], report=Recovery(alarm) if is_news else None)
 

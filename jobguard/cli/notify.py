@@ -127,7 +127,7 @@ def acknowledge(
 
     PROBLEM is the name of one of its jobs, or its `cause` in `jobguard status -o json`. `emptied` and
     "lost writes" dismiss the warning that the store has lost data. `gone` and "all gone" confirm that jobs
-    were removed on purpose.
+    were removed on purpose. "backup role" and `publication` dismiss the warnings about a database's tools.
     """
     if undo and close:
         raise click.UsageError("--undo and --close cannot be combined")

@@ -43,6 +43,7 @@ class Part(StrEnum):
     BEATS = "The beats"
     WORKERS = "The workers"
     SCHEDULE = "The schedule"
+    DATABASE = "The database"  # of the application, if the store is in it
 
 
 class Level(Enum):
@@ -59,7 +60,7 @@ class Outlet(Flag):
 
 
 ALARM, REPORT = Outlet
-JOB, STORE, BEATS, WORKERS, SCHEDULE = Part
+JOB, STORE, BEATS, WORKERS, SCHEDULE, DATABASE = Part
 URGENT, UNDONE, ADVICE = Level
 
 
@@ -487,11 +488,27 @@ class Kind(StrEnum):
         'acknowledge "lost writes". A synchronous standby loses nothing',
         check="data",
     )
+
+    # --- the database's other tools
+    BACKUP_ROLE = KindRow(
+        "backup role", DATABASE, ADVICE, "The database's backups may fail on jobguard's schema",
+        check="backups", told_by=ALARM,
+    )
+    PUBLICATION = KindRow(
+        "publication", DATABASE, ADVICE, "The database's logical replicas may stop",
+        check="replicas", told_by=ALARM,
+    )
     # fmt: on
 
 
 DATA_LOST = (Kind.EMPTIED, Kind.LOST_WRITES)
-"""The problems of a store that works again. They hide no other problem, and nothing comes back."""
+"""The problems of a store that works again, but lacks records."""
+
+NEIGHBOURS = (Kind.BACKUP_ROLE, Kind.PUBLICATION)
+"""What jobguard's schema may do to a database's other tools. Only a person knows whether it does."""
+
+DISMISSIBLE = (*DATA_LOST, *NEIGHBOURS)
+"""The problems of a store that works. They hide no other problem, and end by an acknowledgement."""
 
 WORST = (Kind.DOWN, Kind.SPLIT, *DATA_LOST, Kind.NO_LEADER, Kind.NO_BROKER, Kind.RESTORED)
 """The problems that are listed before all others, in this order."""

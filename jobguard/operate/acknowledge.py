@@ -13,7 +13,8 @@ from jobguard.etcd.wire import RequestOp
 from jobguard.observe.facts.schedules import no_such_job
 from jobguard.observe.health.absent_jobs import silenced
 from jobguard.observe.health.concern import LASTS, Acknowledged
-from jobguard.observe.problems import ABSENT, DATA_LOST, WITHDRAWN, Kind
+from jobguard.observe.health.store_health import store_concerns
+from jobguard.observe.problems import ABSENT, DISMISSIBLE, WITHDRAWN, Kind
 from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, commit
 from jobguard.operate.silence import check_note, end_silence, silence
@@ -38,8 +39,9 @@ def acknowledge(
     if until:
         return _silence(client, problem, until, actor)
     check_note(actor)
-    concerns, keys = observe.overview(client).attention, Keys(client.namespace)
-    concern, now = _find(concerns, problem), client.store_time()
+    view, keys = observe.overview(client), Keys(client.namespace)
+    concern, now = _find(view.attention, problem), client.store_time()
+    concerns = [*view.attention, *store_concerns(view.cluster)]  # also those that were dismissed
     if concern.kind is Kind.SUBTASKS_NOT_REPORTED:  # it has no alarm to mute
         return _close(client, concern, problem, actor)
     jobs = concern.jobs[:JOBS_KEPT] if concern.is_about_jobs else []
@@ -126,7 +128,7 @@ def _find(concerns: Sequence[observe.Concern], problem: str) -> observe.Concern:
         for each in concerns
         if problem == each.cause
         or (problem in each.jobs and each.kind not in ABSENT)
-        or (problem == each.kind and each.kind in (*DATA_LOST, *WITHDRAWN))
+        or (problem == each.kind and each.kind in (*DISMISSIBLE, *WITHDRAWN))
     ]
     if not found:
         raise observe.NotFound(f"{problem!r} names no current problem, and no job that has one")

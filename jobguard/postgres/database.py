@@ -6,10 +6,12 @@ transaction mode sees no state between two requests.
 """
 
 import hashlib
+import logging
 import math
 import os
 import time
 from email.utils import formatdate
+from functools import partial
 from typing import NamedTuple, assert_never
 from weakref import WeakSet
 
@@ -23,9 +25,12 @@ from jobguard.postgres.empty_store import empty_answer
 from jobguard.postgres.facts import SERVER_QUERY
 from jobguard.postgres.installing import Step
 from jobguard.postgres.link import Failed, Parameters
+from jobguard.postgres.neighbours import NEIGHBOURS_QUERY, Neighbours
 from jobguard.postgres.pool import Pool
 from jobguard.postgres.requests import Request
 from jobguard.postgres.schema import EDITION, INSTALLED_QUERY, VERSION, Installed, schema_sql
+
+log = logging.getLogger("jobguard.client")
 
 # Upkeep commits by itself, so that a read can have a snapshot that is taken after it. A SELECT would send its
 # row before the commit, and would wait with the lock for a client that does not read. So the answer is kept
@@ -149,12 +154,19 @@ class Database:
         match step:
             case Step.USE:
                 pass
-            case Step.CREATE | Step.UPGRADE:
+            case Step.CREATE:
+                neighbours = self._neighbours(parameters, deadline)
+                self._install(parameters, deadline)
+                for each in neighbours.warnings():
+                    log.warning(
+                        "the schema jobguard was created. %s To fix that, %s", each["text"], each["fix"]
+                    )
+            case Step.UPGRADE:
                 self._install(parameters, deadline)
             case Step.ASK_THE_OWNER:
                 raise ServerError(7, installing.ask_the_owner(found))
             case Step.LEAVE_IT:
-                return empty_answer(request, found)
+                return empty_answer(request, found, partial(self._neighbours, parameters, deadline))
             case Step.WAIT_FOR_THE_REST:
                 raise NotConnected(installing.INCOMPLETE)
             case Step.WAIT_FOR_A_RESTORE:
@@ -193,6 +205,15 @@ class Database:
         now = time.monotonic()
         since = _missed_since[self._url] = math.inf if found.is_begun else min(_missed_since[self._url], now)
         return max(now - since, 0.0)
+
+    def _neighbours(self, parameters: Parameters, deadline: float) -> Neighbours:
+        try:
+            found = self._run(parameters, NEIGHBOURS_QUERY.encode(), deadline)
+        except Failed as error:
+            if error.state != _NOT_PERMITTED:
+                raise
+            return Neighbours()  # some servers hide the list of roles
+        return msgspec.json.decode(found, type=Neighbours)
 
     def _install(self, parameters: Parameters, deadline: float) -> None:
         try:

@@ -1,11 +1,13 @@
 """Answer a read as an empty store would, so that a command which only reads need not create the schema."""
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from jobguard.errors import ServerError
 from jobguard.etcd import wire
+from jobguard.postgres.neighbours import Neighbours
 from jobguard.postgres.requests import Request
 from jobguard.postgres.schema import Installed
 
@@ -15,7 +17,7 @@ _NO_SCHEMA = (
 )
 
 
-def empty_answer(request: Request, found: Installed) -> bytes:
+def empty_answer(request: Request, found: Installed, neighbours: Callable[[], Neighbours]) -> bytes:
     """Return what the SQL function `answer` would. Raises ServerError for a request that is no plain read."""
     answer: dict[str, Any]
     match request.kind:
@@ -24,7 +26,7 @@ def empty_answer(request: Request, found: Installed) -> bytes:
         case "txn":
             answer = _txn(wire.decode(request.body, wire.TxnRequest))
         case "status":
-            answer = {"version": found.server_version, "leader": 1, "has_schema": False}
+            answer = {"version": found.server_version, "leader": 1, "neighbours": neighbours()}
         case _:
             raise ServerError(9, _NO_SCHEMA)
     return msgspec.json.encode(answer | {"header": _HEADER, "now": found.now})

@@ -13,6 +13,29 @@ class Neighbours(msgspec.Struct, frozen=True, kw_only=True):
     readers: list[str] = []  # logins that may read the application's tables, but not jobguard's
     publications: list[str] = []  # of all tables
 
+    def about_backups(self) -> dict[str, str]:
+        """Return the text and the fix of the warning about `readers`."""
+        roles = ", ".join(self.readers)
+        return {
+            "text": f"A full pg_dump fails as {roles}, for lack of rights on the schema jobguard.",
+            "fix": f"if your backups use such a role, run: GRANT USAGE ON SCHEMA jobguard TO {roles}; "
+            f"GRANT SELECT ON ALL TABLES IN SCHEMA jobguard TO {roles}; "
+            f"GRANT SELECT ON ALL SEQUENCES IN SCHEMA jobguard TO {roles}. "
+            'If not, run: jobguard acknowledge "backup role"',
+        }
+
+    def about_replicas(self) -> dict[str, str]:
+        """Return the text and the fix of the warning about `publications`."""
+        return {
+            "text": f"jobguard's tables are part of the publication {', '.join(self.publications)}. "
+            "A subscriber that lacks them stops, and gets none of the application's rows either.",
+            "fix": 'run jobguard cluster sql | psql "$SUBSCRIBER_URL" for each subscriber, and there: ALTER '
+            "SUBSCRIPTION name REFRESH PUBLICATION. Then run: jobguard acknowledge publication",
+        }
+
+    def warnings(self) -> list[dict[str, str]]:
+        return [self.about_backups()] * bool(self.readers) + [self.about_replicas()] * bool(self.publications)
+
 
 # Fifty tables tell a backup's role well enough, and keep this cheap. A login that may write is no backup's.
 # A schema that is still to be made is unreadable, unless the login may read everything.

@@ -33,9 +33,10 @@ from jobguard.jobs.policy import About
 from jobguard.jobs.times import Every
 from jobguard.observe.facts import workers
 from jobguard.observe.facts.cluster import Answer, NoStatus, State
-from jobguard.observe.health.store_health import lost_writes
+from jobguard.observe.health.store_health import Notice, disturbed, lost_writes
 from jobguard.observe.problems import KINDS, Kind, Part
 from jobguard.postgres.facts import DatabaseStatus
+from jobguard.postgres.neighbours import Neighbours
 from jobguard.runs import recovery
 from jobguard.runs.claim_endings import held_open
 from jobguard.runs.host_runs import OnceJob, OnceRun
@@ -212,6 +213,14 @@ class Case:
     alarm: bool = True
 
 
+def with_notices(scene: Scene, notices: Callable[[], Iterator[Notice]]) -> None:
+    """Let the store report what only a database does."""
+    scene.patch.setattr(
+        "jobguard.observe.views.overview.cluster",
+        lambda client: msgspec.structs.replace(observe.cluster(client), notices=list(notices())),
+    )
+
+
 def advice(stage: Callable[[Scene], object], *, alarm: bool = False) -> Case:
     return Case(stage, exit_code=0, urgent=False, alarm=alarm)
 
@@ -335,13 +344,15 @@ CASES = {
         )
     ),
     Kind.LOST_WRITES: Case(
-        lambda s: s.patch.setattr(
-            "jobguard.observe.views.overview.cluster",
-            lambda client: msgspec.structs.replace(
-                observe.cluster(client),
-                notices=list(lost_writes(DatabaseStatus(former_id=7, began=NOW.timestamp()), NOW)),
-            ),
+        lambda s: with_notices(
+            s, lambda: lost_writes(DatabaseStatus(former_id=7, began=NOW.timestamp()), NOW)
         )
+    ),
+    Kind.BACKUP_ROLE: advice(
+        lambda s: with_notices(s, lambda: disturbed(Neighbours(readers=["b"]))), alarm=True
+    ),
+    Kind.PUBLICATION: advice(
+        lambda s: with_notices(s, lambda: disturbed(Neighbours(publications=["p"]))), alarm=True
     ),
 }
 
@@ -716,6 +727,7 @@ JUDGES = (
     "jobguard.runs.subtasks",
     "jobguard.observe.",
     "jobguard.doctor.store",
+    "jobguard.doctor.findings",
     "jobguard.cli.doctor",
     "jobguard.alarms.",
 )

@@ -19,9 +19,10 @@ from jobguard.etcd.wire import BackupStatus, KeyValue, decode
 from jobguard.inputs.urls import is_database
 from jobguard.observe.facts.cluster import ANSWER_S, EMPTY, Member, Survey, survey
 from jobguard.observe.health.concern import Concern, digest, system_concern
-from jobguard.observe.problems import KINDS, STORE, URGENT, Kind
+from jobguard.observe.problems import KINDS, URGENT, Kind
 from jobguard.observe.wording import duration
 from jobguard.postgres.facts import DatabaseStatus
+from jobguard.postgres.neighbours import Neighbours
 from jobguard.runs.keys import cluster_name
 from jobguard.runs.records.alarm import Emptied
 from jobguard.runs.records.encoding import readable
@@ -40,7 +41,15 @@ Health = Literal["well", "degraded", "down"]
 class Notice(msgspec.Struct, frozen=True, kw_only=True):
     """A problem that does not stop the store now. `headline` says it in a few words, and `fix` what to do."""
 
-    check: Literal["certificates", "unusable certificate", "backups", "emptied", "lost writes"]
+    check: Literal[
+        "certificates",
+        "unusable certificate",
+        "backups",
+        "emptied",
+        "lost writes",
+        "backup role",
+        "publication",
+    ]
     urgent: bool = False
     headline: str
     text: str
@@ -109,14 +118,15 @@ def _database(client: Client) -> Cluster:
         STATUS, b"{}", repeatable=True, deadline=deadline, node_timeout=client.timeout
     )
     status = decode(answer.body, DatabaseStatus)
+    state = "If it fails, no job can start." + " It has no schema jobguard yet." * (not status.cluster_id)
     return Cluster(
         health="well",
-        summary=f"The store is a database of PostgreSQL {status.version}. If it fails, no job can start.",
+        summary=f"The store is a database of PostgreSQL {status.version}. {state}",
         leader=None,
         term=int(status.term),
         members=[],
         revision=int(status.revision),
-        notices=list(lost_writes(status, datetime.now(UTC))),
+        notices=[*lost_writes(status, datetime.now(UTC)), *disturbed(status.neighbours)],
         postgresql=status.version,
     )
 
@@ -297,6 +307,14 @@ def lost_writes(status: DatabaseStatus, now: datetime) -> Iterator[Notice]:
         yield Notice.of(Kind.LOST_WRITES, since=at, at=at, cluster=present, former=former)
 
 
+def disturbed(neighbours: Neighbours) -> Iterator[Notice]:
+    """Warn of a database's tools that jobguard's schema may break, until an operator acknowledges that."""
+    if neighbours.readers:
+        yield Notice.of(Kind.BACKUP_ROLE, urgent=False, since=None, **neighbours.about_backups())
+    if neighbours.publications:
+        yield Notice.of(Kind.PUBLICATION, urgent=False, since=None, **neighbours.about_replicas())
+
+
 def _stopped_backups(members: Sequence[Member]) -> Iterator[Notice]:
     backups = {each.called: each.backups for each in sorted(members, key=lambda m: m.called) if each.backups}
     stopped = {name: each for name, each in backups.items() if each.stopped}
@@ -351,7 +369,7 @@ def store_concerns(store: Cluster) -> Iterator[Concern]:
             since=each.since,
             kind=KINDS[each.check],
             urgent=each.urgent,
-            subject=STORE.value,
+            subject=KINDS[each.check].row.part.value,
             state=each.check,
             headline=each.headline,
             text=each.text,
