@@ -57,6 +57,10 @@ def _obstacles(server: Server) -> Iterator[Finding]:
         fix = f"ALTER ROLE {role} IN DATABASE {server.database} SET default_transaction_read_only = off"
         fix = f"make room, if a full disk has made the database read-only. Otherwise {_AS_ADMIN} {fix}"
         yield failed("database", f"all transactions of the role {role} are read-only", fix)
+    elif server.lacks_standby:
+        fix = "ALTER SYSTEM SET synchronous_standby_names = ''; SELECT pg_reload_conf()"
+        fix = f"start that standby. To continue without it, and risk lost writes, {_AS_ADMIN} {fix}"
+        yield failed("database", "commits wait for a synchronous standby, which does not answer", fix)
     if not server.has_rights and server.shared_role:  # a grant would last only until the next login
         text = f"the schema jobguard belongs to the login {server.owner}, and not to {server.shared_role}"
         fix = f"REASSIGN OWNED BY {server.owner} TO {server.shared_role}"

@@ -30,6 +30,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     shared_role: str | None  # of which both the owner and this role are members
     synchronous_commit: bool
     fsync: bool
+    lacks_standby: bool  # commits wait for a synchronous one that does not answer
     is_pooled: bool
     connections: int  # how many jobguard may have, including those that it has now
     limit: int  # the tightest one, for all programs together
@@ -77,6 +78,10 @@ SELECT json_build_object(
             AND has_database_privilege(roleid, current_database(), 'CREATE')
         ORDER BY roleid LIMIT 1),
     'synchronous_commit', current_setting('synchronous_commit') <> 'off',
+    'lacks_standby', EXISTS (
+        SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < now() - interval '5 s')
+        OR current_setting('synchronous_standby_names') <> '' AND NOT pg_is_in_recovery()
+        AND current_setting('synchronous_commit') <> 'local' AND NOT EXISTS (SELECT FROM pg_stat_replication),
     'fsync', current_setting('fsync')::boolean,
     'is_pooled', pg_backend_pid() <> %d,
     'connections', most - taken, 'limit', most, 'limited_by', limited_by)

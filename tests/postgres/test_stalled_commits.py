@@ -48,8 +48,10 @@ def test_the_store_is_down_while_its_synchronous_standby_is_absent(
     with pytest.raises(Unavailable):
         probe_store(stalled, 0.5)
     assert "The store does not answer" in run(own_server.url, "status", timeout="0.5").output
+    assert "commits wait for a synchronous standby" in run(own_server.url, "doctor").output
     set_standby(own_server, "")
     revision = stalled.put("k", "w").revision
     probe_store(stalled)
     assert stalled.range("k").revision == revision
+    assert "synchronous standby" not in run(own_server.url, "doctor").output
     assert "The store" not in run(own_server.url, "status").output
