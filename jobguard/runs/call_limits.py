@@ -41,8 +41,8 @@ class Turn(Record, frozen=True, kw_only=True):
     """A call of a task whose `jobguard` option limits how many calls run at a time.
 
     It is stored under locks/<name>/<lease>/<nonce>, in the queue of all calls that share the limit. The first
-    `most` calls in the queue may run, and the others wait. The key is attached to the worker's lease, and its
-    create_revision is the fencing token.
+    `most` calls in the queue may run, and the others wait. The key is attached to the worker's lease or
+    lock lease, and its create_revision is the fencing token.
     """
 
     # Other locks store a lock_queue.Contender under such keys. Commands and pages read both types as a
@@ -90,6 +90,7 @@ class QueuedTurn:
     key: bytes
     token: int
     turn: Turn | None  # None if it cannot be decoded; it still counts as a call in the queue
+    lease: int = 0  # to which it is attached
 
     @property
     def holder(self) -> str:
@@ -122,6 +123,7 @@ def enter(
     only_if_free: bool,
     old_completion: int | None = None,
     within: Occurrence | None = None,
+    lock_lease: int = 0,
 ) -> Transaction[TurnQueue]:
     """Put a call in the queue of its lock. With `only_if_free`, do so only if the queue is empty.
 
@@ -140,7 +142,7 @@ def enter(
     reads = (get_prefix_op(line), get_op(completed))
     return Transaction(
         compare=(compare_absent(place), *unused, *free),
-        success=(put_op(place, encode(turn), lease), *reads),
+        success=(put_op(place, encode(turn), lock_lease or lease), *reads),
         failure=reads,
         read=lambda answer: _read_queue(answer, place),
     )
@@ -216,6 +218,8 @@ def complete(
 
 def _read_queue(answer: TxnResponse, place: bytes) -> TurnQueue:
     found = sorted(kvs(answer, -2), key=lambda kv: kv.create_revision)
-    turns = tuple(QueuedTurn(kv.key, int(kv.create_revision), first_readable([kv], Turn)) for kv in found)
+    turns = tuple(
+        QueuedTurn(kv.key, int(kv.create_revision), first_readable([kv], Turn), kv.lease) for kv in found
+    )
     ours = next((each for each in turns if each.key == place), None)
     return TurnQueue(int(answer.revision), turns, ours, see(first(answer, -1), Completed))

@@ -240,6 +240,9 @@ class Keys:
     def turn(self, name: str, lease: int, nonce: str) -> bytes:
         return self.key("locks", name, f"{lease:x}", nonce)
 
+    def lock_lease(self, lease: int) -> bytes:
+        return self.key("lock-leases", f"{lease:x}")
+
     def completed(self, name: str, within: Occurrence | None = None) -> bytes:
         """Return the key of a completed call, whose option `once` holds for a time or `within` a run."""
         if within is None:

@@ -150,6 +150,13 @@ def lock_and_cling(gate: str) -> None:
         cling_to_all(gate)
 
 
+if os.environ.get("TEST_LOCKS"):  # only on request, because its worker then takes a second lease
+
+    @app.task(name="run_alone", jobguard={"lock": []})
+    def run_alone(gate: str) -> str:
+        return str(run_once.run(gate))
+
+
 @app.task(name="retry_once", bind=True, max_retries=3)
 def retry_once(self: Any, options: dict[str, Any]) -> int:
     note("started", r=self.request.retries)

@@ -2,7 +2,8 @@
 
 The key is an entry in the store on the worker's lease. The worker's main process renews the lease, stops a
 body whose key is gone from the store, and frees the key of a pool process that died. A subtask with the
-window "run" is spared: it outlives the lease, and its entry is written again.
+window "run" is spared: it outlives the lease, and its entry is written again. Other calls are spared if their
+entry is on the worker's lock lease: see runs/lock_leases.py.
 
 If a call cannot have the key, one of these follows:
 
@@ -37,11 +38,11 @@ from jobguard.celery.task.call_limit_option import CallLimitOption
 from jobguard.celery.task.delivery import Dropped, notes_of
 from jobguard.celery.task.message_fate import LATER_S
 from jobguard.celery.task.pool_process import HOST, PoolProcess
-from jobguard.celery.task.shared_files import Activity, Rival, Sparing, WorkerLease
+from jobguard.celery.task.shared_files import NOT_SPARED, Activity, Rival, Sparing, WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
 from jobguard.errors import LeaseNotFound, LockLost, OutcomeUnknown, ServerError, Skipped, Unavailable
 from jobguard.locking.lock_queue import RECORD_TURN_S, SHORT_WAIT_S, wait_in_queue
-from jobguard.runs import call_limits
+from jobguard.runs import call_limits, lock_leases
 from jobguard.runs.call_limits import KEY_OF_RUN, Completed, QueuedTurn, Turn, TurnQueue
 from jobguard.runs.keys import Occurrence, stamp, task_id
 from jobguard.runs.records.header import HEADER, read_header
@@ -71,6 +72,7 @@ class HeldKey:
     key: bytes
     token: int
     lease: WorkerLease
+    is_on_lock_lease: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,15 +115,20 @@ class LimitedCall:
         """
         settings = self.process.settings
         began, pause, old_completion = time.monotonic(), _PAUSE_FIRST_S, 0
-        longest_s = settings.claim_timeout + settings.session_ttl  # a call before us may go with its lease
+        # An earlier delivery of this call may go only with its lease.
+        longest_s = settings.claim_timeout + settings.session_ttl
         while True:
             lease = self.process.lease_to_claim_on(time.monotonic() + settings.claim_timeout)
             line = self._enter(lease, old_completion)
             if line is not None and line.ours is not None:
                 line = self._wait(line, line.ours, lease, began + self.option.wait)
             if line is not None and line.ours is not None:
-                return HeldKey(line.ours.key, line.ours.token, lease)
+                return HeldKey(
+                    line.ours.key, line.ours.token, lease, line.ours.lease == lease.lock_lease != 0
+                )
             if line is not None:
+                if any(self._is_on_lock_lease(each) for each in line.turns):
+                    longest_s = settings.claim_timeout + lock_leases.TTLS * settings.session_ttl
                 if done := self._completed_already(line.completed):
                     return done
                 over = line.completed.mod_revision if line.completed else 0
@@ -156,6 +163,7 @@ class LimitedCall:
             only_if_free=option.at_most == 1 and not option.wait,
             old_completion=old_completion if self.is_once else None,
             within=self.within,
+            lock_lease=0 if self.within else lease.lock_lease,
         )
         try:
             return process.send(step, time.monotonic() + process.settings.claim_timeout)
@@ -215,7 +223,7 @@ class LimitedCall:
                 if self.process.lease().id != lease.id:  # a body would be stopped at once
                     self._step_aside(ours)
                     return None
-            if time.monotonic() - began > SHORT_WAIT_S and not self._record_turn(ours, lease):
+            if time.monotonic() - began > SHORT_WAIT_S and not self._record_turn(ours):
                 return None
         except BaseException as error:
             if isinstance(error, Ignore):
@@ -225,12 +233,12 @@ class LimitedCall:
             raise
         return line
 
-    def _record_turn(self, ours: QueuedTurn, lease: WorkerLease) -> bool:
+    def _record_turn(self, ours: QueuedTurn) -> bool:
         """Record when this call got the key. Until now, its entry has the time when its wait began.
 
         Returns False if the entry is gone.
         """
-        step = call_limits.begin(ours.key, ours.token, self._turn(), lease=lease.id)
+        step = call_limits.begin(ours.key, ours.token, self._turn(), lease=ours.lease)
         try:
             return self.process.client.txn(step.compare, step.success, timeout=RECORD_TURN_S).succeeded
         except (Unavailable, OutcomeUnknown, ServerError) as error:  # only people read it
@@ -268,19 +276,27 @@ class LimitedCall:
         same = [each for each in line.before if each.turn and each.turn.task_id in own]
         for each in same:
             assert each.turn is not None
-            theirs = int(self.process.keys.parts(each.key)[2], 16)
+            theirs = self._worker_of(each)
             if each.turn.nonce == self.nonce:  # a restored store has it, on the worker's former lease
                 self._step_aside(each)
             elif (
                 self.unscheduled
                 and not hasattr(self.request, POSTPONED)
                 and each.turn.r >= self.r
-                and (theirs == lease.id or self._is_renewed(theirs))
+                # Its worker may have another lease by now, and still keep the lock lease.
+                and (theirs == lease.id or any(map(self._is_renewed, dict.fromkeys((theirs, each.lease)))))
             ):
                 text = f"second delivery, already running or in line on {each.holder}"
                 logger.info("%s not run: %s", self, text)
                 raise Dropped(text)
         return bool(same)
+
+    def _worker_of(self, call: QueuedTurn) -> int:
+        """Return the lease that a call's worker had when the call entered the queue."""
+        return int(self.process.keys.parts(call.key)[2], 16)
+
+    def _is_on_lock_lease(self, call: QueuedTurn) -> bool:
+        return call.turn is not None and call.turn.task_id != "" and call.lease != self._worker_of(call)
 
     def _own_ids(self) -> set[str]:
         """Return the task id of this call and, in a scheduled run, those of the earlier attempts."""
@@ -354,7 +370,7 @@ class LimitedCall:
 
     # --- leaving ---
 
-    def leave(self, key: bytes, token: int, lease: WorkerLease) -> bool:
+    def leave(self, key: bytes, token: int, lease: WorkerLease, sparing: Sparing = NOT_SPARED) -> bool:
         """Delete this call's entry in the queue, to free the task's key. Returns whether it was still ours.
 
         If the store does not answer, the worker's main process deletes the entry later.
@@ -362,6 +378,8 @@ class LimitedCall:
         # The claim of a scheduled run depends on the same lease. The run's outcome is recorded next, and says
         # whether that lease has lived.
         step, lived = self.leaving(key, token), not self.unscheduled or self.process.holds(lease)
+        if sparing.has_lock:
+            lived |= boottime() < self.process.lease().for_body(lease.id, lease.ttl, sparing).expires_at
         try:
             known = self.process.client.txn_known(step.compare, step.success, timeout=_LEAVE_S)
         except (Unavailable, OutcomeUnknown, ServerError):
@@ -469,7 +487,8 @@ class _HeldRun:
         match ended.step:
             case Step.FINISH | Step.RETRY:
                 done = call.is_once and returned and ended.step is Step.FINISH and not has_failed
-                kept = self._complete(end.value) if done else call.leave(held.key, held.token, held.lease)
+                leave = partial(call.leave, held.key, held.token, held.lease, self.stoppable.sparing)
+                kept = self._complete(end.value) if done else leave()
                 if returned and not kept:
                     what = f"{call.name} (token {held.token})"
                     raise LockLost(f"{call} finished, but {what} was no longer held")
@@ -495,6 +514,8 @@ class _HeldRun:
                 _, lease = claimed
                 # The key may depend on a newer lease, if the worker has lost this one while the call waited.
                 process.ensure_lease(lease)
+                if self.held.is_on_lock_lease and self.stoppable.may_be_spared:
+                    process.spare(self.stoppable, Sparing(Rival.CALL_OR_RERUN))
                 try:
                     return body()
                 finally:
@@ -504,6 +525,8 @@ class _HeldRun:
                 comes_again_at = 0.0 if self.call.task.acks_late else math.inf
                 self.stoppable.sparing = Sparing(Rival.REDELIVERY, comes_again_at)
                 self.stoppable.regain = partial(self.call.regain, self.held.key)
+            elif self.held.is_on_lock_lease:
+                self.stoppable.sparing = Sparing(Rival.CALL)
             with process.watched(self.stoppable, self.held.lease):
                 process.ensure_lease(self.held.lease)
                 return self.stoppable.call(body)
@@ -537,7 +560,10 @@ class _HeldRun:
         key = call.process.keys.completed(call.name, call.within)
         late = self._counts_late
         step = call_limits.complete(key, held.key, held.token, completed, lease=lease, counts_late=late)
-        return call.process.send_or_leave(call.nonce, step, held.lease)
+        now = call.process.lease()  # a spared body may have outlived its own
+        return call.process.send_or_leave(
+            call.nonce, step, now if held.is_on_lock_lease and now.id else held.lease
+        )
 
     @property
     def _counts_late(self) -> bool:

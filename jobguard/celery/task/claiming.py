@@ -108,7 +108,7 @@ def _send_claim(
             lease = process.lease_to_claim_on(_wait_until(process, delivery, process.lease(), give_up_at))
         except (Unavailable, ServerError) as error:
             return _without_store(process, delivery, error)
-        spared_s = lease.spared_s if _may_spare(process, delivery) else 0.0
+        spared_s = lease.spared_s if _may_spare(process, delivery, lease) else 0.0
         attempt = delivery.attempt(process.pid, process.incarnation, spared_s)
         # Report the nonce before the claim is sent. The worker's main process frees every claim whose nonce
         # no process reports.
@@ -143,8 +143,9 @@ def _send_claim(
             return answer
         entry = _enter_in_journal(process, delivery, attempt, answer, lease.id)
         checkpoint = checkpoints.of_run(answer.checkpoint, answer.open.create_revision)
-        sparing = _sparing(process, answer.open.record, checkpoint) if spared_s else NOT_SPARED
-        body = StoppableBody(attempt.nonce, sparing=sparing)
+        is_spared = spared_s and not _has_option(delivery)  # which is spared once it has its key
+        sparing = _sparing(process, answer.open.record, checkpoint) if is_spared else NOT_SPARED
+        body = StoppableBody(attempt.nonce, sparing=sparing, may_be_spared=spared_s > 0)
         may_stop = process.policy(delivery.header.job).on_suspect == "stop"
         if not process.may_start_on(lease, may_stop=may_stop):  # its attempt would be lost at once
             _take_back(process, delivery, attempt, lease.id, entry)
@@ -175,12 +176,16 @@ def _enter_in_journal(
     return entry
 
 
-def _may_spare(process: PoolProcess, delivery: Delivery) -> bool:
+def _has_option(delivery: Delivery) -> bool:
+    return getattr(delivery.task, OPTION, None) is not None
+
+
+def _may_spare(process: PoolProcess, delivery: Delivery, lease: WorkerLease) -> bool:
     """Whether the body may outlive its lease: see worker/spared_time.py."""
     job = delivery.header.job
     must_stop = process.policy(job).on_suspect == "stop" and is_set(process.settings.jobs, job, "on_suspect")
-    # The key of a `jobguard` option, such as `lock`, passes to the next call when the lease expires.
-    return delivery.header.asks and not must_stop and getattr(delivery.task, OPTION, None) is None
+    # The key of a `jobguard` option, such as `lock`, outlives the lease only on a lock lease.
+    return delivery.header.asks and not must_stop and (lease.lock_lease != 0 or not _has_option(delivery))
 
 
 def _sparing(process: PoolProcess, run: Open, checkpoint: Checkpoint | None) -> Sparing:
@@ -236,8 +241,7 @@ def _without_store(process: PoolProcess, delivery: Delivery, error: Exception) -
 
 def _may_run_unguarded(process: PoolProcess, delivery: Delivery) -> bool:
     # A task with a `jobguard` option, such as `lock`, needs the store, because its lock is kept there.
-    has_option = getattr(delivery.task, OPTION, None) is not None
-    return process.policy(delivery.header.job).no_quorum != "skip" and not has_option
+    return process.policy(delivery.header.job).no_quorum != "skip" and not _has_option(delivery)
 
 
 def _store_answers(process: PoolProcess) -> bool:

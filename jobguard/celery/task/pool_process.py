@@ -162,8 +162,12 @@ class PoolProcess:
 
     def expect_rerun(self, body: StoppableBody) -> None:
         """Note that a rerun may follow a running body, because it has turned out to be resumable."""
-        if body.sparing.keeps_claim:
-            body.sparing = Sparing(Rival.RERUN)
+        if body.sparing.rival is Rival.NEXT_RUN:
+            self.spare(body, Sparing(Rival.RERUN))
+
+    def spare(self, body: StoppableBody, sparing: Sparing) -> None:
+        """Change for how long a body that is watched already may outlive its lease."""
+        body.sparing = sparing
         if now := self.report_file.read() if self.report_file else self._reports.get(body.nonce):
             self.report(now.activity, now.nonce, now.lease, body.sparing)
 

@@ -34,6 +34,8 @@ class Rival(IntEnum):
     RERUN = 1
     NEXT_RUN = 2  # of its job
     REDELIVERY = 3  # of a subtask with the window "run", which has a key and no claim
+    CALL = 4  # the next one that wants its key, which is on the worker's lock lease
+    CALL_OR_RERUN = 5  # the same in a scheduled run
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +48,12 @@ class Sparing:
     @property
     def keeps_claim(self) -> bool:
         """Whether the body's claim can be written again after the lease has expired."""
-        return self.rival in (Rival.RERUN, Rival.NEXT_RUN)
+        return self.rival in (Rival.RERUN, Rival.NEXT_RUN, Rival.CALL_OR_RERUN)
+
+    @property
+    def has_lock(self) -> bool:
+        """Whether the body has a key on the worker's lock lease."""
+        return self.rival in (Rival.CALL, Rival.CALL_OR_RERUN)
 
 
 NOT_SPARED = Sparing()
@@ -66,7 +73,9 @@ class WorkerLease:
     answer_due_at: float = math.inf  # the store's next renewal or grant; in the past while it is unreachable
     spared_s: float = 0.0  # as in Active
     spared_until: float = 0.0  # no beat gives up a spared body of this worker before then
-    no_rerun_until: float = 0.0  # and none starts a rerun
+    no_rerun_until: float = 0.0  # and none starts a rerun, or revokes the lock lease
+    lock_lease: int = 0  # for the keys of new calls, if not 0: see runs/lock_leases.py
+    locks_until: float = math.inf  # when that lease may expire
 
     @property
     def stop_at(self) -> float:
@@ -88,6 +97,8 @@ class WorkerLease:
         if sparing.rival is Rival.ANY:
             return self
         own = self.expires_at if self.id == claimed_on else 0.0
+        if sparing.has_lock:
+            return WorkerLease(claimed_on, min(max(own, self.no_rerun_until), self.locks_until), ttl)
         agreed = self.no_rerun_until if sparing.rival is Rival.RERUN else self.spared_until
         return WorkerLease(claimed_on, max(own, agreed, sparing.not_before), ttl)
 
@@ -95,7 +106,7 @@ class WorkerLease:
 class LeaseFile:
     """The file in which the main process notes the worker's lease at each renewal. Pool processes read it."""
 
-    _RECORD = struct.Struct("<qdddddd")
+    _RECORD = struct.Struct("<qddddddqd")
 
     def __init__(self, files: MemoryFiles) -> None:
         self._files = files

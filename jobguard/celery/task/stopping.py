@@ -53,6 +53,7 @@ class StoppableBody:
     flagged: str | None = None
     flagged_at: float = 0.0
     sparing: Sparing = NOT_SPARED
+    may_be_spared: bool = False  # by its claim, as soon as it has its key on the lock lease
     regain: Callable[[int], bool] | None = None  # puts its key on a new lease; False if another call has it
     regained_on: int = 0
     warned: bool = False  # `check()` has raised, so it may have left work undone
@@ -179,7 +180,7 @@ class Watchdog:
 
 
 def why_late(sparing: Sparing) -> str:
-    return NOT_RENEWED if sparing.rival in (Rival.ANY, Rival.RERUN) else UNREACHABLE
+    return UNREACHABLE if sparing.rival in (Rival.NEXT_RUN, Rival.REDELIVERY) else NOT_RENEWED
 
 
 @contextmanager

@@ -18,6 +18,7 @@ from celery.worker import state as worker_state
 
 from jobguard.celery import compat
 from jobguard.celery.compat import in_one_sentence
+from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.shared_files import ENVIRONMENT, WorkerDirectory
 from jobguard.celery.worker import remote_control
@@ -96,6 +97,8 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
             directory.remove()
             raise
         setattr(worker, _MAIN, main)
+        has_options = any(getattr(task, OPTION, None) is not None for task in app.tasks.values())
+        main.lock_lease.is_wanted = has_options and bool(entry.answers)
         main.entry.report_routes_of(worker)
         remote_control.report_serves(app, main.entry.serves)
         remote_control.report_incarnation(app, settings.namespace, entry.incarnation)

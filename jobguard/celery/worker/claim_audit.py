@@ -62,7 +62,9 @@ def compare_claims(shared: Shared, lease: int) -> list[ActivityReport]:
 
 
 def _keys_on(shared: Shared, lease: int) -> tuple[bytes, ...]:
-    return shared.client.time_to_live(lease, keys=True).keys
+    """Return the keys on a lease of the worker, and those on its lock lease."""
+    leases = (lease, shared.lock_session.lease_id) if shared.lock_session else (lease,)
+    return tuple(key for each in leases for key in shared.client.time_to_live(each, keys=True).keys)
 
 
 def _places_among(shared: Shared, keys: Iterable[bytes]) -> dict[bytes, str]:
@@ -82,7 +84,10 @@ def _stop_bodies_without_claim(
     shared: Shared, reports: list[ActivityReport], claimed: set[str], lease: int
 ) -> list[ActivityReport]:
     """Stop the tasks in `reports` whose claims are gone. `claimed` has the nonces of the claims found."""
-    ours = (each for each in reports if each.has_body and (each.lease == lease or each.sparing.keeps_claim))
+    bodies = (each for each in reports if each.has_body)
+    ours = (
+        each for each in bodies if each.lease == lease or each.sparing.keeps_claim or each.sparing.has_lock
+    )
     missing = {report.nonce for report in ours} - claimed
     # `claimed` may lack a new claim, because a node lists the keys of a lease without asking a quorum. So ask
     # a quorum for the missing claims and places before their bodies are stopped.

@@ -6,6 +6,7 @@ the lease lives, and kills those whose tasks would outlive it. Background work g
 
 import threading
 from collections.abc import Iterable
+from dataclasses import replace
 
 from celery.utils.log import get_logger
 
@@ -100,6 +101,7 @@ class LeaseKeeper:
         before, self._published = self._published, session
         failed_over = bool(self._replay and before and before.why_lost == REPLACED)
         now = self._spared.added_to(now, self._shared.lease, boottime(), failed_over=failed_over)
+        now = self._with_lock_lease(now)  # after the events, because it may have ended before `Regained`
         if now == self._shared.lease:
             return
         gone = self._shared.lease
@@ -109,6 +111,15 @@ class LeaseKeeper:
             self._kill_at[now.id] = now.kill_at
         self._lease_file.write(now)
         self._shared.lease = now
+
+    def _with_lock_lease(self, lease: WorkerLease) -> WorkerLease:
+        session = self._shared.lock_session
+        if session is None:
+            return lease
+        deadline, is_tied = session.deadline, lease.id and self._shared.locks_go_with == lease.id
+        if session.state is State.LOST:
+            return replace(lease, locks_until=0.0)
+        return replace(lease, lock_lease=session.lease_id if is_tied else 0, locks_until=deadline)
 
     def _kill_late_bodies(self) -> None:
         """Kill the processes of tasks that were asked to stop and did not, before their lease can expire."""
@@ -121,7 +132,7 @@ class LeaseKeeper:
                 return report.lease in late
             return moment >= shared.lease.for_body(report.lease, ttl, report.sparing).kill_at
 
-        if not late and moment < shared.lease.for_body(0, ttl, Sparing(Rival.RERUN)).kill_at:  # the earliest
+        if not late and moment < shared.lease.for_body(0, ttl, Sparing(Rival.CALL)).kill_at:  # the earliest
             return
         for pid, report in shared.directory.reports().items():
             if report.activity is Activity.STOPPABLE and is_late(report) and is_running(pid):

@@ -18,6 +18,7 @@ from jobguard.celery.task.stacks import stack_of
 from jobguard.celery.worker.claim_audit import compare_claims, regain_claims
 from jobguard.celery.worker.claim_replay import ClaimReplay
 from jobguard.celery.worker.lease_keeper import LeaseKeeper
+from jobguard.celery.worker.lock_lease import LockLeaseKeeper
 from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, WorkerOutbox
 from jobguard.celery.worker.reaper import Reaper
@@ -48,6 +49,7 @@ class MainProcess:
         self.entry = WorkerEntry(shared, worker, self.unclaimed_runs)
         self.replay = ClaimReplay(shared) if is_database(shared.client.urls[0]) else None
         self.keeper = LeaseKeeper(shared, self.entry, self.replay, has_remote_control=bool(worker.answers))
+        self.lock_lease = LockLeaseKeeper(shared)
         self.reaper = Reaper(shared, self.outbox, self.unclaimed_runs)
         self.broker_calls = BackgroundWork("broker")  # needed just when the calls to the store hang
         self.subtasks = SubtaskReports(shared, worker)
@@ -76,27 +78,29 @@ class MainProcess:
             if self.replay:
                 self.replay.replay()
             regain_claims(self.shared, lease)
+            self._prepare_for_outage(lease)
             self._regained_on = lease
             self.shared.events.append(Regained(lease))
-            self._prepare_for_outage()
         return LOOK_S
 
     def _audit(self) -> float:
         self.reaper.forget_dead_processes()
         if (lease := self.shared.lease.id) and lease == self._regained_on:
             self.keeper.log_unstoppable(compare_claims(self.shared, lease), "has lost its claim")
-            self._prepare_for_outage()
+            self._prepare_for_outage(lease)
             if self.replay:
                 self.replay.keep_up()
         return self.shared.settings.session_ttl / 3
 
-    def _prepare_for_outage(self) -> None:
+    def _prepare_for_outage(self, lease: int) -> None:
         """Note the store's clock, and the beats. If two beats have the same name, no promise counts."""
         shared = self.shared
         shared.clock_offset = shared.client.clock_offset()
         candidates = shared.client.prefix(shared.keys.prefix("elections", "beat")).kvs
         names = frozenset(f"{each.host} pid {each.pid}" for each in readable(candidates, Contender))
-        shared.events.append(Beats(names) if len(names) == len(candidates) else Beats())
+        beats = Beats(names) if len(names) == len(candidates) else Beats()
+        self.lock_lease.keep(lease, beats.names)
+        shared.events.append(beats)
 
     def stop(self) -> None:
         """End the worker's lease, and its claims with it. The pool has ended, so no task runs any more."""
@@ -117,6 +121,6 @@ class MainProcess:
         self.subtasks.finish(_STOP_TIMEOUT_S)
         if self.replay:
             self.replay.close()
-        if self.shared.session is not None:
-            self.shared.session.close(_STOP_TIMEOUT_S)
+        for session in filter(None, (self.shared.lock_session, self.shared.session)):
+            session.close(_STOP_TIMEOUT_S)
         self.shared.directory.remove()

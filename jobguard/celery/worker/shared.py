@@ -31,6 +31,8 @@ class Shared:
         self.background = BackgroundWork()
         self.session: Session | None = None  # set by the background thread, from the first lease on
         self.lease = WorkerLease()  # set by the keeper's thread, as the pool processes know it
+        self.lock_session: Session | None = None  # as `session`; see runs/lock_leases.py
+        self.locks_go_with = 0  # the worker's lease to which that is tied; 0 if new calls are not to use it
         self.clock_offset: float | None = None  # as the client knows it, for code that must not ask the store
         self.events: deque[Event] = deque()  # any thread appends, and the keeper's thread takes them
 

@@ -6,6 +6,7 @@ through the broker: see broker_contact.py, and beat/recover/promises.py and beat
 
     its `Rival`      it gets another TTL whenever           because
     a rerun          every beat says that it has no store   each promises to start no rerun for a TTL
+    another call     the same                               nor does it free a lock: see runs/lock_leases.py
     the next run     remote control reaches this worker     a beat asks before it gives the body up
     a redelivery     remote control reaches this worker     the broker still has the worker's connection
 

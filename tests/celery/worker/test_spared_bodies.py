@@ -113,6 +113,28 @@ def test_a_restart_of_the_only_node_harms_no_running_job(bench: Bench, store: No
         assert not [line for line in errors if "run_once" in line or "run_late" in line or "resume" in line]
 
 
+def test_a_restart_of_the_store_stops_no_task_with_a_lock(bench: Bench, store: Node) -> None:
+    with project(bench, {}, export="run_alone", other="run_alone") as our:
+        worker = bench.worker("-c", "2", TEST_LOCKS="1", **our.app)
+        leases = bench.keys.prefix("lock-leases")
+        until(lambda: bench.client.prefix(leases).kvs, "the worker has a lock lease")
+        bench.gate("other").touch()
+        assert bench.verdict(our.start("other")).verdict is Verdict.RAN
+        run = our.start("export")
+        bench.started(run)
+        store.kill()
+        try:
+            until(lambda: "is lost" in worker.log, "the worker's lease has ended")
+        finally:
+            store.start()
+        until(lambda: "kept running without" in worker.log, "the worker has its claim again")
+        assert bench.verdict(our.start("other")).verdict is Verdict.SKIPPED
+        bench.gate("export").touch()
+        assert (bench.verdict(run).verdict, bench.events(run)) == (Verdict.RAN, ["started", "finished"])
+        assert not health_of(our.client, "export").troubled
+        assert "ERROR" not in worker.log
+
+
 def test_in_the_other_pools_the_outcome_counts_too(bench: Bench, store: Node) -> None:
     """The store is frozen, so it ends the leases when it continues."""
     pools = ("threads", "gevent", "solo")

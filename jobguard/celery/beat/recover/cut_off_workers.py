@@ -8,7 +8,7 @@ body has needed this beat's promise, and has not had it for so long. See worker/
 """
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -16,12 +16,13 @@ from celery import Celery
 from celery.utils.log import get_logger
 
 from jobguard.celery.ask_workers import ANSWER_S, SPARED, ask
+from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.probe import Probe
 from jobguard.errors import JobguardError
 from jobguard.etcd import wire
 from jobguard.etcd.txn import compare_absent, delete_op
-from jobguard.runs import claim_endings
+from jobguard.runs import claim_endings, lock_leases
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Active
@@ -73,6 +74,12 @@ class CutOffWorkers:
                 self._asked[each.claim.nonce] = replace(each, run=known.run)
         if self._asked:
             self._probe.ask(partial(self._ask, tuple(self._asked.values())))
+
+    def free_locks(self, records: Collection[wire.KeyValue]) -> None:
+        """Revoke the lock leases of workers whose own leases have expired: see runs/lock_leases.py."""
+        for record in lock_leases.abandoned(records, beat_name(), self._quiet_s()):
+            if lock_leases.give_up(self._fence, record).send(self._client):
+                self._client.revoke(record.lease)
 
     def _ask(self, lapsed: tuple[_Lapsed, ...]) -> tuple[_Lapsed, ...]:
         workers, weight = sorted({each.claim.worker for each in lapsed}), 1.0

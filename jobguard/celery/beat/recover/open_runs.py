@@ -20,6 +20,7 @@ class OpenRuns:
 
     states: dict[Occurrence, RunState]
     stops: Collection[KeyValue] = ()  # of attempts that operators have released
+    lock_leases: Collection[KeyValue] = ()  # of workers; read here to save a request
 
     @cached_property
     def opened(self) -> dict[Occurrence, Seen[Open]]:

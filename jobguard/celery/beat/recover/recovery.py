@@ -102,6 +102,7 @@ class Recovery:
         self.lost_messages.ask_about({**jobs, **theirs} if unclear else jobs, unclear)
         if self.cut_off:
             self.cut_off.ask(runs.stops)
+            self.cut_off.free_locks(runs.lock_leases)
 
     def _advance_all(self, runs: OpenRuns, until: float) -> None:
         now = self.store.clock()
@@ -204,10 +205,10 @@ class Recovery:
 
     def _read(self) -> OpenRuns:
         keys = self.store.keys
-        prefixes = [keys.prefix(part) for part in ("open", "running", "active", "stops")]
+        prefixes = [keys.prefix(part) for part in ("open", "running", "active", "stops", "lock-leases")]
         answer = self.store.client.txn(success=[get_prefix_op(prefix) for prefix in prefixes])
-        *found, stops = (kvs(answer, position) for position in range(len(prefixes)))
-        return OpenRuns(states_of(keys, *found, unreadable=self._leave_alone), stops)
+        *found, stops, lock_leases = (kvs(answer, position) for position in range(len(prefixes)))
+        return OpenRuns(states_of(keys, *found, unreadable=self._leave_alone), stops, lock_leases)
 
     def _leave_alone(self, kv: KeyValue, error: Exception) -> None:
         key = kv.key.decode(errors="replace")

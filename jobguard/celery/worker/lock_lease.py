@@ -1,0 +1,56 @@
+"""Keep the lease that lets a worker's locks outlive its own lease: see runs/lock_leases.py.
+
+All of this runs in the background thread.
+
+Invariant: the worker asks for the promise of every beat that the stored record names.
+"""
+
+from celery.utils.log import get_logger
+
+from jobguard.celery.worker.shared import Shared
+from jobguard.celery.worker.spared_time import Beats
+from jobguard.errors import ServerError
+from jobguard.runs import lock_leases
+from jobguard.runs.lock_leases import LockLease
+from jobguard.session import Session, State
+
+logger = get_logger(__name__)
+
+
+class LockLeaseKeeper:
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self._stored: tuple[LockLease, int] | None = None  # with the worker's lease; None if that is unsure
+        self.is_wanted = False  # the worker has tasks with a `jobguard` option, and remote control
+
+    def keep(self, lease: int, beats: frozenset[str]) -> None:
+        """Have a lock lease that is tied to the worker's `lease`, and that only these `beats` revoke."""
+        shared, record = (
+            self._shared,
+            LockLease(beats=tuple(sorted(beats)), promise_s=float(self._shared.ttl)),
+        )
+        try:
+            if (session := shared.lock_session) and session.state is not State.LOST:
+                if shared.client.time_to_live(session.lease_id).TTL < 0:
+                    session.abandon()
+                elif self._stored != (record, lease):
+                    self._bind(session, record, lease, is_new=False)
+            # Bodies on the former lease must end first, or the new one would give them more time.
+            elif self.is_wanted and beats and not any(each.sparing.has_lock for each in shared.reports()):
+                shared.locks_go_with, self._stored = 0, None
+                shared.lock_session = Session(shared.client, lock_leases.TTLS * shared.ttl)
+                self._bind(shared.lock_session, record, lease, is_new=True)
+        except ServerError as error:  # such as a full store, or a lease that has just ended
+            logger.info("jobguard: locks end with the worker's lease for now: %s", error)
+            if shared.lock_session:
+                shared.lock_session.abandon()
+
+    def _bind(self, session: Session, record: LockLease, lease: int, *, is_new: bool) -> None:
+        shared, self._stored = self._shared, None
+        shared.events.append(Beats())
+        if not shared.send(lock_leases.bind(shared.keys, session.lease_id, record, lease, is_new=is_new)):
+            session.abandon()
+            return
+        self._stored = record, lease
+        # Without a beat, a dead worker's locks would stay until the lock lease expires.
+        shared.locks_go_with = lease if record.beats else 0
