@@ -96,7 +96,7 @@ def changes(
             for name, seen in last.jobs.items()
             if name in jobs
         )
-        if all(recovered) if last.jobs else (key not in present and not last.is_hidden):
+        if not last.is_hidden and (all(recovered) if last.jobs else key not in present):
             yield key, Transition.RECOVERED
         else:
             lasting[key] = last
@@ -375,7 +375,9 @@ def _is_muted(concern: Concern, names: Sequence[str], jobs: Mapping[str, JobHeal
 
 
 def _is_hidden(alarm: Alarm, system: Sequence[Concern], settled: bool) -> bool:
-    """Whether a problem of the system may last although it is not listed any more."""
+    """Whether a problem may last although it is not listed any more."""
+    if alarm.jobs:  # a deploy that has lost them is likely to be rolled back
+        return any(each.kind is Kind.ALL_GONE for each in system)
     if any(each.subject == alarm.subject and (each.urgent or each.state == alarm.state) for each in system):
         return True  # it has only changed, perhaps for the worse
     # Only a beat that has led for a moment knows what is wrong with the schedule.

@@ -185,3 +185,11 @@ def test_late_jobs_are_left_alone_while_a_new_leader_plans_them() -> None:
     person, late = Person(), bad("a", 0, "late", "not planned")
     assert [person.gets(second, late, settled=False) for second in (0, 10)] == [[], []]
     assert person.learns(15, late) == ["late 1"]
+
+
+def test_an_alarm_outlasts_a_deploy_that_loses_all_jobs_and_is_rolled_back() -> None:
+    person, all_gone = Person(), replace(system("gone", "all gone", "The schedule"), jobs=["a"])
+    assert person.learns(0, bad("a")) == ["database 1"]
+    assert person.learns(100, all_gone) == ["gone 0"]
+    assert person.learns(200, bad("a")) == ["recovered gone 0"]
+    assert person.learns(300) == ["recovered database 1"], "now it was removed on purpose"
