@@ -7,13 +7,17 @@ from collections.abc import Iterator
 from html import unescape
 
 import pytest
+from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
+from jobguard.observe.facts.schedules import defined
 from jobguard.operate import people
+from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT
 from jobguard_webui import auth, create_app
 from tests.django.conftest import JOBS, ROWS, Browser, Server, Site
-from tests.harness.sample_records import done, ended
+from tests.harness.sample_records import done, ended, put
 from tests.harness.stores import eventually
 from tests.webui.test_schedule_pages import audits
 
@@ -28,6 +32,8 @@ def jobs(site: Site) -> None:
         args = ["former"] if name in ("edited", "disabled") else [name]
         definition = schedules.Definition(task="t.nightly", cron="0 0 29 2 *", args=args)
         schedules.add(site.client, name, definition, actor=ANN)
+        stored = replace(defined(site.client, name).record, source=DJANGO_CELERY_BEAT)
+        put(site.client, Keys(site.client.namespace).schedule(name), stored)
     ended(site.client, done("<b>billing", 10, Verdict.FAILED), done("digest", 10))
     schedules.pause(site.client, "paused", actor=ANN)
 
@@ -159,7 +165,9 @@ def test_the_admin_shows_states_and_verdicts_with_links(server: Server) -> None:
     assert all("own cell" in row and "<b>" not in row for row in found.values())
     job, run = re.findall(rf'href="({JOBS}/[^"]*)">failed<', found["<b>billing"])
     assert "worker-1" in browser.get(run).text
-    assert "&lt;b&gt;billing" in browser.get(job).text
+    (row,) = re.findall(r'href="([^"]*)">in the Django admin', browser.get(job).text)
+    assert 'value="&lt;b&gt;billing"' in browser.get(row).text
+    assert "/admin/" not in server.browser("operator").get(job).text, "they may not open that row"
 
 
 def test_the_button_starts_a_guarded_run_and_no_ordinary_call(site: Site, servers: dict[str, Server]) -> None:
