@@ -26,6 +26,7 @@ _TEXT_MAX = 500
 _STEPS = 10
 """Durations of one day are counted in steps of 10 %: e^(1/10)."""
 _WEEK, _MONTH = timedelta(days=7), timedelta(days=30)
+_LONGEST_KEPT = timedelta(days=8)  # so that it has a weekly peak when the next one comes
 _ENOUGH = 3  # days with runs, in either of these
 _Date = date
 
@@ -80,6 +81,7 @@ class JobSummary(Record, frozen=True, kw_only=True):
     skipped: int = 0  # how many runs were skipped since a run that had started has ended
     blocked: Blocked | None = None
     took: list[float] = []  # how many seconds the latest runs took that returned, the oldest first
+    longest: dict[date, float] = {}  # of those runs, on each of the last days; a beat before 0.5.0 drops it
     retried: list[float] = []  # how many seconds they were retrying; empty if none of them was
     today: Today | None = None  # of the day of the latest verdict
     ended: dict[str, int] = {}  # how many runs have ended with each verdict since the job's first run
@@ -143,6 +145,7 @@ def add(summary: JobSummary, done: Done) -> JobSummary:
         bad_since=(summary.bad_since or began) if bad else None,
         skipped=summary.skipped if done.verdict in NOT_STARTED else 0,
         took=summary.took if seconds is None else [*summary.took, seconds][-LATEST:],
+        longest=_longest(summary.longest, today.date, seconds),
         retried=with_retried(summary.retried, done.retried_s) if ran else summary.retried,
         today=today,
         ended=ended,
@@ -237,6 +240,11 @@ def _seconds(done: Done) -> float | None:
     if done.verdict is not Verdict.RAN or done.started is None:
         return None
     return max(round((done.finished - done.started).total_seconds(), 3), 0.0)
+
+
+def _longest(before: dict[date, float], today: date, seconds: float | None) -> dict[date, float]:
+    kept = {day: took for day, took in before.items() if today - day <= _LONGEST_KEPT}
+    return kept if seconds is None else {**kept, today: max(seconds, kept.get(today, 0.0))}
 
 
 def _counted(took: dict[int, int], seconds: float) -> dict[int, int]:

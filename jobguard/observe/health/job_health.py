@@ -17,6 +17,7 @@ from jobguard.observe.facts.runs import Run
 from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.episode import Episode, episode_of
+from jobguard.observe.health.hanging import KNOWN_MIN, hangs_from
 from jobguard.observe.health.lateness import Late
 from jobguard.observe.health.retrying import held_up_until, retrying
 from jobguard.observe.ids import run_id
@@ -32,10 +33,6 @@ from jobguard.runs.setbacks import Recent, Setback
 from jobguard.runs.subtasks.patience import GIVEN_UP_WITHIN
 from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
 
-KNOWN_MIN = 3
-"""From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""
-FAR_LONGER, SHORTEST_HANG = 3, timedelta(minutes=1)
-"""A run hangs after so many times the longest of those durations, but not sooner than this."""
 FAR_SLOWER, SLOWER_BY_S = 2, 10.0
 """A job is slower by this factor and these seconds. Short jobs vary by a factor, which does not matter."""
 CRASHES = 3
@@ -271,8 +268,7 @@ def _problem_of_open_runs(
         return job.having(Kind.ABANDONED, run.why, run.occurrence, error=run.why, detail=Kind.ABANDONED.value)
     running = (each for each in facts.runs if each.is_at_work)
     for run in sorted(running, key=lambda each: each.started_at or now):
-        began = held_up_until(run, facts.accounts, now) or run.started_at
-        if began and now > _hangs_from(facts.definition, summary, run, began):
+        if now > hangs_from(facts.definition, summary, run, held_up_until(run, facts.accounts, now)):
             return _hanging(job, summary, run, now)
     if overdue:
         found = _late(job, overdue[0], overdue[0].kind, find)
@@ -293,22 +289,6 @@ def _with_retries(job: JobHealth, facts: JobFacts, found: JobHealth | None) -> J
         return found
     error = case.retries.error
     return job.having(case.kind, case.why, case.run, since=case.retries.since, error=error, detail=error)
-
-
-def _hangs_from(
-    schedule: StoredSchedule | None, summary: JobSummary, run: Run, started_at: datetime
-) -> datetime:
-    """Return when a running run counts as hanging. Each checkpoint gives it as much time as its start did."""
-    moved = max(started_at, run.progress.at) if run.progress else started_at
-    if len(summary.took) >= KNOWN_MIN:
-        usual_at_most = timedelta(seconds=FAR_LONGER * max(summary.took))
-        return moved + max(usual_at_most, SHORTEST_HANG)
-    times = schedule.times if schedule else None
-    following = next(times.after(run.nominal_time), None) if times else None
-    if following is None:
-        return _NEVER
-    period = following - run.nominal_time if run.progress else timedelta()
-    return max(following, moved + max(period, SHORTEST_HANG))
 
 
 def _hanging(job: JobHealth, summary: JobSummary, run: Run, now: datetime) -> JobHealth:

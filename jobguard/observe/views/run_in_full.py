@@ -12,7 +12,8 @@ from jobguard.inputs.masking import arguments_text
 from jobguard.observe.facts.runs import WENT_WRONG, Run, ended_runs, run, unended, with_subtasks
 from jobguard.observe.facts.subtasks import is_redone
 from jobguard.observe.health.check import job_health
-from jobguard.observe.health.job_health import SHORTEST_HANG, JobHealth
+from jobguard.observe.health.hanging import may_hang
+from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.ids import occurrence_of
 from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
@@ -73,8 +74,7 @@ def run_in_full(
 
 
 def _hanging(reader: Reader, found: Run, health: Callable[..., Page[JobHealth]]) -> str:
-    now = reader.client.store_time()
-    if not found.is_at_work or now - (found.started_at or now) < SHORTEST_HANG:
+    if not may_hang(found, reader.client.store_time()):
         return ""
     jobs = health(reader.client, stale=reader.stale).items
     return next((each.why for each in jobs if each.state == Kind.HANGING and each.run_id == found.id), "")

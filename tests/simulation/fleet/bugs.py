@@ -495,8 +495,8 @@ _BUGS = [
         "overlooks_a_hanging_run",
         "A new job hangs in its first run, and looks healthy because no duration is usual yet.",
         "",
-        "jobguard.observe.health.job_health",
-        "_hangs_from",
+        "jobguard.observe.health.hanging",
+        "_unusual_from",
         r"""
 -    following = next(times.after(run.nominal_time), None) if times else None
 +    following = None

@@ -1,0 +1,44 @@
+"""Decide from when on a running run counts as hanging. Pure."""
+
+from datetime import UTC, datetime, timedelta
+
+from jobguard.observe.facts.runs import Run
+from jobguard.runs.job_summary import JobSummary
+from jobguard.runs.records.schedule import StoredSchedule
+
+KNOWN_MIN = 3
+"""From so many durations on, they say what is usual. With fewer, a run hangs once the next one is due."""
+FAR_LONGER, SHORTEST_HANG = 3, timedelta(minutes=1)
+"""A run hangs after so many times the longest recent duration, but not sooner than this."""
+
+_NEVER = datetime.max.replace(tzinfo=UTC)
+
+
+def may_hang(run: Run, now: datetime) -> bool:
+    """Whether a run has been at work for so long that it hangs in some job."""
+    return run.is_at_work and now - (run.started_at or now) >= SHORTEST_HANG
+
+
+def hangs_from(
+    schedule: StoredSchedule | None, summary: JobSummary, run: Run, held_up_until: datetime | None
+) -> datetime:
+    """Return when a run that is at work counts as hanging. Its subtasks may have been held up."""
+    if run.started_at is None:
+        return _NEVER
+    return _unusual_from(schedule, summary, run, held_up_until or run.started_at)
+
+
+def _unusual_from(
+    schedule: StoredSchedule | None, summary: JobSummary, run: Run, started_at: datetime
+) -> datetime:
+    """Return when a run has taken far too long. Each checkpoint gives it as much time as its start did."""
+    moved = max(started_at, run.progress.at) if run.progress else started_at
+    if len(summary.took) >= KNOWN_MIN:
+        usual_at_most = timedelta(seconds=FAR_LONGER * max(*summary.took, *summary.longest.values()))
+        return moved + max(usual_at_most, SHORTEST_HANG)
+    times = schedule.times if schedule else None
+    following = next(times.after(run.nominal_time), None) if times else None
+    if following is None:
+        return _NEVER
+    period = following - run.nominal_time if run.progress else timedelta()
+    return max(following, moved + max(period, SHORTEST_HANG))

@@ -1,0 +1,52 @@
+"""A run hangs only when it has taken longer than its job can be expected to."""
+
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from jobguard import Client, observe, schedules
+from jobguard.runs.job_summary import JobSummary, summed_up
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import decode, encode
+from jobguard.runs.records.run import Active
+from tests.harness.sample_records import NOT_SOON, ended, put, run_of
+from tests.webui.test_job_health import ANN, one, took
+
+DAY_S = 86400
+SHORT = [took(1, 3000 - number) for number in range(20)]
+
+
+def is_hanging(client: Client, seconds: float, **claim: Any) -> bool:
+    """Let the digest have been running for so long, and ask `status`."""
+    keys, run = Keys(client.namespace), run_of(client, "digest", lease=client.grant(600).id)
+    since = datetime.now(UTC) - timedelta(seconds=seconds)
+    for key in (keys.active(run), keys.running(run)):
+        kv = client.get(key)
+        assert kv
+        put(client, key, replace(decode(kv.value, Active), since=since, **claim), kv.lease)
+    found = "hanging" in {each.state for each in observe.status(client).attention}
+    assert found == (one(client).state == "hanging")
+    return found
+
+
+def add(client: Client, **about: Any) -> None:
+    schedules.add(client, "digest", schedules.Definition(task="t", cron=NOT_SOON, **about), actor=ANN)
+
+
+@pytest.mark.parametrize(("days_ago", "hangs_after_s"), [(7, 1800), (10, 60)])
+def test_a_long_run_of_last_week_counts_as_usual(client: Client, days_ago: int, hangs_after_s: int) -> None:
+    add(client)
+    ended(client, took(600, days_ago * DAY_S), *SHORT)
+    assert [is_hanging(client, hangs_after_s * part) for part in (0.2, 1.1)] == [False, True]
+
+
+def test_a_summary_keeps_the_longest_runs_of_few_days_also_after_an_old_leader() -> None:
+    summary, _ = summed_up(JobSummary(), [took(day, day * DAY_S) for day in range(30, 0, -1)])
+    assert sorted(summary.longest.values()) == [*range(1, 10)]
+    stored = msgspec.json.decode(encode(summary))
+    del stored["longest"]
+    summary, _ = summed_up(decode(msgspec.json.encode(stored), JobSummary), [took(5, 60)])
+    assert [*summary.longest.values()] == [5]
