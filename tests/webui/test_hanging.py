@@ -50,3 +50,11 @@ def test_a_summary_keeps_the_longest_runs_of_few_days_also_after_an_old_leader()
     del stored["longest"]
     summary, _ = summed_up(decode(msgspec.json.encode(stored), JobSummary), [took(5, 60)])
     assert [*summary.longest.values()] == [5]
+
+
+@pytest.mark.parametrize(("usual_s", "hangs_after_s"), [(1, 610), (1000, 3000)])
+def test_a_run_within_its_time_limit_does_not_hang(client: Client, usual_s: int, hangs_after_s: int) -> None:
+    add(client)
+    ended(client, *(took(usual_s, day * DAY_S) for day in (3, 2, 1)))
+    found = [is_hanging(client, hangs_after_s * part, time_limit_s=600.0) for part in (0.7, 1.1)]
+    assert found == [False, True]

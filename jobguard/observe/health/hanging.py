@@ -11,6 +11,7 @@ KNOWN_MIN = 3
 FAR_LONGER, SHORTEST_HANG = 3, timedelta(minutes=1)
 """A run hangs after so many times the longest recent duration, but not sooner than this."""
 
+_STOPPING = timedelta(seconds=10)  # from a time limit until the run has its verdict
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
 
@@ -25,7 +26,11 @@ def hangs_from(
     """Return when a run that is at work counts as hanging. Its subtasks may have been held up."""
     if run.started_at is None:
         return _NEVER
-    return _unusual_from(schedule, summary, run, held_up_until or run.started_at)
+    unusual = _unusual_from(schedule, summary, run, held_up_until or run.started_at)
+    if run.time_limit_seconds is None:
+        return unusual
+    # Some pools do not enforce the limit, so a job may usually take longer than that.
+    return max(unusual, run.started_at + timedelta(seconds=run.time_limit_seconds) + _STOPPING)
 
 
 def _unusual_from(
