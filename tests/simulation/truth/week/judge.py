@@ -123,8 +123,12 @@ def _is_alarm(mail: Mail, incident: Incident, over: float) -> bool:
 
 def _follow_ups(alarm: Mail, incident: Incident, over: float, mails: Sequence[Mail]) -> Iterator[Mail]:
     """Yield the reminders and the all-clear that an incident may have after its alarm."""
-    days = 1
-    for mail in (each for each in mails if each.at > alarm.at and each.thread == alarm.thread):
+    days, of_all_jobs = 1, incident.kind in (Kind.NO_BEAT, Kind.NO_JOBS)
+    for mail in (each for each in mails if each.at > alarm.at):
+        # If a second alarm has taken the place of the first one, it has the all-clear.
+        has_ended = mail.kind == "success" and incident.until <= mail.at <= over + _SOON_S and not of_all_jobs
+        if mail.thread != alarm.thread and not (has_ended and reading.about(mail, incident.jobs[0])):
+            continue
         if mail.kind == "success":
             if mail.at >= incident.until:
                 yield mail
