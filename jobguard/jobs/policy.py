@@ -29,7 +29,7 @@ DEFAULTS = "*"
 """The name in `jobguard_jobs` that stands for all jobs."""
 
 _FAILURES_MAX, _DESCRIPTION_MAX = 1000, 500
-_WAIT_MIN_S, _WAIT_MAX_S = 30, 30 * 86400
+WAIT_MIN_S, _WAIT_MAX_S = 30, 30 * 86400
 _CATCH_UP_MAX = 50  # one transaction of the store carries so many, with the missed ones
 _SPREAD_MAX_S = 86400
 _SECONDS_MAX = 36525 * 86400.0  # any date of today plus this is still a date that Python knows
@@ -64,6 +64,7 @@ class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     runbook: str = ""
     alert_after: int = 1
     alert_if_waiting: float | None = None  # seconds
+    alert_if_running: float | None = None  # seconds
 
     @classmethod
     def of(cls, holder: object) -> "About":
@@ -119,7 +120,7 @@ def _wait(value: Any) -> float | None:
     if value is None:
         return None
     seconds = (int(value) if value.isdecimal() else seconds_in(value)) if isinstance(value, str) else value
-    if not isinstance(seconds, int | float) or not _WAIT_MIN_S <= seconds <= _WAIT_MAX_S:
+    if not isinstance(seconds, int | float) or not WAIT_MIN_S <= seconds <= _WAIT_MAX_S:
         raise ValueError('a time from 30 seconds to 30 days is needed, such as 600 or "10m"')
     return float(seconds)
 
@@ -168,6 +169,15 @@ ABOUT = {
         label="Send an alarm if a run waits for",
         hint="Such as 10m. Empty means as long as the job allows.",
         title="May wait",
+        shown="{} before an alarm",
+    ),
+    "alert_if_running": AboutField(
+        read=_wait,
+        kind="TIME",
+        help="Send an alarm if a run takes so long, and no sooner.",
+        label="Send an alarm if a run takes",
+        hint="Such as 2h. Empty means far longer than usual, and beyond its time limit.",
+        title="May run",
         shown="{} before an alarm",
     ),
 }
@@ -318,6 +328,7 @@ class Policy:
     runbook: str = _about("runbook")
     alert_after: int = _about("alert_after")
     alert_if_waiting: float | None = _about("alert_if_waiting")
+    alert_if_running: float | None = _about("alert_if_running")
 
     def stored(self, reruns: int) -> dict[str, Any]:
         """Return the policies that the store keeps with a schedule, because any beat may have to obey them.

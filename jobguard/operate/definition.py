@@ -46,6 +46,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
     runbook: str = ""  # a link
     alert_after: int = 1  # how many runs in a row must end badly before an alarm is sent
     alert_if_waiting: float | None = None  # how many seconds a run may wait before an alarm is sent
+    alert_if_running: float | None = None  # after how many seconds a run counts as hanging
 
     def times(self) -> Times:
         """Return the planned times of this definition. Raises ConfigurationError if they are invalid."""

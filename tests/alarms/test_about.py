@@ -68,6 +68,19 @@ assert observe.status(client).state == "trouble"
     subprocess.run([sys.executable, "-c", program], cwd=releases.build("d8a38081"), check=True, timeout=120)
 
 
+def test_release_0_4_plans_a_job_with_a_later_policy(desk: Desk) -> None:
+    desk.add("digest", alert_if_running=600)
+    program = f"""
+from jobguard import Client, observe
+from jobguard.celery.beat.schedule.job import stored_job
+from jobguard.observe.facts.schedules import defined
+client = Client({list(desk.client.urls)!r}, namespace={desk.client.namespace!r}, timeout=30)
+assert not hasattr(observe.schedule(client, "digest"), "alert_if_running")
+assert stored_job(defined(client, "digest").record).task == "t"
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=releases.build("c577a33b"), check=True, timeout=120)
+
+
 @pytest.mark.parametrize("name", sorted({*ABOUT, *About.__struct_fields__}))
 def test_the_public_classes_declare_each_field_of_the_table(name: str) -> None:
     (expected,) = (each for each in msgspec.structs.fields(About) if each.name == name)

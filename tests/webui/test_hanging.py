@@ -5,9 +5,12 @@ from typing import Any
 
 import msgspec
 import pytest
+from click.testing import CliRunner, Result
+from flask.testing import FlaskClient
 from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
+from jobguard.cli import main
 from jobguard.runs.job_summary import JobSummary, summed_up
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import decode, encode
@@ -58,3 +61,29 @@ def test_a_run_within_its_time_limit_does_not_hang(client: Client, usual_s: int,
     ended(client, *(took(usual_s, day * DAY_S) for day in (3, 2, 1)))
     found = [is_hanging(client, hangs_after_s * part, time_limit_s=600.0) for part in (0.7, 1.1)]
     assert found == [False, True]
+
+
+@pytest.mark.covers("alert_if_running")
+@pytest.mark.parametrize("allowed_s", [30, 3600])
+def test_the_policy_replaces_the_usual_duration_and_the_time_limit(
+    client: Client, pages: FlaskClient, allowed_s: int
+) -> None:
+    add(client, alert_if_running=allowed_s)
+    ended(client, *SHORT)
+    assert [is_hanging(client, allowed_s * part, time_limit_s=600.0) for part in (0.2, 1.1)] == [False, True]
+    (run,) = observe.runs(client, verdict="running").items
+    assert "give the task a <code>time_limit" in pages.get(f"/runs/{run.id}").text
+
+
+def test_the_policy_is_typed_as_a_duration_and_shown(client: Client, pages: FlaskClient) -> None:
+    def jobguard(line: str) -> Result:
+        where = ["--endpoints", client.urls[0], "--namespace", client.namespace]
+        return CliRunner().invoke(main, [*line.split(), *where])
+
+    add = "schedules add digest --task t --every 1d --reason new --alert-if-running"
+    assert "from 30 seconds" in jobguard(f"{add} 5s").stderr
+    assert jobguard(f"{add} 10m").exit_code == 0
+    assert "may run:       10 min before an alarm" in jobguard("jobs digest").stdout
+    page = f"/schedules/{observe.job_id('digest')}"
+    assert "<dt>May run</dt><dd>10 min before an alarm</dd>" in pages.get(page).text
+    assert 'name="alert_if_running" value="600"' in pages.get(f"{page}/edit").text

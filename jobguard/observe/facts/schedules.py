@@ -79,6 +79,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     runbook: str = ""
     alert_after: int = 1
     alert_if_waiting: float | None = None
+    alert_if_running: float | None = None
     revision: int
     pause_revision: int = 0
     skipped: SkippedRuns | None = None

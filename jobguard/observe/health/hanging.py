@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
+from jobguard.jobs.policy import WAIT_MIN_S
 from jobguard.observe.facts.runs import Run
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.records.schedule import StoredSchedule
@@ -11,13 +12,14 @@ KNOWN_MIN = 3
 FAR_LONGER, SHORTEST_HANG = 3, timedelta(minutes=1)
 """A run hangs after so many times the longest recent duration, but not sooner than this."""
 
+_SHORTEST_ALLOWED = timedelta(seconds=WAIT_MIN_S)
 _STOPPING = timedelta(seconds=10)  # from a time limit until the run has its verdict
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
 
 def may_hang(run: Run, now: datetime) -> bool:
     """Whether a run has been at work for so long that it hangs in some job."""
-    return run.is_at_work and now - (run.started_at or now) >= SHORTEST_HANG
+    return run.is_at_work and now - (run.started_at or now) >= _SHORTEST_ALLOWED
 
 
 def hangs_from(
@@ -26,6 +28,8 @@ def hangs_from(
     """Return when a run that is at work counts as hanging. Its subtasks may have been held up."""
     if run.started_at is None:
         return _NEVER
+    if schedule and (allowed := schedule.about.alert_if_running):
+        return run.started_at + timedelta(seconds=allowed)
     unusual = _unusual_from(schedule, summary, run, held_up_until or run.started_at)
     if run.time_limit_seconds is None:
         return unusual
