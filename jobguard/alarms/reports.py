@@ -126,7 +126,8 @@ def _missed(named: Named, jobs: Jobs, alarms: Iterable[Alarm]) -> Undone:
     return {
         job: setbacks
         for job, setbacks in _unnamed(named, jobs, alarms).items()
-        if any(each.what == What.MISSED for each in setbacks) and not jobs[job].silenced_until
+        if any(each.what == What.MISSED for each in setbacks)
+        if not (jobs[job].silenced_until or jobs[job].by_hosts)
     }
 
 

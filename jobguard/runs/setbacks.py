@@ -2,7 +2,7 @@
 
 A later success hides a bad verdict, but it does not do that run's work. So the record has two parts. The
 `setbacks` say what is undone, for the daily report and for the end of an alarm. The `failures` are the facts
-from which `observe.health.episode` tells a job that is broken from a job that fails now and then.
+from which `health/episode` tells a job that is broken from a job that fails now and then.
 
 A job's summary has the record of its verdicts, and `FailedDays` has the record of its subtasks. A build
 before 0.5.0 drops either when it writes. Then the next failure is a first one, and raises an alarm.
@@ -39,7 +39,7 @@ class What(StrEnum):
     FAILED = "failed"
     LOST = "lost"
     DROPPED = "dropped"  # no worker started it in time
-    MISSED = "missed"  # no beat led
+    MISSED = "missed"  # no beat led, or no host started it
     PAUSED = "paused"
     STOPPED = "stopped"  # by an operator
     UNKNOWN = "unknown"  # it may have run

@@ -301,7 +301,9 @@ def test_hosts_owe_no_run_that_a_beat_has_planned(client: Client, run: Run, was_
         pass
     missed = [each.nominal_time for each in runs(client).items if each.verdict != "ran"]
     assert missed == [TODAY - DAY] * was_on_hosts
-    assert run("status").stdout.startswith("All is well.")
+    status = run("status")
+    assert (status.exit_code, "was missed" in status.stdout) == (0, was_on_hosts)
+    assert status.stdout.startswith("Nothing is urgent." if was_on_hosts else "All is well.")
 
 
 def test_the_history_of_a_moved_job_is_trimmed(client: Client) -> None:

@@ -16,7 +16,7 @@ _PHRASES: dict[str, str] = {
     What.FAILED: "{runs} failed",
     What.LOST: "{runs} {were} lost",
     What.DROPPED: "{runs} {were} dropped, because no worker started {them} in time",
-    What.MISSED: "{runs} {were} missed, because no beat led",
+    What.MISSED: "{runs} {were} missed",
     What.PAUSED: "{runs} {were} skipped in a pause",
     What.STOPPED: "{runs} {were} stopped by an operator",
     What.UNKNOWN: "{runs} may not have taken place",
