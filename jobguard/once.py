@@ -26,6 +26,8 @@ from jobguard.jobs.policy import NOTHING
 from jobguard.locking.blocks import check_arguments, in_own_thread, refuse_generator
 from jobguard.runs import host_runs
 from jobguard.runs.keys import stamp
+from jobguard.runs.records.clash import Clash
+from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Verdict
 from jobguard.system.clock import local_zone, same_zone
 
@@ -242,6 +244,12 @@ class _ClockStart(Start):
         run = f"the run of {self.name!r} of {stamp(self.joined or self.planned)}"
         if misfit := self._misfit():
             return ended(f"{misfit}. Nothing ran, because it counts as {run}", undone=True)
+        if clash := first_readable(self.client.prefix(self.keys.prefix("clashes")).kvs, Clash):
+            return ended(
+                f"nothing ran here, and {run} may be another environment's: the beat on {clash.beat} has "
+                f"found that {clash.objection}",
+                undone=True,
+            )
         if verdict is not Verdict.RAN and not left.is_running:
             undone = verdict is not Verdict.SKIPPED and not self.stood_by
             # If a try fails while this process stands by, the host that made the try reports it.

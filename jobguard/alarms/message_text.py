@@ -195,6 +195,15 @@ class Writer:
         title = f"All jobs may have stopped: {host} cannot use the store"
         return self._message(subject, "failure", title, lines, now)
 
+    def about_clash(self, beat: str, objection: str, now: datetime) -> Message:
+        subject = f"clash {self.namespace} {beat}"
+        if not objection:
+            lines = ["No other project uses its namespace any more."]
+            return self._message(subject, "success", f"Recovered: the beat on {beat} may lead", lines, now)
+        said = Kind.SHARED_NAMESPACE.row.sentences({"beat": plain(beat), "objection": plain(objection, 600)})
+        lines = [said["text"], f"What to do: {said['fix']}", *self._help(Kind.SHARED_NAMESPACE.value)]
+        return self._message(subject, "failure", said["headline"], lines, now)
+
     def test(self, by: str, now: datetime) -> Message:
         lines = [f"This is a test from {plain(by)}. Alarms will arrive like this.", *self._link("Web UI")]
         return self._message(f"test {now.isoformat()}", "info", "Test message", lines, now)

@@ -98,7 +98,12 @@ class Notify:
             self._write([self._note_named({}, view.at)])
 
     def report_store(self, error: str) -> None:
-        message = self._writer.about_store(socket.gethostname(), error, datetime.now(UTC))
+        self._send_unstored(self._writer.about_store(socket.gethostname(), error, datetime.now(UTC)))
+
+    def report_clash(self, beat: str, objection: str) -> None:
+        self._send_unstored(self._writer.about_clash(beat, objection, datetime.now(UTC)))
+
+    def _send_unstored(self, message: Message) -> None:
         for name in receivers_of((), self._tags):
             self._outboxes[name].unstored.append(message)
 

@@ -62,6 +62,9 @@ class Channel(Protocol):
     def report_store(self, error: str) -> None:
         """Report that the store cannot be used. With an empty `error`, report that it is back."""
 
+    def report_clash(self, beat: str, objection: str) -> None:
+        """Report that this beat's namespace is another project's. With no `objection`, that is over."""
+
 
 class Sender:
     """A candidate for sending one channel's alarms. `role` is BEAT or WEB."""

@@ -74,6 +74,9 @@ class Webhook:
     def report_store(self, error: str) -> None:
         """Do nothing, because each event is about a job."""
 
+    def report_clash(self, beat: str, objection: str) -> None:
+        """Do nothing, because each event is about a job."""
+
     def post(self, event: JobEvent) -> None:
         """Raises NotTaken unless the receiver has accepted the event."""
         optional = {

@@ -313,6 +313,12 @@ class Kind(StrEnum):
         fix="stop that process; this problem ends with the next run that it does not send",
         check="schedulers",
     )
+    SHARED_NAMESPACE = KindRow(
+        "shared namespace", BEATS, URGENT, "Two projects share a namespace, and the jobs of one do not run",
+        text="The beat on {beat} refuses to lead, because {objection}.",
+        fix="give each project or environment its own JOBGUARD_NAMESPACE, and restart its beats and workers",
+        check="beats",
+    )
     DIFFERENT_SCHEDULERS = KindRow(
         "different schedulers", BEATS, URGENT, "The beats use different schedulers",
         fix="start all beats with the same scheduler and the same JOBGUARD_ENABLED",
@@ -482,7 +488,7 @@ class Kind(StrEnum):
     LOST_WRITES = KindRow(
         "lost writes", STORE, URGENT, "The database may have lost its last writes",
         text="Since {at:%Y-%m-%d %H:%M} UTC it is cluster {cluster} instead of {former}, as after a failover "
-        "to a standby that lagged, a restore or a copy. Unfinished runs have ended as missed, locks are "
+        "to a standby that lagged, a restore or a copy. Runs that are in doubt end as missed, locks are "
         "lost, the last changes to schedules and pauses may be undone, and fencing rejects the new tokens.",
         fix="check your schedules and pauses, call `move` on each fencing guard, and run: jobguard "
         'acknowledge "lost writes". A synchronous standby loses nothing',

@@ -43,6 +43,7 @@ from jobguard.runs.host_runs import OnceJob, OnceRun
 from jobguard.runs.job_summary import JobSummary, Pace, add
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.alarm import NOTIFY, Emptied
+from jobguard.runs.records.clash import Clash
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Active, Checkpoint, Ground, Open, Retries, Verdict, Waiting
 from jobguard.runs.records.schedule import (
@@ -288,6 +289,9 @@ CASES = {
     Kind.NO_LEADER: Case(lambda s: s.without_beats("a", "b")),
     Kind.ALONE: advice(lambda s: s.without_beats("b")),
     Kind.SENT_TWICE: Case(lambda s: s.put(s.keys.other_beats("w1"), TWICE)),
+    Kind.SHARED_NAMESPACE: Case(
+        lambda s: s.put(s.keys.key("clashes", "c"), Clash(beat="c", objection="it is taken"))
+    ),
     Kind.NO_BROKER: Case(lambda s: s.put(s.keys.unfit(), Unfit(leader=s.leader, error="refused"))),
     Kind.CANNOT_PLAN: Case(
         lambda s: s.put(s.keys.unfit(), Unfit(leader=s.leader, error="a bug", obstacle=Obstacle.PLANNING))

@@ -24,7 +24,7 @@ from jobguard.celery.beat.election import BeatElection, beat_name
 from jobguard.celery.beat.full_store import log_failure
 from jobguard.celery.beat.handover import Handover
 from jobguard.celery.beat.leader_store import LeadershipEnded, LeaderStore, NamespaceTaken, Stale
-from jobguard.celery.beat.namespace import NamespaceOwner, Registration
+from jobguard.celery.beat.namespace import NamespaceOwner, Registration, SharedNamespace
 from jobguard.celery.beat.recover.cut_off_workers import CutOffWorkers
 from jobguard.celery.beat.recover.lost_messages import LostMessages
 from jobguard.celery.beat.recover.promises import Promises
@@ -106,7 +106,7 @@ class Loop:
         """Do what is due, and return the seconds until the next tick. Never raises."""
         beat = self._condition()
         decided = role.decide(beat)
-        self._publish(decided)
+        self._publish(decided, beat.objection)
         self._contact.note(is_down=bool(beat.store_error))
         began = datetime.now(UTC)
         try:
@@ -146,10 +146,11 @@ class Loop:
         )
         return self._handover.added_to(self.source.added_to(beat), self._election.fence())
 
-    def _publish(self, decided: Role) -> None:
+    def _publish(self, decided: Role, objection: str) -> None:
         term = self.term if decided.action in (Action.LEAD, Action.HOLD) else None
         job_count = len(term.definitions.planned) if term else 0
-        self.status = Status(decided, term.store if term else None, job_count, self._ticks_led)
+        clash = objection if isinstance(objection, SharedNamespace) else ""
+        self.status = Status(decided, term.store if term else None, job_count, self._ticks_led, clash)
         if not self._has_started:
             self._has_started = True
             for service in self._services:

@@ -55,6 +55,10 @@ _NEW_STORE = timedelta(minutes=1)
 """For so long after a first start, the workers of another store may be starting too."""
 
 
+class SharedNamespace(str):
+    """An objection because another project or environment has the namespace, so no beat sends our jobs."""
+
+
 @dataclass(frozen=True, slots=True)
 class Project:
     """A Celery app, identified by its name, which may be empty, and the address of its broker."""
@@ -220,13 +224,14 @@ class NamespaceOwner:
     def objection(self, client: Client, *, ask_workers: bool = True) -> str:
         """Return why this beat must not lead, in a sentence that says what to do; empty if it may.
 
-        `ask_workers` also asks workers whether they use another broker or store, which takes a second.
+        `ask_workers` also asks workers whether they use another store, which takes a second.
         """
         identity = see(client.get(self._keys.identity()), Identity)
         owner = identity.record if identity else None
         if owner and (objection := self._of_another_project(client, owner)):
             return objection
-        if not ask_workers:
+        # Two environments that start together both enter the election. The standby finds that out only now.
+        if not ask_workers and (owner is None or not self._workers_elsewhere(client, owner)[0]):
             return ""
         if former := former_namespace(client, self._settings.namespace):
             return (
@@ -239,7 +244,7 @@ class NamespaceOwner:
         if answering is None:
             return ""
         listed = {parts[1] for parts in self._keys_under(client, "workers")}
-        if objection := self._of_another_broker(client, owner, answering.keys()):
+        if owner and (objection := self._of_another_broker(client, owner, answering.keys())):
             return objection
         others = self._other_guarded_workers(sorted(answering.keys() - listed))
         return self._of_another_identity(owner, cluster_name(client.known_cluster_id), others, bool(listed))
@@ -256,7 +261,7 @@ class NamespaceOwner:
             return ""
         if not replaces_all(self._jobs(), client.prefix(self._keys.prefix("schedules")).kvs):
             return ""
-        return (
+        return SharedNamespace(
             f"namespace {self._settings.namespace!r} belongs to the app {owner.app!r}, whose jobs this beat "
             f"would remove: set jobguard_namespace = {ours.app!r} in this project's beats and workers, "
             f"or hand it over: jobguard schedules take-over {ours.app}"
@@ -264,20 +269,22 @@ class NamespaceOwner:
 
     # --- another broker ---
 
-    def _of_another_broker(self, client: Client, owner: Identity | None, answering: Set[str]) -> str:
-        if owner is None or owner.broker in self._broker_names:
-            return ""
-        consumers = self._keys_under(client, "consumers")
+    def _workers_elsewhere(self, client: Client, owner: Identity) -> tuple[set[str], set[str]]:
+        """Return the workers on the owner's broker and those on ours, if these may be two brokers."""
+        consumers = [] if owner.broker in self._broker_names else self._keys_under(client, "consumers")
         there = {node for _, broker, node, _ in consumers if broker == owner.broker}
-        # Staging and production on one host may give their workers the same name. Then ours is the one that
-        # answers here, and proves nothing about theirs.
-        here = {node for _, broker, node, _ in consumers if broker == self.project.broker}
+        return there, {node for _, broker, node, _ in consumers if broker == self.project.broker}
+
+    def _of_another_broker(self, client: Client, owner: Identity, answering: Set[str]) -> str:
+        there, here = self._workers_elsewhere(client, owner)
         if not there:
             return ""
+        # Staging and production on one host may give their workers the same name. Then ours is the one that
+        # answers here, and proves nothing about theirs.
         if there & (answering - here):
             self._broker_names.add(owner.broker)  # kept, because a busy worker may not answer the next time
             return ""
-        return (
+        return SharedNamespace(
             f"namespace {self._settings.namespace!r} has workers on the broker {owner.broker}, and none of "
             f"them answers on this beat's, {self.project.broker}: set another jobguard_namespace for this "
             "project, or stop those workers if the broker has moved"

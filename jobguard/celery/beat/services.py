@@ -19,6 +19,7 @@ from jobguard.celery.beat.leader_store import LeadershipEnded, LeaderStore
 from jobguard.celery.beat.recover.callers import CALLERS_S, CallerNotifier
 from jobguard.celery.beat.recover.subtask_watch import SubtaskWatch
 from jobguard.celery.beat.report import heartbeat, overdue_log
+from jobguard.celery.beat.report.clash import ClashReport
 from jobguard.celery.beat.role import Action, Role
 from jobguard.client import Client
 from jobguard.history.budget import Budget
@@ -38,6 +39,7 @@ class Status:
     store: LeaderStore | None = None  # of its term, while it leads
     job_count: int = 0
     ticks_led: int = 0  # only those that it has finished in good health
+    clash: str = ""  # why it refuses to lead, if another project or environment has its namespace
     at: float = field(default_factory=lambda: time.monotonic())
 
 
@@ -73,11 +75,14 @@ def services(app: Celery, settings: Settings, status: Callable[[], Status]) -> l
     store_work = BackgroundWork("store").every(overdue_log.LOOK_S, look_around)
     store_work.every(1.0, lambda: budget.keep(client))
     store_work.every(1.0, as_leader(lambda store: trimmer.round(store.fence, status().job_count)))
+    alarms = senders(settings, BEAT, may_send=lambda: status().role.state != "stands back")
+    clash = ClashReport(client, [each.channel for each in alarms], settings.session_ttl)
+    store_work.every(1.0, lambda: clash.look(status().clash))
     found: list[Service] = [
         store_work,
         BackgroundWork("callers").every(CALLERS_S, as_leader(callers.round)),
         BackgroundWork("subtasks").every(1.0, as_leader(subtasks.round)),
-        *senders(settings, BEAT, may_send=lambda: status().role.state != "stands back"),
+        *alarms,
     ]
     if settings.heartbeat:
         calls = heartbeat.Heartbeat(settings.heartbeat, lambda: status().ticks_led, client)

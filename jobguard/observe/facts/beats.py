@@ -11,6 +11,7 @@ from jobguard.jobs.times import DAY, Every
 from jobguard.observe.facts.locks import contender
 from jobguard.observe.reader import Reader
 from jobguard.observe.wording import named
+from jobguard.runs.records.clash import Clash
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.schedule import CODE, Obstacle, StoredSchedule, Unfit, Unsent
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
@@ -28,6 +29,7 @@ class Schedulers:
     unsent: Unsent = Unsent()  # noqa: RUF009 - it is frozen
     unfit: Unfit | None = None  # why the leading beat cannot do its work
     unfit_standbys: tuple[tuple[str, Unfit], ...] = ()  # each with its name
+    clashes: tuple[Clash, ...] = ()  # the beats of another project or environment in this namespace
 
     @property
     def is_kept(self) -> bool:
@@ -49,10 +51,12 @@ class Schedulers:
 def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
     reader = Reader(client, stale)
     reports = reader.keys.unsent(), reader.keys.unfit(), reader.part("unfit-standbys")
-    candidates, unsent, unfit, standbys = reader.read(reader.part("elections", "beat"), *reports).ranges
+    parts = reader.part("elections", "beat"), reader.part("clashes")
+    candidates, refusing, unsent, unfit, standbys = reader.read(*parts, *reports).ranges
+    clashes = tuple(readable(refusing, Clash))
     queue = sorted(candidates, key=lambda kv: kv.create_revision)
     if not queue:
-        return Schedulers()
+        return Schedulers(clashes=clashes)
     leading, *others = (contender(kv).value or CODE for kv in queue)
     term = queue[0].create_revision  # what an earlier leader has reported does not count
     report = next((each for each in readable(unsent, Unsent) if each.leader == term), Unsent())
@@ -60,7 +64,7 @@ def schedulers(client: Client, *, stale: bool = False) -> Schedulers:
     if report.unreadable:  # as a leader before 0.4.0 says it
         fault = fault or Unfit(leader=term, obstacle=Obstacle.SCHEDULER, error=report.unreadable)
     named = tuple((reader.keys.parts(kv.key)[1], each) for kv in standbys for each in readable([kv], Unfit))
-    return Schedulers(leading, tuple(sorted(set(others) - {leading})), report, fault, named)
+    return Schedulers(leading, tuple(sorted(set(others) - {leading})), report, fault, named, clashes)
 
 
 # --- beats without jobguard -----------------------------------------------------------------------

@@ -205,6 +205,8 @@ def _schedule(
     found: Schedulers, jobs: Sequence[JobHealth], held_up: Sequence[JobHealth]
 ) -> Iterator[Concern]:
     unsent = found.unsent
+    for clash in found.clashes[:1]:  # its standbys say the same
+        yield system_concern(Kind.SHARED_NAMESPACE, beat=clash.beat, objection=clash.objection)
     if found.others:
         yield system_concern(Kind.DIFFERENT_SCHEDULERS, text=sentence(found.difference))
     if found.unfit and (kind := _UNFIT.get(found.unfit.obstacle)):

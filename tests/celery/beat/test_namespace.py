@@ -12,7 +12,7 @@ import pytest
 from celery import Celery
 
 from jobguard.celery.beat import namespace
-from jobguard.celery.beat.namespace import NamespaceOwner, Project
+from jobguard.celery.beat.namespace import NamespaceOwner, Project, SharedNamespace
 from jobguard.celery.beat.schedule.job import PlainMessage
 from jobguard.celery.worker.remote_control import SERVES, Serves, asked_at, read_serves, report_serves
 from jobguard.client import Client
@@ -235,6 +235,15 @@ def test_a_broker_may_move_but_staging_stays_out_of_production(stage: Stage) -> 
     assert moved.objection(stage.client) == ""  # two names of one broker
     staging = namespace_owner(stage, "shop", B, Workers(w2=({"celery"}, None)), "orders")
     assert A in staging.objection(stage.client)
+
+
+def test_a_standby_finds_out_that_the_leader_is_of_another_environment(stage: Stage) -> None:
+    """Both have started together, so each entered the election before the other had a worker."""
+    led_by(stage, "shop", A, "orders")
+    standby = namespace_owner(stage, "shop", B, Workers(w2=({"celery"}, None)), "orders")
+    assert standby.objection(stage.client, ask_workers=False) == ""
+    guards(stage, "w1", A)
+    assert isinstance(standby.objection(stage.client, ask_workers=False), SharedNamespace)
 
 
 def test_staging_on_the_same_host_stays_out_though_its_worker_has_the_same_name(stage: Stage) -> None:

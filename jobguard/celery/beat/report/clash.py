@@ -1,0 +1,46 @@
+"""Report that this beat refuses to lead, because another project or environment has its namespace.
+
+A command knows only the store and the namespace, which both environments share. So the clash is stored, and
+`jobguard status` shows it to both. The elected sender of alarms may be the other environment's, with other
+receivers. So this beat sends its own alarm.
+"""
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from jobguard.alarms.sender import Channel
+from jobguard.celery.beat.election import beat_name
+from jobguard.celery.beat.role import LASTING_S
+from jobguard.client import Client
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.clash import Clash
+from jobguard.runs.records.encoding import encode
+
+
+@dataclass
+class ClashReport:
+    client: Client
+    channels: Sequence[Channel]
+    ttl: float
+    _since: float | None = None
+    _is_reported: bool = False
+    _lease: int = 0  # of the record
+
+    def look(self, objection: str) -> None:
+        """Report a lasting `objection`, or that it is over. Call this several times in each TTL."""
+        now, client = time.monotonic(), self.client
+        self._since = None if not objection else now if self._since is None else self._since
+        # A busy worker may fail to answer once, and then seems to be on another broker.
+        is_lasting = self._since is not None and now - self._since >= LASTING_S
+        if is_lasting != self._is_reported:
+            self._is_reported = is_lasting
+            for channel in self.channels:
+                channel.report_clash(beat_name(), objection)
+        if is_lasting and not (self._lease and client.keepalive(self._lease)):
+            lease, record = client.grant(self.ttl).id, Clash(beat=beat_name(), objection=objection)
+            client.put(Keys(client.namespace).key("clashes", record.beat), encode(record), lease)
+            self._lease = lease
+        elif self._lease and not is_lasting:
+            lease, self._lease = self._lease, 0
+            client.revoke(lease)
