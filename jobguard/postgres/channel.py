@@ -39,10 +39,8 @@ class Channel:
     def __init__(self, url: str, credentials: Callable[[], tuple[str, str] | None], deadline: float) -> None:
         """Connect, unless this process has a connection. Raises NotConnected."""
         self._url = url
-        self._parameters = parameters_of(url)
         self._credentials, self._login, self._has_failed = credentials, credentials(), False
-        if self._login is not None:
-            self._parameters["user"], self._parameters["password"] = self._login
+        self._parameters = parameters_of(url, self._login)
         self._database = shared_database(url, self._parameters)
         self._interrupted = Event()
         self._watched = wire.WatchCreateRequest()

@@ -47,7 +47,7 @@ SELECT FROM set_config('statement_timeout', '%(timeout_ms)d', true);
 SELECT set_config('jobguard.answer', jobguard.answer('%(kind)s', %(body)s, %(writes)s), false) IS NOT NULL;
 COMMIT;
 SHOW jobguard.answer;
-RESET jobguard.answer"""
+RESET jobguard.answer""".replace(b"\n", b" ")  # the server logs a refused request, and then needs one line
 
 # The server finishes this even if the caller stops waiting. Otherwise a large index would never be built.
 _INSTALL = b"""\

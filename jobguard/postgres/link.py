@@ -43,11 +43,12 @@ class Failed(Exception):
         self.state = state  # the SQLSTATE
 
 
-def parameters_of(url: str) -> Parameters:
-    """Read a URL that has no password. Raises ConfigurationError."""
+def parameters_of(url: str, credentials: tuple[str, str] | None = None) -> Parameters:
+    """Read a URL that has no password, and add the user and password. Raises ConfigurationError."""
+    login = {"user": credentials[0], "password": credentials[1]} if credentials else {}
     driver = drivers.installed()
     try:
-        return {**_DEFAULTS, **driver.parse(without_schema(url)), "client_encoding": "UTF8"}
+        return {**_DEFAULTS, **driver.parse(without_schema(url)), **login, "client_encoding": "UTF8"}
     except (driver.error, UnicodeError) as error:
         reason = _one_line(error).removeprefix("invalid dsn: ")
         raise ConfigurationError(f"the database's URL cannot be used: {reason}") from None

@@ -215,6 +215,9 @@ class Keys:
     def worker(self, nodename: str) -> bytes:
         return self.key("workers", nodename)
 
+    def refused_login(self, nodename: str) -> bytes:
+        return self.key("refused-logins", nodename)
+
     def consumer(self, broker: str, nodename: str, lease: int) -> bytes:
         """Return the key which says that a worker takes messages from this broker."""
         return self.key("consumers", broker, nodename, f"{lease:x}")

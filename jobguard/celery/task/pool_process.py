@@ -229,6 +229,9 @@ class PoolProcess:
             return False
         except OutcomeUnknown as error:
             raise Unavailable(str(error)) from error
+        except Unavailable:
+            self.directory.note_no_answer()
+            raise
         self._registered = lease
         self.client.prefer_leader(_ASK_S)
         return True
@@ -240,7 +243,12 @@ class PoolProcess:
 
     def send(self, step: Transaction[T], give_up_at: float) -> T:
         """Send a transaction until it is answered. At `give_up_at` raises Unavailable or OutcomeUnknown."""
-        return step.send(self.client, _left(give_up_at))
+        try:
+            return step.send(self.client, _left(give_up_at))
+        except Unavailable:
+            if self.report_file:  # other pools use the connections of the main process
+                self.directory.note_no_answer()
+            raise
 
     def send_briefly(self, nonce: str, step: Transaction[T], give_up_at: float) -> T | None:
         """Send a transaction. Without an answer in time, leave it to the main process, and return None."""

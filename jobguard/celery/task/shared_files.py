@@ -204,6 +204,7 @@ class WorkerDirectory:
     postponed              the earliest time for the next call that is sent again for lack of the store
     journal                the folder of claim_journal.py, if the store is a database
     leaving                the worker is shutting down, so resumable bodies end at their next checkpoint
+    no-answer              a pool process has given up on the store
     news-<name>            what a pool process knows of subtasks, and Celery does not pass on
     refusal-<name>         a rejected delivery, for operators to see
     """
@@ -321,6 +322,14 @@ class WorkerDirectory:
 
     def journal(self) -> Path | None:
         return Path(os.fsdecode(folder)) if (folder := self.files.read("journal")) else None
+
+    def note_no_answer(self) -> None:
+        self.files.write("no-answer")
+
+    def take_no_answer(self) -> bool:
+        if is_noted := self.files.has("no-answer"):
+            self.files.remove("no-answer")
+        return is_noted
 
     def announce_shutdown(self) -> None:
         self.files.write("leaving")

@@ -21,6 +21,7 @@ from jobguard.celery.worker.lease_keeper import LeaseKeeper
 from jobguard.celery.worker.lock_lease import LockLeaseKeeper
 from jobguard.celery.worker.other_beats import WRITE_S, OtherBeatMessages
 from jobguard.celery.worker.outbox import REJECTED_S, WorkerOutbox
+from jobguard.celery.worker.pool_logins import PoolLogins
 from jobguard.celery.worker.reaper import Reaper
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.spared_time import Beats, Regained
@@ -68,6 +69,7 @@ class MainProcess:
         background.add(other_beats.write, WRITE_S)
         background.add(self._audit, self.shared.settings.session_ttl / 3)
         background.add(self._regain, LOOK_S)
+        background.add(PoolLogins(self.shared).check, LOOK_S)
         background.start()
         self.keeper.thread.start()
         self._stack_requests.start()

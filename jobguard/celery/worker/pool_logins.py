@@ -1,0 +1,93 @@
+"""Report that the database refuses the logins of a worker's pool processes.
+
+After a change of the password, or when the database has no connection left, the main process keeps its own
+connection, and the worker looks healthy. But each pool process needs a new login, so no run starts.
+
+A pool process that got no answer leaves a note. The main process then tries new logins itself, until one
+succeeds. So it has the database's own words, and notices the end although no further job is due.
+"""
+
+import time
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from jobguard.celery.worker.shared import Shared
+from jobguard.errors import JobguardError
+from jobguard.etcd.http import NotConnected
+from jobguard.etcd.txn import delete_op, put_op
+from jobguard.inputs.masking import kept_text
+from jobguard.inputs.urls import is_database
+from jobguard.postgres.endpoint import DatabaseEndpoint
+from jobguard.runs.records.encoding import encode
+from jobguard.runs.records.worker import RefusedLogin
+from jobguard.system.threads import LOOK_S
+
+if TYPE_CHECKING:
+    from jobguard.postgres.login import Login
+
+TRY_AGAIN_S = 5.0
+_WAIT_S = 0.2  # at a time, because the same thread keeps the worker's lease
+_ASK_S = 1.0
+
+
+class PoolLogins:
+    """`check` runs in the background thread of the worker's main process."""
+
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self._is_in_doubt = False
+        self._login: Login | None = None
+        self._refused_since: datetime | None = None
+        self._written: tuple[int, RefusedLogin] | None = None  # with its lease
+        self._may_be_stored = False
+
+    def check(self) -> float | None:
+        """Try a login if that is in doubt. Return the seconds until the next call, if one is needed."""
+        shared = self._shared
+        if not is_database(shared.settings.endpoints[0]):
+            return None
+        self._is_in_doubt |= shared.directory.take_no_answer()
+        if not (self._is_in_doubt and shared.lease.id):
+            return LOOK_S
+        try:
+            self._login = self._login or self._begin_login()
+            if (link := self._login.wait(time.monotonic() + _WAIT_S)) is None:
+                return 0.0
+            link.close()
+            reason = None
+        except NotConnected as error:
+            reason = kept_text(str(error))
+        self._login = None
+        try:
+            if reason is None:
+                self._end()
+            else:
+                self._refused(reason)
+        except JobguardError:  # our own connection has failed too, and that is another problem
+            self._refused_since = None
+        return TRY_AGAIN_S
+
+    def _begin_login(self) -> "Login":
+        (node,) = self._shared.client.endpoints.nodes
+        assert isinstance(node.endpoint, DatabaseEndpoint)
+        return node.endpoint.begin_login(node.login.credentials() if node.login else None)
+
+    def _refused(self, reason: str) -> None:
+        """Store the second refusal in a row. A single one may have met the end of an outage."""
+        shared, lease = self._shared, self._shared.lease.id
+        if self._refused_since is None:
+            shared.client.txn(timeout=_ASK_S)
+            self._refused_since = datetime.now(UTC)
+            return
+        record = RefusedLogin(worker=shared.name, error=reason, since=self._refused_since)
+        if self._written != (lease, record):
+            self._may_be_stored = True
+            put = put_op(shared.keys.refused_login(shared.name), encode(record), lease)
+            shared.client.txn(success=(put,), timeout=_ASK_S)
+            self._written = lease, record
+
+    def _end(self) -> None:
+        shared, self._written, self._refused_since = self._shared, None, None
+        if self._may_be_stored:
+            shared.client.txn(success=(delete_op(shared.keys.refused_login(shared.name)),), timeout=_ASK_S)
+        self._is_in_doubt = self._may_be_stored = False
