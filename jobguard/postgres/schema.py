@@ -12,16 +12,16 @@ import msgspec
 from jobguard.postgres.neighbours import NEIGHBOURS_QUERY
 
 VERSION = 1
-EDITION = 4
+EDITION = 5
 WRITE_LOCK = int.from_bytes(b"jobguard")
 """The number of the advisory lock on which writers take turns."""
 
 APPLY = 'jobguard cluster sql | psql "$DATABASE_URL"'
 
-# Read from the catalog, which needs no rights. The first edition, that of 0.4.0, has no such function.
+# Read from the catalog, which needs no rights. The first edition, that of 0.4.0, names none.
 _INSTALLED_EDITION = """\
-SELECT coalesce(max(substring(prosrc FROM '[0-9]+')::int), 1) FROM pg_proc
-    WHERE pronamespace = to_regnamespace('jobguard') AND proname = 'edition'"""
+SELECT coalesce(max(substring(prosrc FROM 'edition constant text := ([0-9]+)')::int), 1) FROM pg_proc
+    WHERE pronamespace = to_regnamespace('jobguard') AND proname = 'require_version'"""
 
 
 # A restore adds the primary keys after it has loaded all data.

@@ -88,13 +88,14 @@ END IF;
 
 -- === Small parts ===========================================================================================
 
-CREATE OR REPLACE FUNCTION jobguard.edition() RETURNS integer LANGUAGE sql STABLE AS $$ SELECT {edition} $$;
-
 -- Every later version of the schema keeps these two functions, so that older clients get a clear refusal.
+-- The edition is in the first one, because a restore of 0.4.0's dump replaces that, and leaves newer functions.
 CREATE OR REPLACE FUNCTION jobguard.require_version(known integer) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    stored integer := (SELECT max(version) FROM jobguard.store);
+    edition constant text := {edition};
+    stored  integer := (SELECT max(version) FROM jobguard.store);
 BEGIN
+    PERFORM set_config('jobguard.edition', edition, true);
     IF stored > known THEN
         RAISE 'the schema jobguard has version %, and this program knows only version %: upgrade it',
             stored, known USING ERRCODE = 'JG000';
@@ -105,7 +106,7 @@ CREATE OR REPLACE FUNCTION jobguard.require_version(known integer, needed_editio
 LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM jobguard.require_version(known);
-    IF jobguard.edition() < needed_edition THEN
+    IF coalesce(nullif(current_setting('jobguard.edition', true), '')::integer, 1) < needed_edition THEN
         RAISE 'the schema jobguard needs an upgrade' USING ERRCODE = 'JG002';
     END IF;
 END $$;

@@ -16,7 +16,7 @@ from tests.harness.postgres import Postgres, tool
 from tests.harness.stores import eventually
 from tests.postgres.conftest import Admin, connections, value
 from tests.postgres.test_operators import run
-from tests.postgres.test_upgrade import OLD_PUT, create_as_0_4
+from tests.postgres.test_upgrade import FUNCTIONS, OLD_PUT, create_as_0_4
 
 
 def dump(url: str, *options: str) -> bytes:
@@ -103,6 +103,17 @@ def test_a_clean_restore_succeeds_under_a_writer(url: str, client: Client, optio
     with Client(url, timeout=60) as after:
         assert after.range("k").kvs[0].value == b"dumped"
     assert notices(url) == ["lost writes"]
+
+
+def test_a_dump_of_an_older_release_is_upgraded_again(url: str, client: Client, admin: Admin) -> None:
+    """`--clean` cannot drop the schema, because the dump does not know the newer functions."""
+    create_as_0_4(url)
+    archive = dump(url)
+    client.put("a", "later")
+    upgraded = value(admin, FUNCTIONS)
+    assert b"cannot drop schema jobguard" in tool("pg_restore", "--clean", "-d", url, stdin=archive).stderr
+    assert notices(url) == ["lost writes"]
+    assert value(admin, FUNCTIONS) == upgraded
 
 
 def test_a_request_holds_no_table_while_it_waits_long_for_a_restore(

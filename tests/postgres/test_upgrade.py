@@ -10,7 +10,7 @@ import pytest
 from jobguard import Client
 from jobguard.errors import ServerError
 from jobguard.postgres import schema
-from jobguard.postgres.schema import EDITION, WRITE_LOCK, schema_sql
+from jobguard.postgres.schema import EDITION, INSTALLED_QUERY, WRITE_LOCK, schema_sql
 from tests.harness import releases
 from tests.harness.postgres import Postgres
 from tests.harness.stores import eventually
@@ -32,6 +32,10 @@ def create_as_0_4(url: str) -> None:
         old.execute(OLD_PUT)
 
 
+def edition(admin: Admin) -> int:
+    return int(value(admin, INSTALLED_QUERY.decode())["edition"])
+
+
 def run(url: str, statements: str) -> None:
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(statements)
@@ -47,7 +51,7 @@ def logins(server: Postgres, database: str, admin: Admin) -> tuple[str, str]:
 def test_each_change_of_the_schema_raises_its_edition() -> None:
     statements = re.sub(r"--.*|\s", "", schema_sql())
     digest = hashlib.sha256(statements.encode()).hexdigest()[:12]
-    assert (EDITION, digest) == (4, "64b3d3dd17fb"), "raise EDITION, and then write both values here"
+    assert (EDITION, digest) == (5, "ca42d6b0fa86"), "raise EDITION, and then write both values here"
 
 
 def test_ten_hosts_upgrade_at_once_during_a_backup(server: Postgres, url: str, admin: Admin) -> None:
@@ -84,7 +88,7 @@ def test_an_older_program_leaves_a_newer_edition_alone(
         run(url, schema_sql())
     run(url, schema_sql())
     assert client.put("k", "v").revision == 2
-    assert value(admin, "SELECT jobguard.edition()") == EDITION + 1
+    assert edition(admin) == EDITION + 1
 
 
 def test_a_later_program_upgrades_this_edition(
@@ -94,7 +98,7 @@ def test_a_later_program_upgrades_this_edition(
     for module in ("schema", "database", "installing"):
         monkeypatch.setattr(f"jobguard.postgres.{module}.EDITION", EDITION + 1)
     assert client.put("k", "w").revision == 3
-    assert value(admin, "SELECT jobguard.edition()") == EDITION + 1
+    assert edition(admin) == EDITION + 1
 
 
 def test_a_role_that_may_not_upgrade_is_told_what_to_apply(
@@ -112,7 +116,7 @@ def test_a_role_that_may_not_upgrade_is_told_what_to_apply(
         run(url, schema_sql())
         run(runner, OLD_PUT)
         assert client.range("a").kvs[0].version == 2
-    assert not value(admin, f"SELECT has_function_privilege('{logins[1]}', 'jobguard.edition()', 'EXECUTE')")
+    assert not value(admin, f"SELECT has_function_privilege('{logins[1]}', 'jobguard.settle()', 'EXECUTE')")
 
 
 def test_an_administrator_upgrades_in_the_name_of_the_owner(url: str, admin: Admin) -> None:

@@ -10,8 +10,7 @@ from jobguard import Client, observe
 from jobguard.postgres.schema import EDITION, schema_sql
 from tests.harness import postgres, releases
 from tests.harness.postgres import Postgres
-from tests.postgres.conftest import value
-from tests.postgres.test_upgrade import create_as_0_4
+from tests.postgres.test_upgrade import create_as_0_4, edition
 from tests.released.test_upgrade import project_on, upgrade_and_roll_back
 
 pytestmark = pytest.mark.long
@@ -34,7 +33,7 @@ def test_an_upgrade_and_a_roll_back_lose_and_repeat_no_run(
     tmp_path: Path, server: Postgres, role: str
 ) -> None:
     def migrate() -> None:
-        assert value(admin, "SELECT to_regproc('jobguard.edition')") is None
+        assert edition(admin) == 1
         if role == "runner":
             with psycopg.connect(server.url) as owner:
                 owner.execute(schema_sql())
@@ -46,5 +45,5 @@ def test_an_upgrade_and_a_roll_back_lose_and_repeat_no_run(
             create_as_0_4(server.url)
             admin.execute(_RUNNER)
         upgrade_and_roll_back(project, releases.build("c577a33b"), store, first=migrate)
-        assert value(admin, "SELECT jobguard.edition()") == EDITION
+        assert edition(admin) == EDITION
         assert observe.cluster(store).notices == []
