@@ -28,7 +28,11 @@ def how_to_start(row: Any, stored: StoredSchedule | None) -> Start:
     """Beats read only enabled rows, and take a few seconds. A run must not get a row's former arguments."""
     if stored is None:
         return Start.ORDINARY
-    if not stored.portable or _call_of(row) == (stored.task, stored.args, stored.kwargs):
+    if _call_of(row) == (stored.task, stored.args, stored.kwargs):
+        return Start.GUARDED
+    if not stored.is_from_scheduler:  # another job has this name, and no beat will read the row
+        return Start.ORDINARY
+    if not stored.portable:  # the store does not have its arguments
         return Start.GUARDED
     return Start.NOT_YET if row.enabled else Start.ORDINARY
 
@@ -54,12 +58,13 @@ def run_selected(model_admin: Any, request: HttpRequest, queryset: Any) -> Any:
                     ordinary.append(row.pk)
                     level = messages.WARNING
                     text = (
-                        f"No beat has read {row.name} as it is now, so this call is not guarded or recorded."
+                        f"No beat has read “{row.name}” as it is now, "
+                        "so this call is not guarded or recorded."
                     )
                 case Start.NOT_YET:
                     level = messages.ERROR
                     text = (
-                        f"No beat has read the last edit of {row.name}, so it was not started. "
+                        f"No beat has read the last edit of “{row.name}”, so it was not started. "
                         "Try again in a few seconds."
                     )
         except JobguardError as error:  # the next rows would each wait for the same error
@@ -81,7 +86,7 @@ def _stored(client: Client, job: str) -> StoredSchedule | None:
 def _trigger(client: Client, job: str, actor: schedules.Actor) -> tuple[int, str]:
     warning = observe.overlap(client, job) if schedulers(client).leading else "It waits until a beat leads."
     run = schedules.trigger(client, job, actor=actor)
-    text = format_html("{} of {} is planned. {}", links.to_run(run, "A new run"), job, warning)
+    text = format_html("{} of “{}” is planned. {}", links.to_run(run, "A new run"), job, warning)
     return messages.WARNING if warning else messages.SUCCESS, text
 
 

@@ -2,6 +2,7 @@
 
 import os
 import re
+import signal
 import socket
 import subprocess
 import sys
@@ -108,7 +109,7 @@ class Site:
                 try:
                     yield Server(f"http://127.0.0.1:{listener.getsockname()[1]}", log)
                 finally:
-                    process.terminate()
+                    process.send_signal(signal.SIGKILL if kind == "asgi" else signal.SIGTERM)
                     print(log.read_text()[:6000])
 
 

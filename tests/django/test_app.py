@@ -156,7 +156,7 @@ def run_selected(browser: Browser, *names: str) -> str:
 
 def test_the_admin_shows_states_and_verdicts_with_links(server: Server) -> None:
     browser = server.browser("zoë")
-    found = rows(browser)
+    found = eventually(lambda: (each := rows(browser)) and "> unknown<" not in each["digest"] and each)
     states = {
         name: re.sub("<.*?>", "", re.findall(r'job_state">(.*?)</td>', row)[0]) for name, row in found.items()
     }
@@ -175,7 +175,7 @@ def test_the_button_starts_a_guarded_run_and_no_ordinary_call(site: Site, server
     said = run_selected(server.browser("zoë"), "manual")
     assert "Own action" in said
     assert re.search(
-        rf'<a href="{JOBS}/runs/.*new run</a> of manual is planned. It waits until a beat leads', said
+        rf'<a href="{JOBS}/runs/.*new run</a> of “manual” is planned. It waits until a beat leads', said
     )
     assert triggered(site.client) == [("schedule manual", "zoë")]
     assert "an ordinary call" not in server.log.read_text()
@@ -184,7 +184,7 @@ def test_the_button_starts_a_guarded_run_and_no_ordinary_call(site: Site, server
 def test_no_row_runs_with_former_arguments(site: Site, servers: dict[str, Server]) -> None:
     server, before = servers["wsgi"], triggered(site.client)
     said = run_selected(server.browser("zoë"), "edited", "disabled", "unread")
-    assert "last edit of edited, so it was not started" in said
+    assert "last edit of “edited”, so it was not started" in said
     assert said.count("not guarded or recorded") == 2
     assert sorted(re.findall(r"an ordinary call with \['(\w+)", server.log.read_text())) == [
         "disabled",
@@ -205,6 +205,13 @@ def test_with_a_store_that_hangs_the_admin_opens_and_no_one_gets_a_mail(site: Si
             assert "No run of digest, manual was started" in run_selected(browser, "digest", "manual")
             assert browser.get(f"{JOBS}/").status_code == 503
             assert not re.findall("an ordinary call|Subject:", server.log.read_text())
+
+
+def test_the_admin_does_not_wait_as_long_as_the_workers_would(site: Site) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        with site.served("asgi", JOBGUARD_ENDPOINTS=url, JOBGUARD_TIMEOUT="1h") as server:
+            assert "the store does not answer in time" in rows(server.browser("zoë"))["digest"]
 
 
 def test_with_jobguard_off_the_admin_is_as_it_was(site: Site) -> None:
@@ -252,5 +259,5 @@ def test_the_command_has_the_projects_settings_and_our_exit_codes(site: Site) ->
     settings = "--settings=tests.django.project.settings"
     listed = site.manage("jobguard", "schedules", "list", settings, "-o", "json", DJANGO_SETTINGS_MODULE="")
     assert "digest" in [each["job"] for each in json.loads(listed.stdout)["items"]], listed.stderr
-    refused = site.manage("jobguard", "trigger", "digets", "--reason", "a typo")
+    refused = site.manage("jobguard", "trigger", "digets", "--reason", "a typo", SITE_IMPORTS_NO_APP="1")
     assert (refused.returncode, "did you mean 'digest'?" in refused.stderr) == (3, True)

@@ -3,7 +3,7 @@
 import os
 
 import django
-from celery import Celery
+from celery import Celery, shared_task
 
 SECRET_KEY = "of no use outside of the tests"
 ALLOWED_HOSTS = ["127.0.0.1"]
@@ -46,10 +46,11 @@ EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 CELERY_TASK_ALWAYS_EAGER = True  # so the site's log shows an ordinary call
 CELERY_JOBGUARD_NAMESPACE = os.environ["SITE_NAMESPACE"]
 
-app = Celery("site")
-app.config_from_object("django.conf:settings", namespace="CELERY")
+if "SITE_IMPORTS_NO_APP" not in os.environ:
+    app = Celery("site")
+    app.config_from_object("django.conf:settings", namespace="CELERY")
 
 
-@app.task(name="t.nightly")
+@shared_task(name="t.nightly")
 def nightly(*args: object) -> None:
     print(f"an ordinary call with {list(args)}", flush=True)
