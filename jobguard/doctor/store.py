@@ -365,13 +365,6 @@ def _check_notify(client: Client) -> Iterator[Finding]:
         yield warned("notify", text, f"{fix}. {_IF_JUST_SET}")
     elif found.receivers and not any(each.error for each in found.receivers):
         yield passed("notify", f"alarms go to {named(each.name for each in found.receivers)}")
-    for each in found.receivers:
-        if each.error and each.name != "webhook":
-            yield warned(
-                "notify",
-                f"{each.name} in jobguard_notify is not accepting alarms from {each.sender}: {each.error}",
-                "correct its URL, and try it on that host with jobguard notify test",
-            )
 
 
 def _check_clock_changes(client: Client) -> Iterator[Finding]:

@@ -43,6 +43,7 @@ class Part(StrEnum):
     BEATS = "The beats"
     WORKERS = "The workers"
     SCHEDULE = "The schedule"
+    ALARMS = "The alarms"
     DATABASE = "The database"  # of the application, if the store is in it
 
 
@@ -60,7 +61,7 @@ class Outlet(Flag):
 
 
 ALARM, REPORT = Outlet
-JOB, STORE, BEATS, WORKERS, SCHEDULE, DATABASE = Part
+JOB, STORE, BEATS, WORKERS, SCHEDULE, ALARMS, DATABASE = Part
 URGENT, UNDONE, ADVICE = Level
 
 
@@ -446,6 +447,15 @@ class Kind(StrEnum):
         text="Hosts used to start {names}, and no longer can.",
         fix="rename one of the two, unless the job has moved to the beat; then remove the hosts' record, "
         "which leaves the beat's job alone: jobguard schedules remove {quoted}",
+    )
+
+    # --- the alarms
+    NOT_DELIVERED = KindRow(
+        "not delivered", ALARMS, ADVICE, "{receiver} is not accepting alarms",
+        text="{sender} cannot deliver to {receiver}: {error}. It tries each message for a day.",
+        fix="check that the recipient is up, and that its URL in {setting} is right; then try it on that "
+        "host with jobguard notify test",
+        check="notify",
     )
 
     # --- the store. Its facts say if a problem is more urgent than its row

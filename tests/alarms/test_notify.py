@@ -98,6 +98,8 @@ def test_a_broken_service_gets_its_messages_later_and_its_url_stays_secret(
     assert len(mail.mails) == 2
     assert [each.error for each in alarms(desk.client).receivers] == ["it answered 404", ""]
     assert ["mmost" in each.text for each in check_store(desk.client) if each.check == "notify"] == [True]
+    (refused,) = [each for each in observe.status(desk.client).attention if each.kind == "not delivered"]
+    assert "cannot deliver to mmost: it answered 404" in refused.text
     stored = desk.client.prefix(Keys(desk.client.namespace).prefix()).kvs
     first.close()
     service.status = 200
@@ -106,6 +108,7 @@ def test_a_broken_service_gets_its_messages_later_and_its_url_stays_secret(
     assert titles(service) == ["digest failed", "Recovered: digest failed"]
     assert len(mail.mails) == 2
     assert [each.error for each in alarms(desk.client).receivers] == ["", ""]
+    assert "not delivered" not in [each.kind for each in observe.status(desk.client).attention]
     assert "mmost is not accepting alarms: it answered 404" in caplog.text
     assert TOKEN not in f"{caplog.text} {stored}"
 

@@ -42,7 +42,7 @@ from jobguard.runs.claim_endings import held_open
 from jobguard.runs.host_runs import OnceJob, OnceRun
 from jobguard.runs.job_summary import JobSummary, Pace, add
 from jobguard.runs.keys import Keys, cluster_name
-from jobguard.runs.records.alarm import NOTIFY, Emptied
+from jobguard.runs.records.alarm import NOTIFY, Emptied, Receipt
 from jobguard.runs.records.clash import Clash
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Active, Checkpoint, Ground, Open, Retries, Verdict, Waiting
@@ -190,6 +190,11 @@ class Scene:
     def skips(self, *seconds_ago: float, reason: str = "another call of the task holds its lock") -> None:
         ended(self.client, *(done("digest", each, Verdict.SKIPPED, reason) for each in seconds_ago))
 
+    def is_refused(self) -> None:
+        sender = json.dumps({"host": "a", "value": "beat slack"})
+        self.client.put(self.client.key("elections", NOTIFY, "1", "a"), sender)
+        self.put(self.keys.undelivered("slack"), Receipt(at=NOW, error="it answered 503"))
+
     def nodes(self, *nodes: dict[str, Any] | None) -> None:
         """Let the store's members answer with these fields in their status. None does not answer."""
         ids = [wire.int64(each + 1) for each in range(len(nodes))]
@@ -329,6 +334,7 @@ CASES = {
     Kind.UNREADABLE_RECORDS: Case(lambda s: s.client.put(s.keys.schedule("digest"), b'{"v":2}')),
     Kind.UNKNOWN_TIMES: advice(lambda s: s.host_job("cron 0 2 * * * Mars/Olympus once")),
     Kind.SHARED_NAME: Case(lambda s: (s.host_job(), s.job("backup")), urgent=False),
+    Kind.NOT_DELIVERED: advice(Scene.is_refused),
     Kind.DOWN: Case(lambda s: s.nodes({"errors": ("memberID:1 alarm:NOSPACE ",)}), exit_code=6),
     Kind.SPLIT: Case(lambda s: s.nodes({}, {}, {"cluster": 7, "leader": 0})),
     Kind.SLOW_STORE: advice(lambda s: s.nodes({}, None, None), alarm=True),

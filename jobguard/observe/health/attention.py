@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from jobguard.observe.facts.alarms import AlarmReceiver
 from jobguard.observe.facts.beats import OtherBeat, Schedulers
 from jobguard.observe.facts.locks import Leader, leading_beat
 from jobguard.observe.facts.subtasks import repeat_warning
@@ -24,6 +25,7 @@ from jobguard.observe.health.undone import undone_runs
 from jobguard.observe.problems import ABSENT, BEATS, STORE_FIRST, WORST, Kind
 from jobguard.observe.wording import named, sentence, what_outage_did
 from jobguard.runs.keys import stamp
+from jobguard.runs.records.alarm import WEBHOOK
 from jobguard.runs.records.schedule import (
     CLEAN_UP,
     JOBS_MAX,
@@ -62,6 +64,7 @@ def attention(
     has_workers: bool = True,
     of_workers: Iterable[Concern] = (),
     outages: Sequence[Outage] = (),
+    receivers: Sequence[AlarmReceiver] = (),
     absent: Iterable[Concern] = (),
     now: datetime | None = None,
 ) -> list[Concern]:
@@ -87,6 +90,7 @@ def attention(
         *_loose_ends(loose_ends or LooseEnds()),
         *map(_sent_twice, others),
         *_held_up(outages),
+        *(_not_delivered(each) for each in receivers if each.error),
         *(undone_runs(jobs, now) if now else ()),
         *_schedule(sources, jobs, held_up),
         *_job_concerns(each for each in jobs if each.state not in blocked),
@@ -194,6 +198,12 @@ def _held_up(outages: Sequence[Outage]) -> Iterator[Concern]:
     if outages:
         text = " ".join(map(what_outage_did, outages))
         yield system_concern(Kind.HELD_UP, stamp(outages[0].since), since=outages[-1].since, text=text)
+
+
+def _not_delivered(to: AlarmReceiver) -> Concern:
+    setting = "jobguard_webhook" if to.name == WEBHOOK else "jobguard_notify"
+    facts: dict[str, Any] = {"receiver": to.name, "sender": to.sender, "error": to.error, "setting": setting}
+    return system_concern(Kind.NOT_DELIVERED, to.name, since=to.failing_since, **facts)
 
 
 def _sent_twice(beat: OtherBeat) -> Concern:

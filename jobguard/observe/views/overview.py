@@ -180,7 +180,10 @@ class FirstPage:
         notices = [*emptied(loss, snapshot.cluster, now), *store.notices]
         store = msgspec.structs.replace(store, notices=notices)
         leaders, locks = election_leaders(keys, elections), held_locks(keys, *held)
-        concerns = self._concerns(reader, store, leaders, report, outages, logins, has_workers=workers > 0)
+        delivery = alarms(self._client, stale=stale)
+        concerns = self._concerns(
+            reader, store, leaders, report, outages, delivery, logins, has_workers=workers > 0
+        )
         past = self._past.get(
             lambda: _last_hours(reader, concerns, report, now),
             about=(stale, [each.jobs for each in concerns]),
@@ -207,7 +210,7 @@ class FirstPage:
             locks=with_leases(reader, [each for each in locks if each.kind == "lock"][:SHOWN]),
             cluster=store,
             past=past,
-            alarms=alarms(self._client, stale=stale),
+            alarms=delivery,
             at=now,
             revision=report.revision,
             stale=stale,
@@ -220,6 +223,7 @@ class FirstPage:
         leaders: list[Leader],
         report: HealthReport,
         outages: Sequence[KeyValue],
+        delivery: Alarms,
         logins: Sequence[KeyValue],
         *,
         has_workers: bool,
@@ -236,6 +240,7 @@ class FirstPage:
             schedulers(client, stale=stale),
             replace(report.loose_ends, retired=ended),
             has_workers=has_workers,
+            receivers=delivery.receivers,
             of_workers=refused_logins(list(readable(logins, RefusedLogin))),
             outages=[each for each in latest if client.store_time() - each.until < _DAY],
             absent=absent_jobs(report.items, gone, client.store_time(), is_empty=is_empty),
