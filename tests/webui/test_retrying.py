@@ -18,7 +18,7 @@ from jobguard.runs.records.subtasks import Series
 from jobguard.runs.subtasks.counting import Report, SubtaskRetry
 from jobguard.runs.subtasks.retries import FOLLOWED_MAX
 from tests.harness.sample_records import NOW, done, ended
-from tests.webui.test_problems import Scene, kind, scene  # noqa: F401 - fixtures
+from tests.webui.test_problems import MANY_RETRIES, Scene, kind, scene  # noqa: F401 - fixtures
 from tests.webui.test_subtasks import fan_out, outcome, store
 
 # ruff: noqa: F811 - the fixtures' names
@@ -242,3 +242,17 @@ def test_a_run_that_waits_for_the_retry_of_a_subtask_does_not_hang(scene: Scene)
     assert standing(scene) == RETRYING
     end(scene, run, 0, 0)
     assert standing(scene) == WELL
+
+
+def test_jobs_with_one_error_share_a_problem_but_not_with_subtasks(scene: Scene) -> None:
+    run = fan_out(scene, 4000, good=0, silent=1)
+    retry(scene, run, 3700, 1, 0)
+    retry(scene, run, 0, 99, 0)
+    for job in ("settle", "sync"):
+        scene.job(job)
+        scene.waits(
+            job=job, r=37, retry_at=NOW + timedelta(hours=1), retries=replace(MANY_RETRIES, error=ERROR)
+        )
+    found = {each.headline: each.text for each in observe.status(scene.client).attention}
+    assert found.keys() == {"2 jobs keep retrying", "Subtasks of digest keep retrying"}
+    assert found["2 jobs keep retrying"].startswith("For example settle: The run has been retrying")

@@ -45,6 +45,12 @@ _AGAIN_ON_A_HOST = {
     "apscheduler": "start one more run with job.modify(next_run_time=now), or add a one-off job again",
 }
 
+# The text of these has figures that differ from job to job.
+_OWN_FIGURES = (
+    *(Kind.SLOWER, Kind.FAILS_OFTEN, Kind.REPLACED),
+    *(Kind.RETRYING, Kind.KEEPS_RETRYING, Kind.SUBTASKS_KEEP_RETRYING),
+)
+
 # Rejected messages are not listed, because each job's own problem has the error.
 _UNFIT = {
     Obstacle.BROKER: Kind.NO_BROKER,
@@ -270,6 +276,8 @@ def _cause(job: JobHealth) -> tuple[str, ...]:
         return (Kind.WAITING if job.kind is Kind.WAITING else Kind.NOT_STARTED).value, *_in_the_way(job.route)
     if job.kind in (Kind.NOT_PUBLISHED, Kind.UNCONFIRMED, Kind.NEVER_SENT):
         return Kind.NOT_PUBLISHED.value, error_pattern(job.detail)
+    if job.kind is Kind.SUBTASKS_KEEP_RETRYING:  # its state is also that of a run's own retries
+        return job.kind.value, error_pattern(job.detail, job.job)
     never_shared = Kind.HANGING.state, Kind.CRASHING.state, Kind.BLOCKED.state
     if job.state in never_shared or (job.error and not job.detail):
         return job.state, job.job
@@ -292,9 +300,7 @@ def _concern(cause: str, jobs: Sequence[JobHealth]) -> Concern:
     alone, paused = len(jobs) == 1, all(each.paused for each in jobs)
     text = first.why
     details = {each.route.queue if each.route else each.detail for each in jobs}
-    if not alone and (
-        first.kind in (Kind.SLOWER, Kind.FAILS_OFTEN, Kind.REPLACED) or first.subtasks or len(details) > 1
-    ):
+    if not alone and (first.kind in _OWN_FIGURES or first.subtasks or len(details) > 1):
         text = f"For example {first.job}: {text}"
     warning = (
         first.repeat_warning if alone else repeat_warning(None) * any(each.repeat_warning for each in jobs)
