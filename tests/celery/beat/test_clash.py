@@ -9,6 +9,7 @@ from click.testing import CliRunner, Result
 
 from jobguard import Client, observe
 from jobguard.alarms.notify import Notify
+from jobguard.celery.beat.namespace import SharedNamespace
 from jobguard.celery.beat.report import clash
 from jobguard.celery.beat.report.clash import ClashReport
 from jobguard.cli import main
@@ -17,7 +18,7 @@ from jobguard.observe.problems import Kind
 from jobguard.settings import Settings
 from tests.harness.receiver import Receiver, receiver
 
-OBJECTION = "namespace 'default' has workers on the broker redis://staging"
+OBJECTION = SharedNamespace("namespace 'default' has workers on the broker redis://staging")
 
 
 @pytest.fixture

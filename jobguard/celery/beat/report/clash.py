@@ -38,7 +38,7 @@ class ClashReport:
             for channel in self.channels:
                 channel.report_clash(beat_name(), objection)
         if is_lasting and not (self._lease and client.keepalive(self._lease)):
-            lease, record = client.grant(self.ttl).id, Clash(beat=beat_name(), objection=objection)
+            lease, record = client.grant(self.ttl).id, Clash(beat=beat_name(), objection=str(objection))
             client.put(Keys(client.namespace).key("clashes", record.beat), encode(record), lease)
             self._lease = lease
         elif self._lease and not is_lasting:
