@@ -31,6 +31,7 @@ from jobguard.celery.install import STEPS
 from jobguard.celery.old_schedules import SCHEDULERS, old_schedules
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.guard import TaskGuard
+from jobguard.celery.worker.other_beats import guarded_since
 from jobguard.celery.worker.remote_control import SERVES, has_no_lease, read_serves
 from jobguard.celery.worker.wrap_tasks import CannotGuard, wrap_tasks
 from jobguard.client import Client
@@ -60,6 +61,7 @@ from jobguard.observe import confirm
 from jobguard.observe.facts.beats import Schedulers, schedulers
 from jobguard.observe.wording import named
 from jobguard.operate.import_schedules import imported
+from jobguard.runs.keys import Keys
 from jobguard.runs.records.schedule import RUN_TIME, Unsent
 from jobguard.runs.records.worker import Worker
 from jobguard.settings import Settings, is_enabled
@@ -152,6 +154,7 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
         broker_answers=broker_answers,
         kept=kept,
         a_beat_leads=bool(leader.leading),
+        guarded_since=guarded_since(client, Keys(client.namespace)) if leader.leading else None,
     )
     yield from _safely("schedulers", lambda: other_schedulers(app, facts, one_was_found=another_sends))
     longest = longest_runs(client) if store_answers else {}

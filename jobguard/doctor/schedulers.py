@@ -64,6 +64,7 @@ class Facts:
     broker_answers: bool
     kept: str = ""  # the project's own scheduler, if the jobs come from it
     a_beat_leads: bool = False
+    guarded_since: datetime | None = None  # an older trace may come from the beat that jobguard has replaced
 
 
 def kept_scheduler(app: Celery, leader: Schedulers) -> str:
@@ -227,13 +228,30 @@ def _stock_beat_wrote(app: Celery, facts: Facts) -> Iterator[Finding]:
     if facts.kept:  # it may write this file itself
         return
     path = Path(app.conf.beat_schedule_filename)
-    ages = [time.time() - each.stat().st_mtime for each in path.parent.glob(f"{path.name}*")]
-    if ages and min(ages) < _FRESH_S:
-        yield failed(
-            "schedulers",
-            f"a stock beat wrote {path} {min(ages):.0f} s ago: it publishes the same schedule",
+    times = [each.stat().st_mtime for each in path.parent.glob(f"{path.name}*") if not _is_from_reading(each)]
+    if times and (age := time.time() - max(times)) < _FRESH_S:
+        yield _trace(
+            f"a stock beat wrote {path} {age:.0f} s ago",
+            datetime.fromtimestamp(max(times), UTC),
+            facts.guarded_since,
             "stop it, and delete the file",
         )
+
+
+def _is_from_reading(file: Path) -> bool:
+    """Whether SQLite makes this file for a mere reader of the schedule, such as jobguard's beat."""
+    return file.name.endswith("-shm") or (file.name.endswith("-wal") and not file.stat().st_size)
+
+
+def _trace(text: str, at: datetime, guarded_since: datetime | None, fix: str) -> Finding:
+    """Report another beat's trace. One from before the switch does not say whether that beat still runs."""
+    if guarded_since and at < guarded_since:
+        return warned(
+            "schedulers",
+            f"{text}, before jobguard's beat started",
+            "nothing, if you have stopped that beat; otherwise stop it",
+        )
+    return failed("schedulers", f"{text}: jobguard's beats send the same jobs", fix)
 
 
 def _extends_ours(scheduler: object) -> bool:
@@ -313,11 +331,14 @@ def _django_has_another(_: Celery, facts: Facts) -> Iterator[Finding]:
             "let this command reach Django's database, or remove django_celery_beat from INSTALLED_APPS",
         )
         return
-    yield from compare_rows(found, facts.tasks, datetime.now(UTC))
+    yield from compare_rows(found, facts.tasks, datetime.now(UTC), facts.guarded_since)
 
 
 def compare_rows(
-    rows: Sequence[PeriodicTaskRow], ours: Mapping[str, str], now: datetime
+    rows: Sequence[PeriodicTaskRow],
+    ours: Mapping[str, str],
+    now: datetime,
+    guarded_since: datetime | None = None,
 ) -> Iterator[Finding]:
     """Report rows of django-celery-beat's table that jobguard does not send, or that are sent twice.
 
@@ -335,9 +356,10 @@ def compare_rows(
     ages = {name: (now - last_runs[name]).total_seconds() for name in twice if name in last_runs}
     fresh = {name: age for name, age in ages.items() if age < _FRESH_S}
     if fresh:
-        yield failed(
-            "schedulers",
+        yield _trace(
             f"a beat with django_celery_beat's DatabaseScheduler sent {named(fresh)}, the last one "
-            f"{min(fresh.values()):.0f} s ago: jobguard's beats send the same",
+            f"{min(fresh.values()):.0f} s ago",
+            max(last_runs[name] for name in fresh),
+            guarded_since,
             "stop that beat; this finding disappears ten minutes later",
         )

@@ -3,16 +3,23 @@
 Celery 5.7 marks the messages of every beat with a header, and jobguard's beats add their own. A message
 with the first header alone comes from another beat: Celery's own, django-celery-beat's or redbeat. A call
 by hand has neither header.
+
+A roll-out switches the workers first, so they get such messages from the only beat there is. Those are marked
+`alone`, because no job ran twice, and that beat may have stopped since.
 """
 
 from datetime import UTC, datetime
 
 from celery import signals
+from msgspec.structs import replace
 
 from jobguard.celery.compat import Request
 from jobguard.celery.worker.shared import Shared
+from jobguard.client import Client
 from jobguard.etcd.txn import put_op
-from jobguard.runs.records.encoding import encode
+from jobguard.locking.lock_queue import Contender
+from jobguard.runs.keys import Keys
+from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.worker import BeatMessage, OtherBeats, call_digest
 
@@ -21,11 +28,18 @@ WRITE_S = 5.0
 _KEPT_MAX = 50
 
 
+def guarded_since(client: Client, keys: Keys) -> datetime | None:
+    """Return since when one of the running jobguard beats has led or stood by; None if none is running."""
+    beats = readable(client.prefix(keys.prefix("elections", "beat")).kvs, Contender)
+    return min((datetime.fromisoformat(each.since) for each in beats if each.since), default=None)
+
+
 class OtherBeatMessages:
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
         self._latest: dict[tuple[str, str], BeatMessage] = {}
         self._written: tuple[int, tuple[BeatMessage, ...]] = (0, ())
+        self._marked: dict[BeatMessage, BeatMessage] = {}  # each once, because the beats may restart later
 
     def listen(self) -> None:
         """Note each message that this worker receives from now on. Only one object in a process can do so."""
@@ -54,7 +68,12 @@ class OtherBeatMessages:
         shared = self._shared
         lease, messages = now = shared.lease.id, tuple(self._latest.copy().values())
         if lease and messages and now != self._written:
-            entry = OtherBeats(worker=shared.name, messages=messages)
+            since = guarded_since(shared.client, shared.keys)
+            self._marked = {
+                each: self._marked.get(each) or replace(each, alone=since is None or each.at < since)
+                for each in messages
+            }
+            entry = OtherBeats(worker=shared.name, messages=tuple(self._marked.values()))
             shared.client.txn(success=[put_op(shared.keys.other_beats(shared.name), encode(entry), lease)])
             self._written = now
         return WRITE_S

@@ -94,14 +94,16 @@ class OtherBeat(msgspec.Struct, frozen=True, kw_only=True):
 def other_beats(
     client: Client, *, stale: bool = False, schedules: Sequence[StoredSchedule] | None = None
 ) -> list[OtherBeat]:
-    """Return the beats that send jobs of the active schedule, or of `schedules`."""
+    """Return the beats that send jobs of the active schedule twice, or jobs of `schedules` at all."""
     reader = Reader(client, stale)
-    noted = reader.records("other-beats", OtherBeats)
+    noted = [sent for each in reader.records("other-beats", OtherBeats) for sent in each.messages]
+    if schedules is None:
+        noted = [sent for sent in noted if not sent.alone]
     if not noted:
         return []
     if schedules is None:
         schedules = reader.records("schedules", StoredSchedule)
-    return still_sending(schedules, [sent for each in noted for sent in each.messages], client.store_time())
+    return still_sending(schedules, noted, client.store_time())
 
 
 def still_sending(

@@ -116,6 +116,7 @@ class BeatMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     call: str  # the digest of its arguments; empty if JSON cannot hold them
     origin: str  # the process that sent it, as Celery names it: gen4121@host
     at: datetime
+    alone: bool = False  # no jobguard beat was running yet, so this was the only message of its run
 
 
 class OtherBeats(Record, frozen=True, kw_only=True):

@@ -180,6 +180,27 @@ def test_tables_of_django_celery_beat() -> None:
     assert (runs.status, "sent digest, the last one 20 s ago" in runs.text) == ("fail", True)
 
 
+@pytest.mark.parametrize(("switched_s_ago", "status"), [(10, "warn"), (200, "fail")])
+def test_a_trace_fails_only_if_it_is_newer_than_the_switch(
+    app: Celery, tmp_path: Path, switched_s_ago: int, status: str
+) -> None:
+    """A beat writes its file as it stops. On Python 3.13, jobguard's beat touches two more by reading it."""
+    now = datetime.now(UTC)
+    wrote, switched = now - timedelta(seconds=105), now - timedelta(seconds=switched_s_ago)
+    app.conf.update(beat_scheduler="jobguard", beat_schedule_filename=str(tmp_path / "schedule"))
+    for name in ("schedule", "schedule-shm", "schedule-wal"):
+        (tmp_path / name).touch()
+    os.utime(tmp_path / "schedule", (wrote.timestamp(),) * 2)
+    facts = Facts(workers={}, tasks={}, broker_answers=False, guarded_since=switched)
+    found = [
+        *other_schedulers(app, facts, one_was_found=False),
+        *compare_rows([PeriodicTaskRow("digest", "t", wrote)], {"digest": "t"}, now, switched),
+    ]
+    assert [each.status for each in found] == [status, status]
+    (tmp_path / "schedule-wal").write_text("the beat's next write")
+    assert [each.status for each in other_schedulers(app, facts, one_was_found=False)] == ["fail"]
+
+
 def test_a_redbeat_whose_lock_is_not_in_the_broker(app: Celery, redis_url: str) -> None:
     facts = Facts(workers={}, tasks={}, broker_answers=True)
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import celery.beat
 import pytest
+import time_machine
 from celery import Celery
 
 from jobguard import observe
@@ -14,7 +15,7 @@ from jobguard.celery.beat.report.overdue_log import OverdueLog
 from jobguard.celery.worker.other_beats import OtherBeatMessages
 from jobguard.client import Client
 from jobguard.doctor.store import check_store
-from jobguard.observe.facts.beats import still_sending
+from jobguard.observe.facts.beats import other_beats, still_sending
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import HEADER
 from jobguard.runs.records.schedule import StoredSchedule
@@ -82,6 +83,34 @@ def test_what_a_worker_notes(bench: Bench) -> None:
     kv = bench.client.get(bench.keys.other_beats("w1@test"))
     assert kv is not None
     assert kv.lease == lease
+
+
+def test_a_message_from_before_the_switch_is_no_problem_and_one_from_after_it_is(bench: Bench) -> None:
+    daily = schedule("digest", "all", fingerprint="every 86400000000 us")
+    bench.client.put(bench.keys.schedule("digest"), encode(daily))
+    noted = OtherBeatMessages(shared_of(bench.client, bench.keys, bench.client.grant(60).id))
+
+    def is_reported() -> bool:
+        noted.write()
+        failed = {each.check for each in check_store(client) if each.status == "fail"}
+        is_shown = "sent twice" in {each.state for each in observe.status(client).attention}
+        assert ("schedulers" in failed) == is_shown
+        return is_shown
+
+    with Client(bench.store.url, namespace=bench.namespace, timeout=30) as client:
+        with time_machine.travel(datetime.now(UTC) - timedelta(seconds=3)):
+            noted.note(received(celery_beat_task=True))
+        with client.election("beat"):
+            assert not is_reported()
+            assert other_beats(client, schedules=[daily]), "an import must still wait until it has stopped"
+            noted.note(received(celery_beat_task=True))
+            assert is_reported()
+        with (
+            time_machine.travel(datetime.now(UTC) + timedelta(seconds=3)),
+            client.election("beat"),
+        ):  # a deploy
+            noted.note(SimpleNamespace(**vars(received(celery_beat_task=True)) | {"name": "another"}))
+            assert is_reported()
 
 
 def test_the_leading_beat_the_doctor_and_the_overview_name_it(
