@@ -86,8 +86,8 @@ class Notify:
             if concern.cause in self._open:
                 self._write(self._notify_new_owners(concern, jobs, view.at))
                 self._write(self._announce_acknowledgement(concern, view.at))
-        if not settled:
-            return
+        if not settled or any(each.kind is Kind.ALL_GONE for each in concerns):
+            return  # a report would lack the jobs, which may come back
         alarms = self._open.values()
         if self._named.reported_at < due:
             report = reports.daily(self._named, concerns, jobs, alarms) if self._report_at else None

@@ -20,6 +20,7 @@ from jobguard.runs import recovery
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Named
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
+from jobguard.runs.records.schedule import Gone
 from jobguard.runs.setbacks import after_verdict
 from jobguard.settings import Settings
 from tests.alarms.desk import ANN, Desk, chat_texts, chat_url, titles, work
@@ -287,6 +288,20 @@ def test_each_owner_gets_its_own_report_and_no_one_on_call_gets_any(desk: Desk, 
         assert team.next_morning() == ["Daily report: 2 runs of 2 jobs went wrong"]
         assert titles(billing) == ["Daily report: 1 run of bill went wrong"]
         assert not on_call.requests
+
+
+def test_the_report_waits_for_jobs_that_a_deploy_has_lost(team: Team) -> None:
+    team.end("poll", FAILED, 5)
+    team.end("poll")
+    client, keys = team.desk.client, Keys(team.desk.client.namespace)
+    schedules = client.prefix(keys.prefix("schedules")).kvs
+    for each in schedules:
+        client.delete(each.key)
+    put(client, keys.key("gone", "poll"), Gone(at=datetime.now(UTC), by="app1", recurring=True))
+    assert team.next_morning() == ["The schedule has lost all its jobs"]
+    for each in schedules:
+        client.put(each.key, each.value)
+    assert team.news()[-1] == "Daily report: 1 run of poll went wrong"
 
 
 def test_the_report_can_be_turned_off(desk: Desk, service: Receiver) -> None:

@@ -89,7 +89,8 @@ class HealthCheck:
         self._gone = RecordsByJob(keys, "gone", Gone)
         self._workers = RecordsByJob(keys, "workers", Worker)
         self._at_rest: dict[str, tuple[tuple[object, ...], JobHealth]] = {}
-        self._minute, self._zone = 0.0, "UTC"
+        self._period = (0.0, 0)  # the minute, and the number of jobs
+        self._zone = "UTC"
 
     def look(self, *, stale: bool = False) -> HealthReport:
         reader = Reader(self._client, stale)
@@ -164,8 +165,8 @@ class HealthCheck:
         accounts, closed = _by_job(self._accounts.records.values()), self._closed.records
         busy = {*runs, *late, *jobs.controls.revisions, *failing, *unreported, *accounts, *closed}
         of_subtasks = {job: each.recent for job, each in self._days.records.items() if each.recent}
-        if (minute := now.timestamp() // 60) != self._minute:
-            self._minute = minute
+        if (period := (now.timestamp() // 60, len(jobs.schedules.revisions))) != self._period:
+            self._period = period
             busy.update(job for job, each in summaries.items() if each.recent)
             if (zone := _usual_zone(jobs)) != self._zone:
                 self._zone, self._at_rest = zone, {}
