@@ -62,6 +62,8 @@ class Once:
         """What runs, for people who read the list of jobs."""
         self.about = NOTHING
         """Its description, owner, runbook and `alert_after`, for its page and its alarms."""
+        self.command_timeout: float | None = None
+        """The seconds after which the caller stops its `command`. Until then, a run does not hang."""
         self.again = False
         """Whether the next `take` starts the run although it has ended, or the job is paused."""
         self.start_over = False
@@ -122,6 +124,7 @@ class Once:
             stands_by=self._stands_by,
             tries=self._tries,
             about=self.about,
+            time_limit_s=self.command_timeout,
         )
 
     # --- as a decorator ---

@@ -185,7 +185,7 @@ def run(
                     tries=tries or 1,
                     ttl=ttl,
                 )
-                job.about = about.checked()
+                job.about, job.command_timeout = about.checked(), timeout
                 job.command, job.again, job.start_over = _readable(shlex.join(command)), again, start_over
                 ended = _run_once(foreground, command, job, options, unguarded=unguarded)
     except JobguardError as error:

@@ -98,6 +98,7 @@ class Start(ABC):
     again: bool = False
     start_over: bool = False
     about: About = NOTHING
+    time_limit_s: float | None = None
 
     def __post_init__(self) -> None:
         self.keys = Keys(self.client.namespace)
@@ -179,7 +180,14 @@ class Start(ABC):
                 since=planned,
                 policy={"overlap": "queue-one" if self.queues else "skip"},
             ),
-            host_runs.OnceHolder(nominal=planned, host=host, pid=os.getpid(), nonce=nonce, since=now),
+            host_runs.OnceHolder(
+                nominal=planned,
+                host=host,
+                pid=os.getpid(),
+                nonce=nonce,
+                since=now,
+                time_limit_s=self.time_limit_s,
+            ),
             lease,
             queues=self.queues,
             stands_by=self.stands_by,

@@ -133,6 +133,7 @@ class OnceHolder(Record, frozen=True, kw_only=True):
     nonce: str
     since: datetime
     n: int = 1
+    time_limit_s: float | None = None  # after which its command is stopped
 
     @property
     def where(self) -> str:

@@ -180,6 +180,12 @@ def test_some_failures_are_final(
 
 
 @on_our_store
+def test_the_timeout_is_the_time_limit_of_the_run(client: Client, jobguard_run: Start) -> None:
+    begun(jobguard_run(*NIGHTLY, "--timeout", "2h", "--", "sh", "-c", "echo begun; exec sleep 600"))
+    assert [each.time_limit_seconds for each in runs(client).items] == [7200]
+
+
+@on_our_store
 def test_background_work_that_a_passed_on_sigterm_ends_is_no_success(jobguard_run: Start) -> None:
     work = "(while kill -0 $$ 2>/dev/null; do sleep 0.05; done; echo begun; sleep 600) &"
     process = begun(jobguard_run(*NIGHTLY, "--", "sh", "-c", work))

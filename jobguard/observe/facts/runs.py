@@ -436,6 +436,7 @@ def _run_of_host(keys: Keys, job: OnceJob, run: OnceRun, held: KeyValue | None, 
         pid=holder.pid if holder else 0,
         fencing_token=int(held.create_revision) if held else None,
         started_at=holder.since if holder else None,
+        time_limit_seconds=holder.time_limit_s if holder else None,
         lock_id=lock_id(keys, held.key) if held else None,
     )
 
