@@ -131,7 +131,8 @@ class Kind(StrEnum):
     # --- a run has not ended
     HANGING = _job(
         "hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging",
-        fix="{where}; to stop it: jobguard runs stop {name}; to end such runs automatically, set {limit}",
+        fix="{where}; to stop it: jobguard runs stop {name}; to end such runs automatically, set {limit}"
+        "; if they are normal, set the policy alert_if_running",
     )
     SUBTASKS_HANGING = _job(
         "subtasks hanging", URGENT, "hanging", "{job} is hanging", "{jobs} are hanging",
