@@ -17,7 +17,7 @@ class Neighbours(msgspec.Struct, frozen=True, kw_only=True):
         """Return the text and the fix of the warning about `readers`."""
         roles = ", ".join(self.readers)
         return {
-            "text": f"A full pg_dump fails as {roles}, for lack of rights on the schema jobguard.",
+            "text": f"A full pg_dump by the role {roles} fails unless it has rights on the schema jobguard.",
             "fix": f"if your backups use such a role, run: GRANT USAGE ON SCHEMA jobguard TO {roles}; "
             f"GRANT SELECT ON ALL TABLES IN SCHEMA jobguard TO {roles}; "
             f"GRANT SELECT ON ALL SEQUENCES IN SCHEMA jobguard TO {roles}. "

@@ -39,7 +39,7 @@ def test_a_backup_that_would_fail_is_named_until_it_works(
     def dump_works() -> bool:
         return tool("pg_dump", server.url_of(database, backup)).returncode == 0
 
-    warning = f"A full pg_dump fails as {backup}, "
+    warning = f"A full pg_dump by the role {backup} fails "
     assert re.search(f"warn +backups .*{warning}", run(url, "doctor").output)
     assert dump_works()
 
