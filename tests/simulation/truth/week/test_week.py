@@ -4,6 +4,7 @@
 """
 
 import json
+import re
 import subprocess
 import sys
 
@@ -27,20 +28,28 @@ from tests.simulation.truth.week.team import (
     draw,
 )
 
+SURPLUS_OF_0_4 = 440  # in its median week
 
-def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
+
+def simulate(*arguments: str) -> str:
     command = [sys.executable, "-m", "tests.simulation.truth", "--weeks=1", *arguments]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False, text=True)
-    assert not done.stderr
-    return done
+    assert (done.returncode, done.stderr) == (0, ""), done.stdout
+    return done.stdout
 
 
-def test_a_week_is_scored() -> None:
-    assert "surplus messages in the median week" in simulate().stdout
+@pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.long) for each in (1, 5, 11))])
+def test_people_hear_of_all_that_goes_wrong_in_a_week_and_of_little_else(seed: int) -> None:
+    """`make sim ARGS="--truth --weeks 1 --show" SEED=N` shows what happened, and all messages."""
+    score = simulate(f"--first={seed}")
+    assert "incidents without a timely alarm: 0 of 11" in score
+    assert "undone runs that no message names: 0 of" in score
+    (surplus,) = re.findall(r"surplus messages in the median week: (\d+)", score)
+    assert int(surplus) <= SURPLUS_OF_0_4 / 5
 
 
 def test_the_model_has_the_verdicts_and_messages_of_real_beats_and_workers() -> None:
-    model, real = json.loads(simulate("--scene").stdout)
+    model, real = json.loads(simulate("--scene"))
     assert (model["verdicts"], model["unfinished"]) == (real["verdicts"], real["unfinished"])
     assert {"failed", "late", "skipped", "lost", "missed"} < {each[2] for each in real["verdicts"]}
     assert len(real["messages"]) >= 4
