@@ -151,7 +151,7 @@ def _send(source: AnyScheduler, message: Message) -> _Answer:
         sent = f"{source.name} sent {seen.other_task} instead of {entry.task}"
         return SendResult(Sent.UNCLAIMABLE, f"{sent}, so the message has no jobguard header")
     why = f"{source.name} sent no message; it skipped the run, or started it another way"
-    return seen if seen.error else SendResult(Sent.UNCLAIMABLE, why)
+    return seen if seen.error or seen.locked_by else SendResult(Sent.UNCLAIMABLE, why)
 
 
 def _apply_entry(source: AnyScheduler, entry: Any, message: Message) -> Departure:

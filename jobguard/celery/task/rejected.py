@@ -97,6 +97,8 @@ def reject(process: PoolProcess, delivery: Delivery, refused: Rejected) -> Done:
     if fate.callers is Callers.REPLAY and refused.done:
         logger.info("%s not run: %s; returning the recorded outcome", delivery, why)
         return refused.done
+    if refused.done and event is NotRun.ANSWERED:  # a beat may have sent this copy just after the run's end
+        resend.free_send_lock(delivery)
     if refused.reason is RejectionReason.ELSEWHERE and fate.action is Action.RESEND:
         logger.log(
             logging.INFO if delivery.header.passed_on else logging.WARNING,

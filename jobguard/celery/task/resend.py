@@ -12,6 +12,7 @@ from celery.canvas import Signature
 from celery.exceptions import Reject
 from celery.utils.log import get_logger
 
+from jobguard.celery import send_locks
 from jobguard.celery.compat import confirm_option
 from jobguard.celery.message_header import header_kept, set_header
 from jobguard.celery.task.delivery import Delivery, Dropped, Revoked
@@ -50,9 +51,17 @@ def carry_out(
         notify_beat()
     elif fate.header is not None and not send(delivery, fate.header, fate.after_s, wait_s):
         fate = fate.if_unsent or Fate(Action.DROP, fate.callers)
+    if fate.callers is Callers.REVOKE or fate.action is Action.RETURN_TO_BEAT:
+        free_send_lock(delivery)
     if fate.callers is Callers.REVOKE:
         store_revoked(delivery.task, delivery.request, why)
     return fate
+
+
+def free_send_lock(delivery: Delivery) -> None:
+    """Free the lock that a library took for this message, whose task will not end: see send_locks.py."""
+    request = delivery.request
+    send_locks.free(delivery.task, request.args, request.kwargs, [request.id])
 
 
 def drop(delivery: Delivery, fate: Fate, why: str, *, level: int = logging.INFO, **how: Any) -> NoReturn:
@@ -93,7 +102,11 @@ def publish(again: Signature, after_s: float, call: object, wait_s: float = _BRO
                 # Wait for the connection only. A message that was not confirmed may be out, and repeating it
                 # would multiply it.
                 connection.ensure_connection(timeout=wait_s)
-            again.apply_async(countdown=after_s, connection=connection, **{confirm_option(): _CONFIRM_S})
+            how = {"countdown": after_s, "connection": connection, confirm_option(): _CONFIRM_S}
+            if apply_async := send_locks.past_the_lock(again.type):
+                apply_async(again.args, again.kwargs, **again.options | how)
+            else:
+                again.apply_async(**how)
     except Exception as error:  # noqa: BLE001 - each transport has errors of its own
         logger.warning("%s: cannot be sent again by its worker: %s", call, error)
         return False

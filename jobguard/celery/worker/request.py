@@ -19,6 +19,7 @@ from celery.exceptions import Reject, Retry, TaskRevokedError, Terminated, TimeL
 from celery.utils.log import get_logger
 from celery.worker.state import revoked, task_ready
 
+from jobguard.celery import send_locks
 from jobguard.celery.compat import (
     AsksBeforeRetry,
     Context,
@@ -115,6 +116,8 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
         """
         delivery, offset = Delivery.of(self.task, context_of(self)), self._main.shared.clock_offset
         if delivery is None or offset is None or not delivery.header.deadline:
+            return
+        if send_locks.library_of(self.task):  # a pool process frees its lock, because that may block
             return
         message, header = delivery.message, delivery.header
         is_first = not (message.r or message.redelivered or message.is_redelivery or header.own_call)

@@ -366,6 +366,8 @@ def _problem_of_ended_runs(
         )
         return job.having(Kind.NO_HOST, why, since=due, nominal_time=due)
     is_busy = job.running or any(run.retrying for run in facts.runs)
+    if skips and skips.last.read_reason()[0] is Ground.LOCKED:  # a message has the lock while it is queued
+        is_busy = is_busy or any(run.nominal_time < skips.last.nominal for run in facts.runs)
     if skips and _is_blocked(skips) and not job.paused and not is_busy:
         why = f"The last {skips.count} runs were skipped. {why_ended(skips.last, job.zone)}"
         return job.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)

@@ -221,6 +221,7 @@ class Ground(StrEnum):
     PAUSED = "paused"  # skipped, because the job was paused
     NOT_WANTED = "not-wanted"  # skipped, because the task's option `once` was met already
     IN_THE_WAY = "in-the-way"  # skipped for another run of its job; the detail says what that one was doing
+    LOCKED = "locked"  # skipped, because a library such as celery-singleton sent no message
     OPERATOR = "operator"  # released; the detail says by whom, and why
 
 

@@ -31,6 +31,7 @@ _PATIENCE_S = 300.0  # SQS shows a lost message only after more than a minute
 _OPERATOR = schedules.Actor(by="ann", via="test", reason="an ordinary day")
 # The digest has the README's policies for "the old behaviour". All other jobs have the defaults.
 _POLICIES = {"digest": {"overlap": "allow", "start_deadline": 604800, "catch_up": {"all": 50}}}
+_SOON_LATE = {"poll": {"start_deadline": 8}}  # so that a message with a library's lock is dropped
 
 
 class Day:
@@ -46,11 +47,13 @@ class Day:
             "JOBGUARD_ENABLED": "1",
             "JOBGUARD_ENDPOINTS": self.bench.store.url,
             "JOBGUARD_NAMESPACE": self.bench.namespace,
-            "JOBGUARD_JOBS": json.dumps(_POLICIES),
+            "JOBGUARD_JOBS": json.dumps(_POLICIES | ({} if setup.library == "plain" else _SOON_LATE)),
         } | ({"JOBGUARD_ALL_WORKERS_GUARDED": "1"} if setup.broker == "sqs" else {})
 
     def steps(self) -> tuple[Callable[[], None], ...]:
         """Each raises AssertionError if a law is broken."""
+        if self.setup.library != "plain":
+            return self.morning, self.busy_queue, self.dropped_message, self.judge
         return self.morning, self.busy_queue, self.deploy, self.store_restart, self.killed_worker, self.judge
 
     # --- the day ---
@@ -76,6 +79,16 @@ class Day:
     def busy_queue(self) -> None:
         self.run_shop(str(ORDERS))
         self.until(lambda: len(self.noted("done", "order")) == ORDERS, "the ordinary tasks are done")
+        self.all_is_well()
+
+    def dropped_message(self) -> None:
+        def verdicts() -> set[str]:
+            return {each.verdict for each in self.ended("poll") if each.nominal_time > stopped}
+
+        assert self.bench.workers[-1].stop() == 0
+        stopped = max(each.nominal_time for each in self.ended("poll") if each.verdict == "ran")
+        self.until(lambda: {"late", "skipped"} <= verdicts(), "a poll is late, and its lock stops the next")
+        self.start_worker().wait_until_ready()
         self.all_is_well()
 
     def deploy(self) -> None:

@@ -15,7 +15,7 @@ from kombu import Exchange, Queue
 
 import jobguard
 
-RELEASE, _, BROKER, EXCHANGE, SCHEDULE, _ = os.environ["TEST_SETUP"].split()
+RELEASE, _, BROKER, EXCHANGE, SCHEDULE, _, LIBRARY = os.environ["TEST_SETUP"].split()
 JOURNAL, QUEUE = Path(os.environ["TEST_JOURNAL"]), os.environ["TEST_NAMESPACE"]
 PERIODS = {"digest": 4, "poll": 4, "mailing": 10**9, "export": 10**9}  # the day starts the last two by hand
 
@@ -47,6 +47,14 @@ else:
     django.setup()
     app.conf.beat_scheduler = "django_celery_beat.schedulers:DatabaseScheduler"
 
+PollBase = app.Task
+if LIBRARY == "celery-singleton":
+    from celery_singleton import Singleton as PollBase
+elif LIBRARY == "celery-once":
+    from celery_once import QueueOnce as PollBase
+
+    app.conf.ONCE = {"backend": "celery_once.backends.Redis", "settings": {"url": os.environ["TEST_BACKEND"]}}
+
 
 def note(event: str, what: str, which: object) -> None:
     with JOURNAL.open("a") as journal:
@@ -62,7 +70,7 @@ def digest() -> None:
     note("done", "digest", planned_time())
 
 
-@app.task(name="shop.poll")
+@app.task(name="shop.poll", base=PollBase)
 def poll() -> None:
     note("done", "poll", planned_time())
 

@@ -23,13 +23,14 @@ class Setup(NamedTuple):
     exchange: str
     schedule: str
     store: str = "jobguard"  # or the only driver of a project whose store is PostgreSQL
+    library: str = "plain"  # or the one that takes a lock when the job `poll` is sent
 
     def __str__(self) -> str:
         return " ".join(self)
 
 
 # Every pair of values occurs, except SQS with a topic exchange, which kombu does not offer there.
-# The store is no part of the pairs.
+# The store and the library are no part of the pairs.
 _TABLE = """
 5.3  prefork  redis     topic   django
 5.3  threads  rabbitmq  direct  code
@@ -53,6 +54,8 @@ _TABLE = """
 5.7  gevent   rabbitmq  direct  code
 5.7  prefork  redis     direct  code    psycopg2
 5.7  gevent   redis     direct  code    psycopg2
+5.4  prefork  redis     direct  code    jobguard  celery-singleton
+5.7  prefork  redis     direct  django  jobguard  celery-once
 """
 SETUPS = [Setup(*line.split()) for line in _TABLE.strip().splitlines()]
 

@@ -17,7 +17,9 @@ VALUES = (
 
 def test_every_pair_occurs_that_celery_can_run() -> None:
     pairs = {(a, b) for ones, others in combinations(VALUES, 2) for a in ones for b in others}
-    assert {pair for each in SETUPS for pair in combinations(each[:-1], 2)} == pairs - {("sqs", "topic")}
+    assert {pair for each in SETUPS for pair in combinations(each[: len(VALUES)], 2)} == pairs - {
+        ("sqs", "topic")
+    }
 
 
 def test_it_has_each_release_from_the_oldest_allowed_to_the_pinned_one() -> None:

@@ -15,6 +15,7 @@ from celery.app.defaults import DEFAULTS
 from celery.beat import ScheduleEntry
 from celery.schedules import BaseSchedule
 
+from jobguard.celery import send_locks
 from jobguard.celery.beat.schedule.job import Job, PlainMessage
 from jobguard.celery.beat.schedule.schedule_times import celery_schedule, former_fingerprint, times_said
 from jobguard.errors import ConfigurationError
@@ -76,6 +77,7 @@ def job_of(app: Celery, name: str, entry: Any, policy: Policy, last_sent: dateti
         former_fingerprint="" if policy.zone else former_fingerprint(entry.schedule, times),
         catch_up_within=DAY if deadline is None else timedelta(seconds=deadline),
         last_sent=last_sent,
+        locks_when_sent=bool(send_locks.library_of(app.tasks.get(entry.task))),
     )
 
 

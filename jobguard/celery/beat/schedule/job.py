@@ -64,6 +64,7 @@ class Job:
     digest: str = ""  # of its arguments
     refusal: str = ""  # why the run for which this job was chosen must not be sent
     last_sent: datetime | None = None  # as its scheduler has recorded it, perhaps while jobguard was off
+    locks_when_sent: bool = False  # no later run is sent while a message waits: see send_locks.py
     # If a project's own scheduler is the source:
     row: Row | None = None
     entry: Any = None  # a plain beat entry with the job's message
@@ -166,7 +167,7 @@ class Job:
             return usual + self.delay  # the user's choice holds, counted from the end of the `spread`
         if waits:
             return now + DAY  # it can start only when another run ends, however long that takes
-        if starves and self.timing.expires is None:
+        if (starves or self.locks_when_sent) and self.timing.expires is None:
             return now + DAY  # plain Celery would run it late, too
         return usual
 

@@ -8,6 +8,7 @@ between the two notes, its successor may publish a second message. Workers start
 Invariant: if `planner` is empty, no message of the run's present attempt is out.
 """
 
+import logging
 import secrets
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
@@ -22,7 +23,7 @@ from jobguard.celery.beat.schedule.definitions import Definitions
 from jobguard.celery.beat.schedule.job import occurrence_text
 from jobguard.celery.beat.send.sending import PublishRun, SendResult, Sent
 from jobguard.runs import beat_transactions
-from jobguard.runs.records.run import Open, Verdict
+from jobguard.runs.records.run import Ground, Open, Verdict
 from jobguard.runs.records.schedule import CLEAN_UP
 from jobguard.runs.transaction_parts import Seen, Written
 
@@ -148,7 +149,10 @@ class Dispatcher:
                 self._end(planned, Verdict.UNCLAIMED, reason=result.why, ground=result.ground)
             case Sent.FORBIDDEN | Sent.UNSENDABLE:
                 self._end(planned, Verdict.FAILED, reason="its message was not sent", error=result.why)
-            case Sent.NO | Sent.REJECTED | Sent.MAYBE:
+            # A run that has begun, or that waits for its turn, waits for the lock as well.
+            case Sent.LOCKED if not (record.claimed or record.overlap == "wait" or self.maybe_sent(record)):
+                self._end(planned, Verdict.SKIPPED, reason=result.why, ground=Ground.LOCKED)
+            case Sent.NO | Sent.REJECTED | Sent.MAYBE | Sent.LOCKED | Sent.UNSEEN:
                 self._note_failure(planned, result.why)
         return None
 
@@ -163,9 +167,9 @@ class Dispatcher:
             self._note_rejection(message[0], result.why)
         if sent in (Sent.NO, Sent.UNANSWERED):
             self._broker_down_until = self.store.clock() + _WITHOUT_BROKER
-        if sent in (Sent.NOT_YET, Sent.PENDING):
+        if sent in (Sent.NOT_YET, Sent.PENDING, Sent.LOCKED):
             self._paused[message] = self.store.clock() + _NOT_YET
-        if sent in (Sent.REJECTED, Sent.MAYBE, Sent.UNANSWERED):
+        if sent in (Sent.REJECTED, Sent.MAYBE, Sent.UNANSWERED, Sent.UNSEEN):
             self._paused[message] = self.store.clock() + AFTER_FAILURE
 
     def _note_rejection(self, job: str, error: str) -> None:
@@ -189,7 +193,8 @@ class Dispatcher:
             verdict, reason=reason, error=error, ground=ground, finished=self.store.clock(), nonce=self.nonce
         )
         self.store.send(beat_transactions.close(self.store.keys, self.store.fence, planned, done))
-        logger.warning("jobguard: %s: %s, %s", occurrence_text(done.occurrence), verdict, error or reason)
+        level = logging.INFO if verdict is Verdict.SKIPPED else logging.WARNING
+        logger.log(level, "jobguard: %s: %s, %s", occurrence_text(done.occurrence), verdict, error or reason)
 
     def _note_published(self, sent: Sequence[tuple[Seen[Open], str]]) -> None:
         keys, fence, now = self.store.keys, self.store.fence, self.store.clock()

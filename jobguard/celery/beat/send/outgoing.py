@@ -12,6 +12,7 @@ from typing import Any, Self
 
 from celery.signals import after_task_publish, before_task_publish
 
+from jobguard.celery import send_locks
 from jobguard.celery.ask_workers import queue_of_message
 from jobguard.celery.worker.other_beats import BEAT_HEADER
 from jobguard.runs.records.header import HEADER
@@ -28,6 +29,7 @@ class Departure:
     broadcast: str = ""  # if it was one, the reason for the run's verdict
     other_task: str = ""  # the first one that was sent beside it
     error: Exception | None = None
+    locked_by: str = ""  # the library that has sent nothing, because another call has the task's lock
 
 
 class Outgoing:
@@ -53,10 +55,20 @@ class Outgoing:
         after_task_publish.disconnect(dispatch_uid=id(self))
         if isinstance(error, Exception):
             self.note_error(error)
+        library = send_locks.library_of(self._app.tasks.get(self._task))
+        if library and self._is_locked_out():
+            self.seen = Departure(locked_by=library)
         return isinstance(error, Exception)
 
     def note_error(self, error: Exception) -> None:
         self.seen = replace(self.seen, error=error)
+
+    def _is_locked_out(self) -> bool:
+        if self.seen.task_id or self.seen.other_task:
+            return False
+        if error := self.seen.error:  # Celery's beat wraps it
+            return send_locks.is_refusal(error) or send_locks.is_refusal(error.__context__)
+        return not self._app.conf.task_always_eager
 
     def _is_run(self, task: str, headers: dict[str, Any]) -> bool:
         if self.seen.task_id or "id" not in headers:
@@ -70,6 +82,7 @@ class Outgoing:
             # an ordinary call. Its run ends as `unclaimed`, so that no beat sends it again.
             broadcast = why_unguarded(self._app, how.get("exchange"), how.get("declare"))
             headers[HEADER] = None if broadcast else self._header | {"task_id": headers["id"]}
+            send_locks.sign(self._app.tasks.get(sender), how["body"], headers)
             self.seen = replace(
                 self.seen, task_id=headers["id"], queue=queue_of_message(**how), broadcast=broadcast
             )

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
+from inspect import getattr_static
 from typing import Any
 
 import celery.beat
@@ -28,7 +29,7 @@ from celery.result import denied_join_result
 from celery.utils.log import get_logger
 from kombu.exceptions import EncodeError, OperationalError
 
-from jobguard.celery import compat
+from jobguard.celery import compat, send_locks
 from jobguard.celery.ask_workers import connection_error
 from jobguard.celery.beat.schedule.entries import stored_entry
 from jobguard.celery.beat.schedule.job import Job
@@ -146,17 +147,24 @@ class Publisher:
             return self._apply_run(sending, entry, send) if is_run else send()
 
     def _apply_run(self, sending: _Sending, entry: Any, send: Callable[[], Any]) -> Any:
-        with Outgoing(
-            self._scheduler.app, entry.task, sending.message.header, entry.options["task_id"]
-        ) as out:
+        app, record, own_id = self._scheduler.app, sending.message.record, entry.options["task_id"]
+        attempts = [task_id(self._namespace, record.occurrence, n) for n in range(1, record.n + 1)]
+        send_locks.free_for_sending(app.tasks.get(entry.task), entry, attempts)
+        answer = None
+        with Outgoing(app, entry.task, sending.message.header, own_id) as out:
             answer = send()
         sending.result = self.result_of(out.seen)
         if out.seen.error:
             raise out.seen.error
+        if out.seen == Departure() and _has_declined(app, entry.task, answer, own_id):
+            sending.result = SendResult(Sent.UNSEEN, "the task's own apply_async published no message")
         return answer
 
     def result_of(self, seen: Departure) -> SendResult:
         """Return what became of a message. After an error, that may take a new connection to the broker."""
+        if seen.locked_by:
+            why = f"{seen.locked_by} sent no message, because another call has the task's lock"
+            return SendResult(Sent.LOCKED, f"{why}. If no such call is queued or running, delete that lock")
         if (error := seen.error) is None:
             if seen.broadcast:
                 return SendResult(Sent.UNCLAIMABLE, seen.broadcast, seen.queue, ground=Ground.BROADCAST)
@@ -209,6 +217,13 @@ class Publisher:
             without_store=without_store,
             result_key=hmac.digest(self._secret, attempt, "sha256")[:16].hex(),
         )
+
+
+def _has_declined(app: Any, name: str, answer: Any, own_id: str) -> bool:
+    """Return whether a task's own `apply_async`, which has published nothing, has not accepted the call."""
+    stock = getattr_static(celery.Task, "apply_async")  # a tracer's wrapper differs at each `getattr`
+    has_own = getattr_static(app.tasks.get(name), "apply_async", stock) is not stock
+    return has_own and getattr(answer, "id", None) != own_id and not app.conf.task_always_eager
 
 
 def stored_error(error: BaseException) -> str:

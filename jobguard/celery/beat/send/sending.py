@@ -28,6 +28,8 @@ class Sent(Enum):
     UNSENDABLE = (
         auto()
     )  # likewise, for a fault of the message itself that no later try can fix; the run fails
+    LOCKED = auto()  # the task's own library has sent nothing, because another call has its lock
+    UNSEEN = auto()  # the task's own `apply_async` has published nothing, but may do so later
     MAYBE = auto()
     UNANSWERED = auto()  # perhaps sent, but the broker is silent or gone, so the next message has to wait
     UNCLAIMABLE = auto()  # it counts as sent, but no worker can claim it, as with a broadcast
@@ -54,7 +56,7 @@ class SendResult:
     @property
     def may_be_out(self) -> bool:
         """Whether sending the run again could make a second message."""
-        return self.sent not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED, Sent.UNSENDABLE)
+        return self.sent not in (Sent.NO, Sent.NOT_YET, Sent.REJECTED, Sent.UNSENDABLE, Sent.LOCKED)
 
 
 PublishRun = Callable[[Open, Job], SendResult]
