@@ -118,7 +118,9 @@ def _database(client: Client) -> Cluster:
         STATUS, b"{}", repeatable=True, deadline=deadline, node_timeout=client.timeout
     )
     status = decode(answer.body, DatabaseStatus)
-    state = "If it fails, no job can start." + " It has no schema jobguard yet." * (not status.cluster_id)
+    state = "If it fails, no job can start." + " It has none of jobguard's tables yet." * (
+        not status.cluster_id
+    )
     return Cluster(
         health="well",
         summary=f"The store is a database of PostgreSQL {status.version}. {state}",
