@@ -9,6 +9,7 @@ Invariant: a run of the former cluster starts only after the journal of every wo
 """
 
 from collections.abc import Collection
+from itertools import dropwhile
 
 from msgspec.structs import replace
 
@@ -38,7 +39,16 @@ def can_be_replayed(failover: Failover) -> bool:
 
 def is_replayed(failover: Failover, replayed: Collection[Coverage]) -> bool:
     """Whether these journals have all lost claims, also those of workers that the store has forgotten."""
-    return can_be_replayed(failover) and all(_is_covered(loss, replayed) for loss in failover.losses)
+    if not can_be_replayed(failover) or any(_has_worked_elsewhere(failover, each) for each in replayed):
+        return False
+    return all(_is_covered(loss, replayed) for loss in failover.losses)
+
+
+def _has_worked_elsewhere(failover: Failover, journal: Coverage) -> bool:
+    """Whether a worker has since used a cluster that is lost as a whole, as after a second recovery."""
+    lost = {loss.cluster for loss in failover.losses}
+    since = dropwhile(lambda cluster: cluster not in lost, (join.cluster for join in journal.joins))
+    return not {*since} <= {*lost, failover.cluster}
 
 
 def _is_covered(loss: Loss, replayed: Collection[Coverage]) -> bool:

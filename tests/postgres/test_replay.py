@@ -35,7 +35,7 @@ from tests.celery.stage import START, Stage, concerns, job, shared_of
 from tests.postgres.conftest import Admin
 
 WORK = job(start_deadline=3600, overlap="allow", catch_up={"all": 10})
-TABLES = ("keys", "leases", "changes")
+TABLES = ("store", "keys", "leases", "changes")
 
 
 class Worker:
@@ -135,6 +135,7 @@ def lead_in_doubt(stage: Stage, until_s: float) -> None:
 
 def stop_replicating(admin: Admin) -> None:
     for table in TABLES:
+        admin.execute(f"DROP TABLE IF EXISTS standby_{table}")
         admin.execute(f"CREATE TEMP TABLE standby_{table} AS TABLE jobguard.{table}")
 
 
@@ -143,7 +144,6 @@ def promote(admin: Admin, first_request: str = "SELECT jobguard.start_after_loss
         for table in TABLES:
             admin.execute(f"DELETE FROM jobguard.{table}")
             admin.execute(f"INSERT INTO jobguard.{table} OVERRIDING SYSTEM VALUE TABLE standby_{table}")
-            admin.execute(f"DROP TABLE standby_{table}")
         admin.execute(first_request)
 
 
@@ -239,6 +239,37 @@ def test_a_second_failover_before_a_beat_has_led_puts_no_run_in_doubt(
     slow.get_lease()
     lead(stage, 2 * 60)
     assert (verdicts(stage), may_start(stage)) == ({1: Verdict.RAN}, [2])
+
+
+def test_journals_prove_nothing_after_a_second_recovery_to_the_same_state(
+    stage: Stage, worker: Worker, admin: Admin
+) -> None:
+    lead(stage, 60)
+    stop_replicating(admin)
+    promote(admin)
+    worker.get_lease()
+    lead(stage, 60)
+    worker.finish(worker.start(1))
+    promote(admin)
+    worker.get_lease()
+    lead_in_doubt(stage, 60)
+    assert (verdicts(stage), may_start(stage)) == ({1: Verdict.MISSED}, [])
+
+
+def test_a_killed_workers_journal_does_not_outlive_that_of_its_successor(
+    stage: Stage, worker: Worker, admin: Admin
+) -> None:
+    """A deploy kills a worker. Then the team stops all workers, and recovers the state before the deploy."""
+    lead(stage, 60)
+    stop_replicating(admin)
+    worker.die()
+    successor = Worker(stage, "w1")
+    successor.finish(successor.start(1))
+    successor.replay.close()
+    promote(admin)
+    Worker(stage, "w1")
+    lead_in_doubt(stage, 60)
+    assert (verdicts(stage), may_start(stage)) == ({1: Verdict.MISSED}, [])
 
 
 def test_the_beat_also_waits_for_a_worker_whose_start_was_lost(

@@ -93,7 +93,9 @@ class ClaimReplay:
     def close(self) -> None:
         """Remove the journal, unless the store is unreachable, so that a failover may be under way."""
         if self.journal and self._shared.lease.answer_due_at > boottime() - _ANSWER_S:
-            self.journal.remove()
+            # Without this journal, those of earlier workers would seem to have all claims of this host.
+            for each in (*self.journal.of_dead_workers(), self.journal):
+                each.remove()
 
     # --- after a failover ---
 
