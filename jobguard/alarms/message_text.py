@@ -137,9 +137,7 @@ class Writer:
 
     def report(self, report: Report, jobs: Mapping[str, JobHealth], now: datetime) -> Message:
         undone = [each for setbacks in report.undone.values() for each in setbacks]
-        whose = (
-            plain(next(iter(report.undone))) if len(report.undone) == 1 else f"{len(report.undone):,} jobs"
-        )
+        whose = next(iter(report.undone)) if len(report.undone) == 1 else f"{len(report.undone):,} jobs"
         if not report.is_daily:
             missed = sum(each.runs for each in undone if each.what == What.MISSED)
             title = (
@@ -151,7 +149,7 @@ class Writer:
             title = f"Daily report: {report.concerns[0].headline}"
         lines = [*_undone(report.undone, jobs), *(_noted(each) for each in report.concerns[:_JOBS_NAMED])]
         lines += ["There is more. See: jobguard status"] if report.concerns[_JOBS_NAMED:] else []
-        lines += _how_to_repeat(report.undone)
+        lines += _how_to_repeat(report.undone, jobs)
         return self._message(f"report {now.isoformat()}", "info", title, [*lines, *self._link("Web UI")], now)
 
     def acknowledged(self, alarm: Alarm, seen: Acknowledged, now: datetime) -> Message:
@@ -266,7 +264,7 @@ class Writer:
         self, alarm: Alarm, undone: Undone, jobs: Mapping[str, JobHealth], now: datetime
     ) -> Iterator[str]:
         took = duration((now - alarm.began).total_seconds())
-        repeat = [*_how_to_repeat(undone)]
+        repeat = [*_how_to_repeat(undone, jobs)]
         if not _has_succeeded(alarm, jobs):
             yield f"This is no recovery: no run has succeeded. The alarm ends {took} after it began."
         elif alarm.kind == Kind.FAILS_OFTEN:
@@ -302,13 +300,15 @@ def _undone(undone: Undone, jobs: Mapping[str, JobHealth]) -> Iterator[str]:
         yield f"Also: {_some(others, _MESSAGES_NAMED)}"
 
 
-def _how_to_repeat(undone: Undone) -> Iterator[str]:
+def _how_to_repeat(undone: Undone, jobs: Mapping[str, JobHealth]) -> Iterator[str]:
     left = [(job, each) for job, setbacks in undone.items() for each in setbacks if each.what != What.RERUN]
     if not left:
         return
     (job, first), *others = left
     name, due = as_argument(job), stamp(first.due)
-    if others or first.runs > 1:
+    if all(jobs[each].by_hosts for each, _ in left):  # no beat can repeat their runs
+        steps = "start the work again on a host, a command with --again"
+    elif others or first.runs > 1:
         name = name if len(undone) == 1 else "JOB"
         steps = f"jobguard runs list --job {name.removeprefix('-- ')} has the runs, and "
         steps += f"jobguard runs again {name} DUE repeats one"

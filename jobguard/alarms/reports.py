@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta, tzinfo
-from heapq import nlargest
 
 from jobguard.jobs.time_zones import zone_called
 from jobguard.observe.health.concern import Concern
@@ -26,7 +25,7 @@ OUTAGE = timedelta(seconds=90)
 _SETTLED = timedelta(seconds=10)  # by then, a beat that is back has judged all its jobs
 _STRAGGLERS = timedelta(minutes=5)  # a verdict may reach the store so long after its time
 _NEVER = datetime.max.replace(tzinfo=UTC)
-_JOBS_MAX = 1000  # in the record. The setbacks of others may be named twice
+_JOBS_MAX = 1000  # in the record. The daily report may name the setbacks of others again
 
 _BY_EVENT = {
     "failed": (What.FAILED, What.SUBTASKS),
@@ -90,7 +89,8 @@ def after_outage(named: Named, jobs: Jobs, alarms: Iterable[Alarm], now: datetim
     """Return the report of the runs that were missed while no beat led, if that has lasted."""
     missed = _missed(named, jobs, alarms)
     every = [each for setbacks in missed.values() for each in setbacks if each.what == What.MISSED]
-    if any(each.at - each.due >= OUTAGE for each in every) and all(now - e.at >= _SETTLED for e in every):
+    new = (each for each in every if not named.left_out_until or each.at > named.left_out_until)
+    if any(each.at - each.due >= OUTAGE for each in new) and all(now - each.at >= _SETTLED for each in every):
         return Report(missed)
     return None
 
@@ -112,7 +112,9 @@ def including(named: Named, undone: Undone, now: datetime, *, is_daily: bool = F
     reported_at = now if is_daily else named.reported_at
     latest = named.jobs | {job: max(each.at for each in setbacks) for job, setbacks in undone.items()}
     needed = [each for each in latest.items() if each[1] > max(reported_at - _STRAGGLERS, now - 2 * KEPT)]
-    return Named(reported_at=reported_at, jobs=dict(nlargest(_JOBS_MAX, needed, key=lambda each: each[1])))
+    needed.sort(key=lambda each: each[1], reverse=True)
+    left_out_until = needed[_JOBS_MAX][1] if needed[_JOBS_MAX:] else named.left_out_until
+    return Named(reported_at=reported_at, jobs=dict(needed[:_JOBS_MAX]), left_out_until=left_out_until)
 
 
 def _named_until(named: Named, job: str) -> datetime:
@@ -139,7 +141,8 @@ def _unnamed(named: Named, jobs: Jobs, alarms: Iterable[Alarm]) -> Undone:
         covered |= {(job, what): seen.since or seen.at for job, seen in alarm.jobs.items() for what in whats}
     undone = {}
     for job in (each for each in jobs.values() if each.setbacks):
-        news = (each for each in job.setbacks if each.at >= _named_until(named, job.job))
+        since = _named_until(named, job.job)
+        news = (each for each in job.setbacks if each.at >= since)
         # The alarm of a paused job has no reminders.
         told = (each for each in news if job.paused or each.at < covered.get((job.job, each.what), _NEVER))
         if setbacks := list(filter(is_news, told)):

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from jobguard import ConfigurationError, observe
 from jobguard.alarms import reports
+from jobguard.alarms.message_text import Writer, plain
 from jobguard.alarms.sender import Sender
 from jobguard.alarms.services import Service
 from jobguard.observe.health.episode import Episode, episode_of
@@ -21,7 +22,7 @@ from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Named
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import Gone
-from jobguard.runs.setbacks import after_verdict
+from jobguard.runs.setbacks import Setback, What, after_verdict
 from jobguard.settings import Settings
 from tests.alarms.desk import ANN, Desk, chat_texts, chat_url, titles, work
 from tests.harness.receiver import Receiver, receiver
@@ -210,6 +211,15 @@ def test_the_end_of_an_alarm_says_what_stays_undone_and_no_report_repeats_that(t
     assert team.next_morning() == []
 
 
+def test_a_report_has_no_command_that_cannot_repeat_a_run_of_hosts() -> None:
+    failed = [Setback(what=What.FAILED, due=at(0), at=at(1))]
+    jobs = {"dump@db1": health("dump@db1", "well", by_hosts=True, started_by="command")}
+    message = Writer("default", None).report(reports.Report({"dump@db1": failed}, is_daily=True), jobs, at(2))
+    assert message.title == f"jobguard: Daily report: 1 run of {plain('dump@db1')} went wrong"
+    assert "jobguard runs again" not in message.body
+    assert "on a host, a command with --again" in message.body
+
+
 def test_a_repeat_leaves_nothing_undone(team: Team) -> None:
     failed = team.end("digest", FAILED)
     team.news()
@@ -262,6 +272,18 @@ def test_a_beat_that_is_back_says_what_was_missed(team: Team, monkeypatch: pytes
     assert team.news() + team.play("poll", ".") == ["A beat leads again, and 7 runs of 2 jobs were missed"]
     assert team.status() == ("well", ["undone runs"])
     assert team.next_morning() == []
+
+
+def test_an_outage_of_more_jobs_than_the_record_can_name_is_reported_once(
+    team: Team, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reports, "_SETTLED", timedelta())
+    monkeypatch.setattr(reports, "_JOBS_MAX", 1)
+    for outage in range(2):
+        for job in ("poll", "digest"):
+            team.end(job, Verdict.MISSED, 140, ground=Ground.NO_BEAT)
+            team.end(job)
+        assert len(team.news() + team.news()) == 1, outage
 
 
 def test_the_report_has_acknowledged_problems_but_not_those_that_have_reminders(team: Team) -> None:

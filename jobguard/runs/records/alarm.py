@@ -85,11 +85,13 @@ class Named(Record, frozen=True, kw_only=True):
     """Which undone runs people have heard of, stored under the key named-setbacks.
 
     The last daily report has named those before `reported_at`. `jobs` has the time of the latest one that any
-    message has named, for the jobs where that is later.
+    message has named, for the jobs where that is later. If they are too many, it lacks those with times up to
+    `left_out_until`.
     """
 
     reported_at: datetime
     jobs: dict[str, datetime] = {}
+    left_out_until: datetime | None = None
 
 
 class Silence(Record, frozen=True, kw_only=True):
