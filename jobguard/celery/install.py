@@ -10,7 +10,6 @@ Invariant: this module imports nothing that only a worker or a beat needs, becau
 `celery` command load it, too. So it names the boot steps as text.
 """
 
-import logging
 import os
 import re
 import signal
@@ -20,6 +19,8 @@ from typing import Any
 
 from celery import Celery, signals
 from celery.app import utils
+
+from jobguard.celery.log_output import ensure_output
 
 STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.worker.boot:KeepLease"))
 
@@ -72,16 +73,15 @@ def _on_import_modules(sender: Celery, **_: object) -> None:
 
 def _on_worker_init(sender: Any, **_: object) -> None:
     if _is_enabled(sender.app):
-        _unmute()
         # A pool process that is spawned and not forked loads no entry point, but it imports what this names.
         sender.app.conf.include = (*sender.app.conf.include, _SPAWNED)
 
 
 def _on_beat_init(sender: Any, **_: object) -> None:
+    ensure_output()
     if _is_enabled(sender.app):
         from jobguard.celery.kept_scheduler.choose import GuardedService
 
-        _unmute()
         if not isinstance(sender, GuardedService):
             raise SystemExit(
                 "jobguard: this beat was started in a way that jobguard does not support: use celery beat "
@@ -91,13 +91,6 @@ def _on_beat_init(sender: Any, **_: object) -> None:
         from jobguard.celery.stock_beat import end_when_replaced
 
         end_when_replaced(sender)
-
-
-def _unmute() -> None:
-    """Undo `disable_existing_loggers` for our loggers, which exist before Django applies its `LOGGING`."""
-    for name, logger in list(logging.root.manager.loggerDict.items()):
-        if name.partition(".")[0] == "jobguard" and isinstance(logger, logging.Logger):
-            logger.disabled = False
 
 
 def _end_with_worker(**_: object) -> None:

@@ -18,6 +18,7 @@ from celery.worker import state as worker_state
 
 from jobguard.celery import compat
 from jobguard.celery.compat import in_one_sentence
+from jobguard.celery.log_output import ensure_output
 from jobguard.celery.task.call_limit_option import OPTION
 from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.shared_files import ENVIRONMENT, WorkerDirectory
@@ -47,6 +48,7 @@ def guard_if_spawned() -> None:
 def _guard_spawned_process(sender: str, **_: object) -> None:
     """Guard the tasks of a spawned pool process, which has no boot steps and gets a pickled app."""
     # Nothing here talks to the store, because the pool gives a process four seconds to come up.
+    ensure_output()
     app = current_app()
     wrap_tasks(app, TaskGuard(app))
     # Celery has already made the tracers, which call the tasks. Make them again for the guarded tasks.
@@ -77,6 +79,7 @@ class GuardTasks(bootsteps.StartStopStep):  # type: ignore[misc]
         super().__init__(worker, **kwargs)
         # This runs after the task modules are imported, and before the first pool process. An exception here
         # ends the worker. In a signal's receiver it would be logged and forgotten.
+        ensure_output()
         compat.check()
         app = worker.app
         settings = Settings.from_app(app)
