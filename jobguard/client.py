@@ -3,6 +3,7 @@
 The module can be called: `jobguard.client()` returns the process's own client.
 """
 
+import logging
 import sys
 from collections.abc import Sequence
 from datetime import timedelta
@@ -51,6 +52,9 @@ __all__ = [
 ]
 
 
+log = logging.getLogger("jobguard.client")
+
+
 class _Default(str):
     """The default of an argument, which differs from the same string passed by the caller."""
 
@@ -83,7 +87,8 @@ class Client(EtcdClient):
         """Check the arguments; the first call connects. Raises ConfigurationError.
 
         Without `endpoints`, and with JOBGUARD_CONFIG_DIR set, the settings of the environment supply the
-        store, the namespace, the certificates and the user. `EtcdClient` explains the arguments.
+        store, the namespace, the certificates and the user. Without that variable, it uses the local node,
+        and warns if the environment says otherwise. `EtcdClient` explains the arguments.
         """
         if endpoints is _LOCAL_NODE and variable(config_dir.VARIABLE):
             found = Settings.from_environment()
@@ -93,6 +98,11 @@ class Client(EtcdClient):
                 namespace = found.namespace
             if password is None and password_file is None:
                 password, password_file = found.password, found.password_file
+        elif endpoints is _LOCAL_NODE:
+            # To obey these variables would move the locks of programs that were written for 0.4.0 or earlier.
+            _warn_if_ignored("JOBGUARD_ENDPOINTS", _LOCAL_NODE)
+            if namespace is _DEFAULT_NAMESPACE:
+                _warn_if_ignored("JOBGUARD_NAMESPACE", _DEFAULT_NAMESPACE)
         super().__init__(
             endpoints,
             namespace=str(namespace) if namespace is _DEFAULT_NAMESPACE else namespace,
@@ -235,6 +245,15 @@ class Client(EtcdClient):
         Mail(host='mx1', port=25)
         """
         return config_of(self, prefix, kind)
+
+
+def _warn_if_ignored(name: str, used: str) -> None:
+    if variable(name) not in (None, used):  # the value stays out of the log, because it may have a password
+        log.warning(
+            "jobguard.Client() ignores %s, and uses %r. Write jobguard.client() to use your settings, or "
+            "jobguard.Client(%r) to stay there",
+            *(name, used, _LOCAL_NODE),
+        )
 
 
 def shared() -> Client:

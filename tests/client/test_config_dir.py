@@ -59,6 +59,25 @@ def test_only_a_client_without_endpoints_uses_it(folder: Path) -> None:
     )
 
 
+@pytest.mark.usefixtures("folder")
+@pytest.mark.parametrize(
+    ("name", "value", "warns"),
+    [
+        ("JOBGUARD_ENDPOINTS", "postgres://shop:secret@127.0.0.8/shop", True),
+        ("JOBGUARD_ENDPOINTS", "http://127.0.0.1:2379", False),
+        ("JOBGUARD_NAMESPACE", "shop", True),
+    ],
+)
+def test_without_it_a_client_stays_with_its_locks_and_says_what_it_ignores(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, name: str, value: str, warns: bool
+) -> None:
+    monkeypatch.delenv("JOBGUARD_CONFIG_DIR")
+    monkeypatch.setenv(name, value)
+    clients = Client(), Client("http://127.0.0.1:2379")
+    assert {(each.urls, each.namespace) for each in clients} == {(("http://127.0.0.1:2379",), "default")}
+    assert [f"ignores {name}" in each and "secret" not in each for each in caplog.messages] == [True] * warns
+
+
 def test_a_relative_folder_survives_a_change_of_directory(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
