@@ -12,6 +12,7 @@ from jobguard.inputs.urls import ignored_schema
 from jobguard.observe.facts.locks import leading_beat
 from jobguard.observe.reader import Reader
 from jobguard.postgres.facts import SERVER_PATH, Server
+from jobguard.postgres.schema import APPLY
 from jobguard.runs.records.worker import Worker
 
 _FIX_DATABASE = (
@@ -72,6 +73,9 @@ def _obstacles(server: Server) -> Iterator[Finding]:
     elif not server.has_rights:
         fix = f"CREATE SCHEMA jobguard AUTHORIZATION {role}"
         yield failed("rights", f"the role {role} may not create the schema jobguard", f"{_AS_ADMIN} {fix}")
+    elif server.upgrader:
+        text = f"the schema jobguard is older than this program, and the role {role} may not upgrade it"
+        yield failed("rights", text, f"as the role {server.upgrader}, run {APPLY}")
 
 
 def _check_durability(server: Server) -> Iterator[Finding]:

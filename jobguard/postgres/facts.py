@@ -4,6 +4,7 @@ import msgspec
 
 from jobguard.etcd import wire
 from jobguard.postgres.neighbours import Neighbours
+from jobguard.postgres.schema import EDITION, INSTALLED_EDITION
 from jobguard.system.struct_types import build_decoders
 
 
@@ -28,6 +29,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     has_rights: bool  # to use the schema, or to create what is missing of it
     owner: str | None  # of the schema
     shared_role: str | None  # of which both the owner and this role are members
+    upgrader: str | None  # the owner of the tables, if they need an upgrade that this role may not make
     synchronous_commit: bool
     fsync: bool
     lacks_standby: bool  # commits wait for a synchronous one that does not answer
@@ -38,7 +40,7 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
 
 
 SERVER_PATH = "/postgresql"
-SERVER_QUERY = b"""\
+SERVER_QUERY = f"""\
 WITH sessions AS (
     SELECT usename = session_user AS of_role, datname = current_database() AS of_database,
         application_name = current_setting('application_name') AS of_jobguard
@@ -66,7 +68,7 @@ SELECT json_build_object(
     'has_rights', CASE WHEN ours.oid IS NULL THEN has_database_privilege(current_database(), 'CREATE')
         ELSE has_schema_privilege(ours.oid, 'USAGE') AND coalesce((
             SELECT bool_and(has_table_privilege(oid, needed))
-            FROM pg_class, unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) needed
+            FROM pg_class, unnest('{{SELECT, INSERT, UPDATE, DELETE}}'::text[]) needed
             WHERE relnamespace = ours.oid AND relkind = 'r'), has_schema_privilege(ours.oid, 'CREATE'))
             AND NOT EXISTS (SELECT FROM pg_proc
                 WHERE pronamespace = ours.oid AND NOT has_function_privilege(oid, 'EXECUTE'))
@@ -77,6 +79,9 @@ SELECT json_build_object(
         WHERE member = ours.nspowner AND NOT pg_has_role(member, 'USAGE') AND pg_has_role(roleid, 'USAGE')
             AND has_database_privilege(roleid, current_database(), 'CREATE')
         ORDER BY roleid LIMIT 1),
+    'upgrader', (
+        SELECT relowner::regrole::text FROM pg_class WHERE relnamespace = ours.oid AND relname = 'keys'
+            AND NOT pg_has_role(relowner, 'USAGE') AND ({INSTALLED_EDITION}) < {EDITION}),
     'synchronous_commit', current_setting('synchronous_commit') <> 'off',
     'lacks_standby', EXISTS (
         SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < now() - interval '5 s')
@@ -86,7 +91,7 @@ SELECT json_build_object(
     'is_pooled', pg_backend_pid() <> %d,
     'connections', most - taken, 'limit', most, 'limited_by', limited_by)
 FROM limits LEFT JOIN pg_namespace ours ON nspname = 'jobguard'
-WHERE most >= 0 ORDER BY most - taken LIMIT 1"""
+WHERE most >= 0 ORDER BY most - taken LIMIT 1""".encode()
 
 
 build_decoders(DatabaseStatus)

@@ -19,7 +19,7 @@ WRITE_LOCK = int.from_bytes(b"jobguard")
 APPLY = 'jobguard cluster sql | psql "$DATABASE_URL"'
 
 # Read from the catalog, which needs no rights. The first edition, that of 0.4.0, names none.
-_INSTALLED_EDITION = """\
+INSTALLED_EDITION = """\
 SELECT coalesce(max(substring(prosrc FROM 'edition constant text := ([0-9]+)')::int), 1) FROM pg_proc
     WHERE pronamespace = to_regnamespace('jobguard') AND proname = 'require_version'"""
 
@@ -51,7 +51,7 @@ SELECT json_build_object(
         OR EXISTS (SELECT FROM pg_proc WHERE pronamespace = to_regnamespace('jobguard')),
     'is_whole', {_IS_WHOLE},
     'has_index', EXISTS (SELECT FROM ours WHERE relname = 'keys_by_lease'),
-    'edition', ({_INSTALLED_EDITION}),
+    'edition', ({INSTALLED_EDITION}),
     'owner', relowner::regrole::text, 'may_upgrade', coalesce(pg_has_role(relowner, 'USAGE'), true),
     'server_version', split_part(current_setting('server_version'), ' ', 1), 'now', extract(epoch FROM now()),
     'is_vacant', to_regnamespace('jobguard') IS NULL AND NOT EXISTS (
@@ -66,7 +66,7 @@ def schema_sql() -> str:
     script = (folder / "install.sql").read_text()
     for name, text in {
         "definitions": (folder / "schema.sql").read_text(),
-        "installed_edition": _INSTALLED_EDITION,
+        "installed_edition": INSTALLED_EDITION,
         "is_whole": _IS_WHOLE,
         "neighbours": NEIGHBOURS_QUERY,
         "edition": EDITION,

@@ -8,9 +8,10 @@ import psycopg
 import pytest
 
 from jobguard import Client
+from jobguard.doctor.store import check_store
 from jobguard.errors import ServerError
 from jobguard.postgres import schema
-from jobguard.postgres.schema import EDITION, INSTALLED_QUERY, WRITE_LOCK, schema_sql
+from jobguard.postgres.schema import APPLY, EDITION, INSTALLED_QUERY, WRITE_LOCK, schema_sql
 from tests.harness import releases
 from tests.harness.postgres import Postgres
 from tests.harness.stores import eventually
@@ -113,7 +114,10 @@ def test_a_role_that_may_not_upgrade_is_told_what_to_apply(
             ServerError, match="may not upgrade it: as the role app, run jobguard cluster sql"
         ):
             client.get("a")
+        fixes = [each.fix for each in check_store(client) if each.status == "fail"]
+        assert fixes == [f"as the role app, run {APPLY}"]
         run(url, schema_sql())
+        assert "rights" not in {each.check for each in check_store(client)}
         run(runner, OLD_PUT)
         assert client.range("a").kvs[0].version == 2
     assert not value(admin, f"SELECT has_function_privilege('{logins[1]}', 'jobguard.settle()', 'EXECUTE')")
