@@ -108,6 +108,7 @@ def test_the_guide_and_the_recipes_on_postgresql(server: Server) -> None:
 
     back_up, *steps = blocks(section("day-two.md", "Back up and restore with PostgreSQL"), "console")
     server.follow(back_up)
+    server.stand_ins["$DATABASE_URL"] = "$(grep -oE 'postgres://[^\"]+' /etc/jobguard/app/settings.toml)"
     restore(server, steps, "backup.dump")
 
     switch_off_and_on_again(server)
