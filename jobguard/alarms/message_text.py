@@ -1,23 +1,22 @@
 """Word the messages for people.
 
-Invariant: names, errors and descriptions stay text. Many services read Markdown, HTML or mentions even in a
-plain message, and Apprise escapes these only for some. So everything but our links passes through `plain`.
+Invariant: names, errors and descriptions stay text. So everything but our links passes through `plain`, once.
 
 The lines of a message are in the order of their importance, because `fitted` may have to leave some out.
 """
 
-import re
 import secrets
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 from msgspec.structs import replace
 
 from jobguard.alarms.incidents import Alert, Recovery, is_closed
+from jobguard.alarms.plain_text import LONG_LINE_MAX, pasteable, plain, plain_url
 from jobguard.alarms.reports import Report, Undone
 from jobguard.alarms.shell import Shell
 from jobguard.observe.health.attention import NAME_MAX, as_argument
@@ -37,64 +36,8 @@ PAGE = "docs/when-an-alarm-comes.md"
 NO_STORE = "no store"
 """The page has a section for each kind of problem, and this one for a sender that cannot use the store."""
 
-_TITLE_MAX, _LINE_MAX, _FIX_MAX = 200, 500, 2000
+_TITLE_MAX = 200
 _JOBS_NAMED, _OTHERS_NAMED, _MESSAGES_NAMED = 12, 3, 30
-
-_INVISIBLE = "\N{ZERO WIDTH SPACE}"
-_LOOK_ALIKES = str.maketrans(
-    {
-        "<": "\N{SINGLE LEFT-POINTING ANGLE QUOTATION MARK}",
-        ">": "\N{SINGLE RIGHT-POINTING ANGLE QUOTATION MARK}",
-        "*": "\N{ASTERISK OPERATOR}",
-        "~": "\N{TILDE OPERATOR}",
-        "|": "\N{BROKEN BAR}",
-        "`": "'",
-    }
-)
-_EMPHASIS = re.compile(r"(?<![^\W_])_|_(?![^\W_])")  # an underscore within a word is no markup
-_BREAK_AFTER = re.compile(r"@|&(?=#?\w+;)|\](?=[(\[:])")  # mentions, entities, links
-_SHELL_WORD = re.compile(r"""(?<![^\s=])'[^']*'(?:"'"'[^']*')*|[\w@%+:,./-]*[\w@]""")  # as by shlex.quote
-_NOT_LITERAL = re.compile(rf"""{_EMPHASIS.pattern}|(?<= ) |[^\w !"#%()+,./:;=?^{{}}-]""")
-
-
-def plain(text: str, most: int = _LINE_MAX) -> str:
-    """Return one line that looks like `text`, and that no service reads as markup or as a mention."""
-    line = " ".join("".join(each if each.isprintable() else " " for each in text).split())
-    line = _EMPHASIS.sub("\N{MODIFIER LETTER LOW MACRON}", _cut(line, most).translate(_LOOK_ALIKES))
-    return _BREAK_AFTER.sub(rf"\g<0>{_INVISIBLE}", line)
-
-
-def pasteable(fix: str) -> str:
-    r"""Do what `plain` does, but keep the commands in `fix` working: a@b becomes $'a\x40b'."""
-
-    def escaped(character: re.Match[str]) -> str:
-        return "".join(f"\\x{byte:02x}" for byte in character[0].encode(errors="replace"))
-
-    def word(found: re.Match[str]) -> str:
-        if plain(found[0], len(fix)) == found[0]:
-            return found[0]
-        return f"$'{_NOT_LITERAL.sub(escaped, shlex.split(found[0])[0])}'"
-
-    line = _SHELL_WORD.sub(word, fix)
-    # A command that was cut short could select other runs.
-    return plain(line, _FIX_MAX) if len(line) <= _FIX_MAX else "see jobguard status"
-
-
-def fitted(text: str, room: int) -> str:
-    """Fit a text into `room` characters. Only its first line is cut, so no link or command is broken."""
-    first, *rest = text.split("\n")
-    if len(text) <= room or not rest:
-        return _cut(text, room)
-    kept = ""
-    for line in rest:
-        if min(len(first), room // 2) + len(f"{kept}\n{line}\n…") <= room:
-            kept += f"\n{line}"
-    kept += "\n…" if kept.count("\n") < len(rest) else ""
-    return _cut(first, room - len(kept)) + kept
-
-
-def _cut(line: str, most: int) -> str:
-    return line if len(line) <= most else f"{line[: max(most - 1, 0)]}…"
 
 
 def link(ui_url: str | None, job: str = "", run_id: str = "") -> str:
@@ -235,7 +178,7 @@ class Writer:
         for runbook in _distinct(each.about.runbook for each in named)[:_OTHERS_NAMED]:
             using = [each.job for each in named if each.about.runbook == runbook]
             whose = f" of {_some(using, 1)}" if len(using) < len(named) else ""
-            yield f"Runbook{whose}: {_escaped(runbook)}"
+            yield f"Runbook{whose}: {plain_url(runbook)}"
         if owners := _distinct(each.about.owner for each in named):
             yield f"Owner: {_some(owners, _OTHERS_NAMED)}"
         if concern.jobs and not concern.job:
@@ -295,7 +238,7 @@ def _undone(undone: Undone, jobs: Mapping[str, JobHealth]) -> Iterator[str]:
     """Yield a line for each job. Jobs with few setbacks come first, because a flaky job's are no surprise."""
     names = sorted(undone, key=lambda job: (sum(each.runs for each in undone[job]), job))
     for job in names[:_MESSAGES_NAMED]:
-        yield f"{plain(job, NAME_BYTES_MAX)}: {plain(described(undone[job], jobs[job].zone), _FIX_MAX)}."
+        yield f"{plain(job, NAME_BYTES_MAX)}: {plain(described(undone[job], jobs[job].zone), LONG_LINE_MAX)}."
     if others := names[_MESSAGES_NAMED:]:
         yield f"Also: {_some(others, _MESSAGES_NAMED)}"
 
@@ -355,11 +298,3 @@ def _distinct(texts: Iterable[str]) -> list[str]:
 def _some(names: Sequence[str], most: int) -> str:
     rest = f" and {len(names) - most} more" if len(names) > most else ""
     return ", ".join(plain(each, NAME_BYTES_MAX) for each in names[:most]) + rest
-
-
-def _escaped(url: str) -> str:
-    """Percent-encode what a service could read as markup. The link leads to the same page."""
-    parts = urlsplit(url)
-    host = quote(parts.netloc, safe=":[]")
-    rest = parts._replace(scheme="", netloc="").geturl()
-    return f"{parts.scheme}://{host}{quote(rest, safe='/?#&=%+,;:!$')}"

@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import Any
 
 from jobguard.alarms.call_url import NotTaken, libraries_silenced
-from jobguard.alarms.message_text import fitted
+from jobguard.alarms.plain_text import fitted
 from jobguard.errors import ConfigurationError
 from jobguard.runs.records.alarm import Message
 

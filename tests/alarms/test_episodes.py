@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from jobguard import ConfigurationError, observe
 from jobguard.alarms import reports
-from jobguard.alarms.message_text import Writer, plain
+from jobguard.alarms.message_text import Writer
+from jobguard.alarms.plain_text import plain
 from jobguard.alarms.sender import Sender
 from jobguard.alarms.services import Service
 from jobguard.observe.health.episode import Episode, episode_of

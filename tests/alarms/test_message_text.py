@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from jobguard import Client, observe, schedules
 from jobguard.alarms.incidents import Alert
-from jobguard.alarms.message_text import Writer, fitted, pasteable, plain
+from jobguard.alarms.message_text import Writer
+from jobguard.alarms.plain_text import fitted, pasteable, plain
 from jobguard.alarms.shell import Shell
 from jobguard.observe.wording import clock
 from jobguard.runs.records.run import Verdict

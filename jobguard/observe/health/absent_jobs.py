@@ -9,11 +9,11 @@ This module decides from the facts that it is given, and reads nothing.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from shlex import quote
 from typing import Any
 
 from msgspec.structs import replace
 
+from jobguard.observe.health.attention import as_argument
 from jobguard.observe.health.concern import Concern, system_concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.problems import Kind
@@ -119,7 +119,7 @@ def _names(jobs: Sequence[str]) -> dict[str, Any]:
     if jobs[1:]:
         return {"jobs_are": f"{len(jobs):,} jobs are", "them": named(jobs), "name": "JOB"}
     (job,) = jobs
-    return {"jobs_are": f"{job} is", "them": job, "name": "-- " * job.startswith("-") + quote(job)}
+    return {"jobs_are": f"{job} is", "them": job, "name": as_argument(job)}
 
 
 def _with_subject(concern: Concern) -> Concern:

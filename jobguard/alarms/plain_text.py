@@ -1,0 +1,75 @@
+"""Keep what users wrote from being read as markup in a message, and cut a message to a service's size.
+
+Many services read Markdown, HTML or mentions even in a plain message, and Apprise escapes these only for
+some.
+"""
+
+import re
+import shlex
+from urllib.parse import quote, urlsplit
+
+_LINE_MAX, LONG_LINE_MAX = 500, 2000
+
+_INVISIBLE = "\N{ZERO WIDTH SPACE}"
+_LOOK_ALIKES = str.maketrans(
+    {
+        "<": "\N{SINGLE LEFT-POINTING ANGLE QUOTATION MARK}",
+        ">": "\N{SINGLE RIGHT-POINTING ANGLE QUOTATION MARK}",
+        "*": "\N{ASTERISK OPERATOR}",
+        "~": "\N{TILDE OPERATOR}",
+        "|": "\N{BROKEN BAR}",
+        "`": "'",
+    }
+)
+_EMPHASIS = re.compile(r"(?<![^\W_])_|_(?![^\W_])")  # an underscore within a word is no markup
+_BREAK_AFTER = re.compile(r"@|&(?=#?\w+;)|\](?=[(\[:])")  # mentions, entities, links
+_SHELL_WORD = re.compile(r"""(?<![^\s=])'[^']*'(?:"'"'[^']*')*|[\w@%+:,./-]*[\w@]""")  # as by shlex.quote
+_NOT_LITERAL = re.compile(rf"""{_EMPHASIS.pattern}|(?<= ) |[^\w !"#%()+,./:;=?^{{}}-]""")
+
+
+def plain(text: str, most: int = _LINE_MAX) -> str:
+    """Return one line that looks like `text`, and that no service reads as markup or as a mention."""
+    line = " ".join("".join(each if each.isprintable() else " " for each in text).split())
+    line = _EMPHASIS.sub("\N{MODIFIER LETTER LOW MACRON}", _cut(line, most).translate(_LOOK_ALIKES))
+    return _BREAK_AFTER.sub(rf"\g<0>{_INVISIBLE}", line)
+
+
+def pasteable(fix: str) -> str:
+    r"""Do what `plain` does, but keep the commands in `fix` working: a@b becomes $'a\x40b'."""
+
+    def escaped(character: re.Match[str]) -> str:
+        return "".join(f"\\x{byte:02x}" for byte in character[0].encode(errors="replace"))
+
+    def word(found: re.Match[str]) -> str:
+        if plain(found[0], len(fix)) == found[0]:
+            return found[0]
+        return f"$'{_NOT_LITERAL.sub(escaped, shlex.split(found[0])[0])}'"
+
+    line = _SHELL_WORD.sub(word, fix)
+    # A command that was cut short could select other runs.
+    return plain(line, LONG_LINE_MAX) if len(line) <= LONG_LINE_MAX else "see jobguard status"
+
+
+def fitted(text: str, room: int) -> str:
+    """Fit a text into `room` characters. Only its first line is cut, so no link or command is broken."""
+    first, *rest = text.split("\n")
+    if len(text) <= room or not rest:
+        return _cut(text, room)
+    kept = ""
+    for line in rest:
+        if min(len(first), room // 2) + len(f"{kept}\n{line}\n…") <= room:
+            kept += f"\n{line}"
+    kept += "\n…" if kept.count("\n") < len(rest) else ""
+    return _cut(first, room - len(kept)) + kept
+
+
+def plain_url(url: str) -> str:
+    """Percent-encode what a service could read as markup. The link leads to the same page."""
+    parts = urlsplit(url)
+    host = quote(parts.netloc, safe=":[]")
+    rest = parts._replace(scheme="", netloc="").geturl()
+    return f"{parts.scheme}://{host}{quote(rest, safe='/?#&=%+,;:!$')}"
+
+
+def _cut(line: str, most: int) -> str:
+    return line if len(line) <= most else f"{line[: max(most - 1, 0)]}…"
