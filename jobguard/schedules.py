@@ -27,6 +27,7 @@ from jobguard.observe.facts.skipped_runs import SkippedRuns, skipped_by_pause
 from jobguard.observe.ids import occurrence_of, run_id
 from jobguard.observe.reader import Reader
 from jobguard.operate.audited import Actor, IdempotentRequest, commit, store_time
+from jobguard.operate.await_run import RunFailed, StillRunning, wait_for
 from jobguard.operate.definition import Definition
 from jobguard.operate.manual_runs import NotConfirmed, Window, backfill, preview_backfill, started_by_hand
 from jobguard.operate.schedules import (
@@ -55,9 +56,11 @@ __all__ = [
     "NotConfirmed",
     "OlderSchedule",
     "PauseChanged",
+    "RunFailed",
     "ScheduleChanged",
     "ScheduleExists",
     "SkippedRuns",
+    "StillRunning",
     "Window",
     "add",
     "backfill",
@@ -72,6 +75,7 @@ __all__ = [
     "skipped_by_pause",
     "take_over",
     "trigger",
+    "wait_for",
 ]
 
 
@@ -152,7 +156,7 @@ def trigger(client: "Client", job: str, *, actor: Actor, key: str = "") -> Occur
     """Start one run of the job now, even if it is paused. Raises NotFound.
 
     The leading beat sends the run under the job's policies. A caller that sends the same request again, with
-    the same `key`, gets the same run.
+    the same `key`, gets the same run. During a hold, the run waits for its end. See also `wait_for`.
     """
     keys, request = Keys(client.namespace), IdempotentRequest(client, key, f"trigger {job} {actor.reason}")
     while True:

@@ -150,7 +150,8 @@ class Sender:
         if term != self._term[0]:
             self._term = (term, time.monotonic())
         settled = time.monotonic() - self._term[1] >= SETTLED_S
-        self.channel.write_news(self._page.look(), fence, settled=settled)
+        view = self._page.look()  # a hold hides problems of the beats, and they must not seem to be over
+        self.channel.write_news(view, fence, settled=settled and not view.may_restart)
 
     def _candidates(self, election: str) -> list[Contender]:
         kvs = self._client.prefix(Keys(self._client.namespace).prefix("elections", election)).kvs

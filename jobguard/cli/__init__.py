@@ -21,6 +21,7 @@ COMMANDS = {
     "demo": (None, "Start a store, beats, workers and the web UI, kill some of them, and watch the runs."),
     "doctor": ("jobguard.cli.doctor", "Diagnose current and upcoming problems, and suggest fixes."),
     "health": ("jobguard.cli.health", "Check this host's beat, for a liveness probe."),
+    "hold": ("jobguard.cli.hold", "Keep all jobs away from a deploy or a migration."),
     "jobs": ("jobguard.cli.jobs", "List jobs with their state, last run and next time, or show one job."),
     "leaders": ("jobguard.cli.locks", "Show who leads each election, since when, and who is on standby."),
     "locks": ("jobguard.cli.locks", "List who holds each lock, and release a stuck one."),

@@ -106,6 +106,14 @@ def read_end(ctx: click.Context, parameter: click.Parameter, text: str | None) -
     return _read_from_now(ctx, parameter, text, 1)
 
 
+def read_duration(ctx: click.Context, parameter: click.Parameter, text: str | None) -> timedelta | None:
+    if text is None:
+        return None
+    if not 0 < (seconds := seconds_in(text) or 0) < timedelta.max.total_seconds():
+        raise click.UsageError(f"{parameter.opts[0]} {text} is not a duration such as 90s, 10m or 2h")
+    return timedelta(seconds=seconds)
+
+
 def read_start(ctx: click.Context, parameter: click.Parameter, text: str | None) -> datetime | None:
     """Parse when something began: a time with its UTC offset, or a duration before now, such as 2h."""
     return _read_from_now(ctx, parameter, text, -1)

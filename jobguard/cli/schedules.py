@@ -6,7 +6,7 @@ import pwd
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cache
 from pathlib import Path
 from shlex import quote
@@ -27,7 +27,7 @@ from jobguard.cli.command import (
     utc,
 )
 from jobguard.cli.jobs import delay_text, jobs, pause_text
-from jobguard.cli.schedule_options import definition_command, read_end, read_moment
+from jobguard.cli.schedule_options import definition_command, read_duration, read_end, read_moment
 from jobguard.errors import ConfigurationError
 from jobguard.hosts.crontab_file import Daemon, converted, count_not_converted, names_users, setting_names
 from jobguard.jobs.preview import Fire
@@ -36,6 +36,7 @@ from jobguard.observe.facts.runs import UNENDED
 from jobguard.observe.facts.schedules import resumed_schedule
 from jobguard.observe.facts.workers import is_unknown
 from jobguard.operate.definition import Definition, likely_slips
+from jobguard.operate.holds import hold_state
 from jobguard.operate.import_schedules import Move, import_schedules
 from jobguard.operate.schedules import sent_back, with_masks
 from jobguard.runs.keys import Keys, stamp
@@ -291,13 +292,20 @@ def _about_skipped(runs: operations.SkippedRuns) -> Iterator[str]:
 
 @command(schedules, reads=False, epilog="Example: jobguard schedules trigger digest --reason 'was edited'")
 @click.argument("job")
+@click.option("--wait", is_flag=True, help="Wait for the run and its subtasks, and fail if they do.")
+@click.option("--timeout", callback=read_duration, metavar="DURATION", help="Wait at most this long.")
 @REASON
-def trigger(call: Invocation, job: str, reason: str) -> None:
+def trigger(call: Invocation, job: str, wait: bool, timeout: timedelta | None, reason: str) -> None:
     """Start one more run of a job now, even if the job is paused.
 
     A warning says if another run of the job is running. `jobguard runs stop` stops that one.
+
+    With --wait, the exit code is 0 only if the work was done. After --timeout it is 8, and the run continues.
     """
+    if timeout and not wait:
+        raise click.UsageError("--timeout needs --wait")
     warning = observe.overlap(call.client, job)
+    hold = hold_state(call.client).active(call.client.store_time())
     occurrence = operations.trigger(call.client, job, actor=by_cli(reason))
     call.answer(
         {
@@ -310,6 +318,13 @@ def trigger(call: Invocation, job: str, reason: str) -> None:
     )
     if warning:
         click.echo(f"Warning: {warning} To stop that one: jobguard runs stop {quote(job)}", err=True)
+    if hold:
+        click.echo(f"Warning: {hold.who} holds all jobs, so the run waits until that has ended.", err=True)
+    if wait:
+        ended = operations.wait_for(
+            call.client, occurrence, timeout=timeout.total_seconds() if timeout else None
+        )
+        click.echo(ended.why, err=call.output == "json")
 
 
 @command(

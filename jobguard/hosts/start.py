@@ -61,6 +61,7 @@ log = logging.getLogger("jobguard.once")
 
 _WATCH_MAX_S = 30.0  # then the store is read again, as in lock_queue
 _PAUSE_S = 0.5  # after the store has not answered
+_HELD_S = 1.0  # between two looks at a hold
 _STORE_WAIT_S = 300.0  # after a try has begun. Without the store, no other host can take over either
 
 
@@ -201,7 +202,7 @@ class Start(ABC):
         )
 
     def _wait_for_turn(self, me: host_runs.Candidate, session: Session) -> "Turn | Ended":
-        answered = False
+        answered, told_of = False, ""
         while not self.wait.cancelled:
             session.check()
             try:
@@ -229,6 +230,11 @@ class Start(ABC):
                         transaction.send(self.client)  # the next read shows whether it succeeded
                     case host_runs.StandBy():
                         self._wait_for_change(now.revision, session)
+                    case host_runs.Held(hold):
+                        if told_of != hold.id:
+                            log.warning("%s: waiting, because %s holds all jobs", self.name, hold.who)
+                        told_of = hold.id
+                        time.sleep(_HELD_S)
             except (Unavailable, OutcomeUnknown) as error:
                 if not answered:
                     raise

@@ -89,7 +89,7 @@ class Contender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     value: str = ""
     worker: str = ""  # Celery's node name, if a task waits for its turn
     most: int = 1  # how many contenders may hold at the same time
-    level: int = 0  # of a candidate: 1 if its release leaves the webhook to an elected sender
+    level: int = 0  # of a candidate: from 1 it leaves the webhook to an elected sender, from 2 it obeys holds
 
     @classmethod
     def ours(cls, kind: Kind, name: str, value: str = "", most: int = 1) -> "Contender":
@@ -103,7 +103,7 @@ class Contender(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             since=_now(),
             value=value,
             most=most,
-            level=1 if kind == "election" else 0,
+            level=2 if kind == "election" else 0,
         )
 
 

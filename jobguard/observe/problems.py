@@ -420,6 +420,19 @@ class Kind(StrEnum):
         fix="when the pause is no longer needed: jobguard resume {name}",
         told_by=REPORT,
     )
+    HELD = KindRow(
+        "held", SCHEDULE, ADVICE, "All jobs are held by {by}",
+        text="{who} holds all jobs, until {end} at the latest. No new run starts, and beats and workers may "
+        "restart. Afterwards, each job catches up by its catch_up policy.",
+        fix="nothing, if a deploy is in progress. To end the hold now: jobguard hold --end",
+    )
+    HOLD_EXPIRED = KindRow(
+        "hold expired", SCHEDULE, ADVICE, "A hold has expired before its deploy ended it",
+        text="The hold by {who} ended at {end}, because {why}. Jobs have been starting again since then.",
+        fix="check that the deploy has finished, and that no job ran during its migration. This advice ends "
+        "after a day, or with: jobguard hold --end",
+        told_by=REPORT,
+    )
     SILENCED = KindRow(
         "silenced", SCHEDULE, ADVICE, "{jobs_are} silenced",
         fix="to get alarms again before then: jobguard acknowledge --undo {name}",

@@ -23,6 +23,7 @@ from jobguard.etcd.space import is_full
 from jobguard.inputs.urls import DATABASE_SCHEME
 from jobguard.observe import BadCursor, NotFound
 from jobguard.operate.audited import KeyReused, changes_made
+from jobguard.operate.await_run import StillRunning
 from jobguard.operate.config import ValueChanged
 from jobguard.operate.copy_keys import SourceUnavailable
 from jobguard.operate.manual_runs import NotConfirmed
@@ -72,6 +73,7 @@ KINDS: tuple[tuple[type[JobguardError], ErrorKind], ...] = tuple(
         BadCursor: ErrorKind("bad-cursor", 400, "Bad cursor", 2),
         ConfigurationError: ErrorKind("bad-request", 400, "Bad request", 2),
         NotAcquired: ErrorKind("timed-out", 409, "Not acquired in time", 8),
+        StillRunning: ErrorKind("timed-out", 409, "Not ended in time", 8),
         SourceUnavailable: ErrorKind(
             "unavailable",
             503,

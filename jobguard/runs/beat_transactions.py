@@ -7,6 +7,7 @@ import msgspec
 
 from jobguard.etcd.txn import compare_absent, compare_mod, compare_none, delete_op, prefix_end, put_op
 from jobguard.etcd.wire import Compare, RequestOp
+from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
@@ -40,6 +41,7 @@ def plan(
     *,
     schedule_mod: int = 0,
     control_mod: int = 0,
+    hold: HoldState = NO_HOLD,
 ) -> Transaction[Led]:
     """Write the runs of a job that have become due, and record up to which time its runs are planned now.
 
@@ -47,8 +49,8 @@ def plan(
     their verdicts. There may be at most 100 runs in all.
 
     The parameters that end in `_mod` are the mod_revisions that the beat read, or 0 if there was no such
-    record. If the cursor, the schedule or the operator's pause has changed since, nothing is written. So no
-    run is planned twice, even if two beats believe that they lead.
+    record. If the cursor, the schedule, the operator's pause or the `hold` has changed since, nothing is
+    written. So no run is planned twice, even if two beats believe that they lead.
     """
     records: list[Open | Done] = [*opens, *dones]
     # After a restore from a backup, there may be no runs to write, but only the new cluster in the cursor.
@@ -60,6 +62,7 @@ def plan(
             compare_mod(keys.cursor(job), cursor_mod),
             compare_mod(keys.schedule(job), schedule_mod),
             compare_mod(keys.control(job), control_mod),
+            hold.unchanged(keys),
         ],
         [_unless_ended(keys, each) for each in records],
     )
@@ -87,7 +90,7 @@ def note(keys: Keys, fence: Fence, seen: Seen[Open], record: Open, *also: Compar
 
 
 def intend(
-    keys: Keys, fence: Fence, seen: Seen[Open], planner: str, schedule_mod: int = 0
+    keys: Keys, fence: Fence, seen: Seen[Open], planner: str, schedule_mod: int = 0, hold: HoldState = NO_HOLD
 ) -> Transaction[Led]:
     """Record that a beat is about to publish a run. `planner` is the random id of that beat.
 
@@ -100,7 +103,8 @@ def intend(
     record = msgspec.structs.replace(seen.record, planner=planner)
     by_hand = schedule_mod and record.trigger in BY_HAND
     current = [compare_mod(keys.schedule(record.job), schedule_mod)] if by_hand else []
-    return note(keys, fence, seen, record, *current)
+    unheld = [] if record.claimed else [hold.unchanged(keys)]  # a hold waits for runs that have begun
+    return note(keys, fence, seen, record, *current, *unheld)
 
 
 def mark_published(

@@ -33,6 +33,7 @@ from jobguard.etcd.txn import (
 from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.inputs.masking import masked_command
 from jobguard.jobs.times import FromMidnight, due, times_of, upcoming
+from jobguard.runs.holds import NO_HOLD, Hold, HoldState
 from jobguard.runs.keys import Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.operator import Audit
@@ -180,6 +181,7 @@ class Situation:
     control: Control | None = None
     checkpoint: Seen[Checkpoint] | None = None
     cursor: Cursor | None = None  # how far a beat has planned the job
+    hold: HoldState = NO_HOLD
 
     def has_open(self, nominal: datetime) -> bool:
         return self.job is not None and any(run.nominal == nominal for run in self.job.record.runs)
@@ -268,7 +270,14 @@ class Refuse:
     why: str
 
 
-Step = Proceed | Write | StandBy | Leave | Refuse
+@dataclass(frozen=True, slots=True)
+class Held:
+    """A deploy holds all jobs. Look again in a moment."""
+
+    hold: Hold
+
+
+Step = Proceed | Write | StandBy | Held | Leave | Refuse
 
 
 def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
@@ -283,18 +292,42 @@ def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
             control.record if (control := see(first(answer, 5), Control)) else None,
             see(first(answer, 6), Checkpoint),
             first_readable(kvs(answer, 7), Cursor),
+            HoldState.of(keys, kvs(answer, 8)),
         )
 
     asked = [keys.once(job), holder_key(keys, job), keys.done(Occurrence(job, nominal)), keys.schedule(job)]
     runs, holder, done, planned = map(get_op, asked)
     waiting = get_prefix_op(keys.prefix("once-hosts", job, "waiting"))
     control, checkpoint = get_op(keys.control(job)), get_op(keys.checkpoint(Occurrence(job, nominal)))
-    cursor = get_op(keys.cursor(job))
-    return Transaction((), (runs, holder, waiting, done, planned, control, checkpoint, cursor), (), situation)
+    cursor, hold = get_op(keys.cursor(job)), get_prefix_op(keys.prefix("hold"))
+    reads = runs, holder, waiting, done, planned, control, checkpoint, cursor, hold
+    return Transaction((), reads, (), situation)
 
 
 def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
     """Say what this process does. A `Write` may fail, because others write at the same time."""
+    step = _unheld_step(keys, now, me)
+    if not isinstance(step, Write):
+        return step
+    if hold := now.hold.active(me.holder.since):
+        return _during_hold(keys, now, me) or Held(hold)
+    return Write(replace(step.transaction, compare=(*step.transaction.compare, now.hold.unchanged(keys))))
+
+
+def _during_hold(keys: Keys, now: Situation, me: Candidate) -> Write | None:
+    """Skip a new run if its job is paused or is due again. So only the latest run waits for a hold's end."""
+    if me.again or now.done or now.has_open(me.nominal):
+        return None
+    known, times = now.job.record if now.job else None, me.job.times
+    if now.control and now.control.skips(me.nominal):
+        return Write(_skip(keys, now, known, me, reason=now.control.skip_reason, ground=Ground.PAUSED))
+    if times and (following := next(times.after(me.nominal), None)) and following <= me.holder.since:
+        reason = f"{now.hold.skip_reason}, until its next run was due"
+        return Write(_skip(keys, now, known, me, reason=reason, ground=Ground.HELD))
+    return None
+
+
+def _unheld_step(keys: Keys, now: Situation, me: Candidate) -> Step:
     if now.holder and now.holder.record.nonce == me.nonce:
         return Proceed(int(now.holder.create_revision))
     if now.is_planned and now.done and now.done.trigger != "host" and not now.has_open(me.nominal):

@@ -28,6 +28,7 @@ from math import inf
 
 from msgspec.structs import replace
 
+from jobguard.runs.holds import NO_HOLD, HoldState, is_parked
 from jobguard.runs.records.run import RERUN_WAIT_MAX, Attempt, Checkpoint, Ground, Open, Verdict, Waiting
 from jobguard.runs.records.subtasks import Series, Tally
 from jobguard.runs.records.worker import Worker
@@ -150,6 +151,7 @@ class RunFacts:
     checkpoint: Checkpoint | None = None
     tally: Tally | None = None
     pace: ResendPace = PACE
+    hold: HoldState = NO_HOLD
 
 
 def decide(state: RunState, facts: RunFacts) -> Step:
@@ -173,12 +175,17 @@ def decide(state: RunState, facts: RunFacts) -> Step:
     if record.waiting:
         return _after_waiting(record, record.waiting, facts.tally or Tally(), now)
     if record.deadline and not record.claimed and now > record.deadline + DEADLINE_GRACE:
+        if is_parked(record) and not record.send_error and facts.hold.covers(record.deadline):
+            reason = f"{facts.hold.skip_reason}, and its start_deadline has passed"
+            return End(Verdict.SKIPPED, reason, ground=Ground.HELD)
         return _late(record, workers)
     if now < start:
         return DoNothing(start)
     # A worker may have a backlog of days. It may also restart, or fail to answer once.
     if record.claimed and now > max(start, facts.received_at or start) + _longest_wait(record):
         return _unstarted_for_long(record, workers)
+    if is_parked(record) and facts.hold.active(now):
+        return DoNothing()
     if facts.busy and record.overlap == "wait":
         return _while_job_is_busy(record, workers) if facts.maybe_sent else DoNothing()
     if record.r == 0 and not facts.maybe_sent and not record.unguarded:

@@ -41,13 +41,19 @@ class What(StrEnum):
     DROPPED = "dropped"  # no worker started it in time
     MISSED = "missed"  # no beat led, or no host started it
     PAUSED = "paused"
+    HELD = "held"  # skipped in a deploy's hold
     STOPPED = "stopped"  # by an operator
     UNKNOWN = "unknown"  # it may have run
     SUBTASKS = "subtasks"  # some of them failed or were lost
     RERUN = "rerun"  # an attempt was lost, and its rerun did the work
 
 
-_BY_GROUND = {Ground.PAUSED: What.PAUSED, Ground.RESTORED: What.UNKNOWN, Ground.BROADCAST: None}
+_BY_GROUND = {
+    Ground.PAUSED: What.PAUSED,
+    Ground.HELD: What.HELD,
+    Ground.RESTORED: What.UNKNOWN,
+    Ground.BROADCAST: None,
+}
 _BY_VERDICT = {
     Verdict.FAILED: What.FAILED,
     Verdict.LOST: What.LOST,
@@ -62,8 +68,8 @@ _BY_VERDICT = {
 class Setback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Some `runs` of a job that have gone wrong in the same way, and that no repeat has made up for.
 
-    `what` is failed, lost, dropped, missed, paused, stopped, unknown, subtasks or rerun. The first run was
-    `due` at that time, and the last one at `until`. `at` is when the last one went wrong.
+    `what` is failed, lost, dropped, missed, paused, held, stopped, unknown, subtasks or rerun. The first run
+    was `due` at that time, and the last one at `until`. `at` is when the last one went wrong.
     """
 
     what: str

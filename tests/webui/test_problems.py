@@ -39,6 +39,7 @@ from jobguard.postgres.facts import DatabaseStatus
 from jobguard.postgres.neighbours import Neighbours
 from jobguard.runs import recovery
 from jobguard.runs.claim_endings import held_open
+from jobguard.runs.holds import Hold
 from jobguard.runs.host_runs import OnceJob, OnceRun
 from jobguard.runs.job_summary import JobSummary, Pace, add
 from jobguard.runs.keys import Keys, cluster_name
@@ -74,6 +75,10 @@ SELDOM, HOURLY = Every(800_000 * HOUR).fingerprint, Every(HOUR).fingerprint
 @pytest.fixture(scope="session")
 def kind() -> stores.Kind:
     return "jobguard"
+
+
+def hold_until(end: datetime) -> Hold:
+    return Hold(id="1", by="ann", since=NOW - 2 * HOUR, covers_from=NOW - 2 * HOUR, until=end)
 
 
 class Scene:
@@ -328,6 +333,8 @@ CASES = {
     ),
     Kind.GONE: advice(lambda s: s.put(s.keys.key("gone", "old"), GONE)),
     Kind.PAUSED: advice(lambda s: s.paste("jobguard pause digest --reason migration")),
+    Kind.HELD: advice(lambda s: s.put(s.keys.key("hold", "record"), hold_until(NOW + 24 * HOUR))),
+    Kind.HOLD_EXPIRED: advice(lambda s: s.put(s.keys.key("hold", "record"), hold_until(NOW - HOUR))),
     Kind.SILENCED: advice(lambda s: s.paste("jobguard acknowledge digest --until 3d")),
     Kind.TOO_LARGE: advice(lambda s: s.patch.setattr("jobguard.observe.health.attention.JOBS_MAX", 0)),
     Kind.LONG_NAMES: advice(lambda s: s.job("é" * 501)),

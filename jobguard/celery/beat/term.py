@@ -133,6 +133,7 @@ class Term:
         watched = {
             keys.prefix("schedules"): True,
             keys.prefix("controls"): True,  # `OfflineSender` cannot ask whether a job is paused
+            keys.prefix("hold"): True,
             keys.deploy(): False,
         }
         self._changes, self._summaries = Changes(self.store.client), Summariser(self.store.client)
@@ -153,13 +154,15 @@ class Term:
         self._changes.close()
 
     def _follow_store(self) -> None:
-        """Apply the pauses and definitions that have changed in the store."""
+        """Apply the pauses, holds and definitions that have changed in the store."""
         if not self.begun:
             return
         new, definitions, keys = [], self.definitions, self.store.keys
         for kv in self._changes.take():
             if kv.key.startswith(keys.prefix("controls")):
                 definitions.note_control(kv)
+            elif kv.key.startswith(keys.prefix("hold")):
+                self.planner.read_hold()
             elif not definitions.has_seen(kv):
                 new.append(kv)
         if self._changes.missed_some() or any(kv.key == keys.deploy() for kv in new):

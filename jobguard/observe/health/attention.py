@@ -73,11 +73,13 @@ def attention(
     receivers: Sequence[AlarmReceiver] = (),
     absent: Iterable[Concern] = (),
     now: datetime | None = None,
+    may_restart: bool = False,
 ) -> list[Concern]:
     """Return what is wrong: the worst first, then the store's problems, what is urgent, and what can wait.
 
     `others` has the beats without jobguard. `outages` are the recent ones, the newest first. `absent`
-    has the concerns about jobs that are paused, silenced or gone.
+    has the concerns about jobs that are paused, silenced, gone or held. Around a hold, beats and workers
+    `may_restart`.
     """
     sources = schedulers or Schedulers()
     beat = leading_beat(leaders)
@@ -104,6 +106,8 @@ def attention(
     ]
     if any(each.kind is Kind.ALL_GONE for each in found):
         found = [each for each in found if each.kind is not Kind.EMPTY]
+    if may_restart:
+        found = [each for each in found if each.kind not in (Kind.NO_LEADER, Kind.ALONE, Kind.NO_WORKER)]
     found = [*store_concerns(cluster), *sorted(found, key=_order)]
     return sorted(found, key=lambda each: WORST.index(each.kind) if each.kind in WORST else len(WORST))
 
@@ -124,6 +128,7 @@ def _order(concern: Concern) -> tuple[bool, bool, bool, bool, bool, float]:
 def headline(concerns: Sequence[Concern], jobs: int, nothing_runs: str = "") -> str:
     """Say in a sentence or two what is wrong, or else that `nothing_runs`, or that all is well."""
     problems = [each for each in concerns if each.needs_attention]
+    problems = problems or [each for each in concerns if each.kind is Kind.HELD]
     if len(problems) > 1:
         return f"{problems[0].headline}. {len(problems)} problems need attention."
     if problems:

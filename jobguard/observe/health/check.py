@@ -35,6 +35,7 @@ from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import ConsistentRead, KeyValues, Reader
 from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, RecordsByRun, read_again
+from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.job_summary import JobSummary
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.alarm import Acknowledgement, Silence
@@ -71,6 +72,7 @@ class HealthReport(Page[JobHealth], frozen=True, kw_only=True):
 
     runs: list[Run]  # that have not ended
     loose_ends: LooseEnds
+    hold: HoldState = NO_HOLD
 
 
 class HealthCheck:
@@ -95,11 +97,12 @@ class HealthCheck:
     def look(self, *, stale: bool = False) -> HealthReport:
         reader = Reader(self._client, stale)
         snapshot = self._read(reader)
-        *unended, elections, mark, _ = snapshot.ranges
+        *unended, elections, held, mark, _ = snapshot.ranges
         opened, running, *_ = unended
         now = self._client.store_time()
         runs = open_runs(reader, unended)
-        behind = late_runs(reader.keys, self.jobs, opened, running, elections, now=now)
+        hold = HoldState.of(reader.keys, held)
+        behind = late_runs(reader.keys, self.jobs, opened, running, elections, now=now, hold=hold)
         late, summaries = _by_job(behind.late), self._summaries.found(mark)
         find = self._route_finder(reader)
         items = list(self._judge_all(summaries, _by_job(runs), late, find, now))
@@ -120,7 +123,7 @@ class HealthCheck:
             is_emptied=bool(withdrawn) and self._is_schedule_empty(),
         )
         return HealthReport(
-            items=items, revision=snapshot.revision, stale=stale, runs=runs, loose_ends=loose_ends
+            items=items, revision=snapshot.revision, stale=stale, runs=runs, loose_ends=loose_ends, hold=hold
         )
 
     def _read(self, reader: Reader) -> ConsistentRead:
@@ -129,7 +132,8 @@ class HealthCheck:
         others += self._failing, self._unreported, self._closed, self._days
         others += self._silences, self._gone
         while True:
-            wanted = [*open_ranges(reader), reader.part("elections"), *self._summaries.asked(reader)]
+            wanted = [*open_ranges(reader), reader.part("elections"), reader.part("hold")]
+            wanted += self._summaries.asked(reader)
             snapshot = read_again(reader, [*self.jobs.records, *others], *wanted)
             if self._summaries.learn(snapshot.ranges[-1], snapshot.cluster, snapshot.revision):
                 self.jobs.update_times()

@@ -19,6 +19,7 @@ from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import KeyValues, Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
+from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.host_runs import OnceJob
 from jobguard.runs.keys import Keys, Occurrence
 from jobguard.runs.records.run import BY_HAND, Open
@@ -161,9 +162,12 @@ class Lateness:
 
     def look(self, *, stale: bool = False) -> Page[Late]:
         reader = Reader(self._client, stale)
-        snapshot = read_again(reader, self._jobs.records, *map(reader.part, ("open", "running", "elections")))
+        parts = map(reader.part, ("open", "running", "elections", "hold"))
+        snapshot = read_again(reader, self._jobs.records, *parts)
         self._jobs.update_times()
-        found = late_runs(reader.keys, self._jobs, *snapshot.ranges, now=self._client.store_time())
+        opened, running, elections, held = snapshot.ranges
+        now, hold = self._client.store_time(), HoldState.of(reader.keys, held)
+        found = late_runs(reader.keys, self._jobs, opened, running, elections, now=now, hold=hold)
         self.leader = found.leader
         return reader.page(found.late, snapshot.revision)
 
@@ -190,15 +194,18 @@ def late_runs(
     elections: KeyValues,
     *,
     now: datetime,
+    hold: HoldState = NO_HOLD,
 ) -> LateRuns:
     """Decide which runs are late, given the keys of the open runs and of the elections."""
     beat = leading_beat(election_leaders(keys, elections))
     leader = beat.where if beat else ""
+    if hold.excuses(now):
+        return LateRuns([], [], leader)
     found, unguarded = list(jobs.unplanned(leader, now)), []
     states = states_of(keys, opened, running, unreadable=lambda *_: None)  # newer code wrote it
     for state, record in _ready_to_start(states, jobs.schedules.revisions):
         due = max(filter(None, (record.due, record.eta, record.requested_at)))
-        waited = now - max(due, _could_start(record))
+        waited = now - max(due, _could_start(record), hold.end if hold.covers(due) else due)
         if waited <= GRACE:
             continue
         if not record.unguarded:

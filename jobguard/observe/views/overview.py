@@ -25,6 +25,7 @@ from jobguard.observe.health.absent_jobs import absent_jobs, nothing_runs
 from jobguard.observe.health.attention import attention, headline
 from jobguard.observe.health.check import HealthCheck, HealthReport, ended_after_removal
 from jobguard.observe.health.concern import Concern, with_acknowledgements
+from jobguard.observe.health.held_jobs import held_jobs
 from jobguard.observe.health.job_health import BadEnd, JobHealth, need_beat
 from jobguard.observe.health.lateness import PlannedJobs
 from jobguard.observe.health.refused_logins import refused_logins
@@ -105,6 +106,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     cluster: Cluster
     past: LastHours
     alarms: Alarms
+    may_restart: bool = False  # a hold excuses beats and workers that are stopped
     at: datetime
     revision: int
     stale: bool = False
@@ -211,6 +213,7 @@ class FirstPage:
             cluster=store,
             past=past,
             alarms=delivery,
+            may_restart=report.hold.excuses(self._client.store_time()),
             at=now,
             revision=report.revision,
             stale=stale,
@@ -232,6 +235,7 @@ class FirstPage:
         ended = self._ended.get(lambda: ended_after_removal(reader, retired), about=retired)
         latest = (each for stored in readable(outages, Outages) for each in stored.latest)
         gone, is_empty = report.loose_ends.gone, report.loose_ends.is_emptied
+        now = client.store_time()
         found = attention(
             store,
             leaders,
@@ -243,8 +247,9 @@ class FirstPage:
             receivers=delivery.receivers,
             of_workers=refused_logins(list(readable(logins, RefusedLogin))),
             outages=[each for each in latest if client.store_time() - each.until < _DAY],
-            absent=absent_jobs(report.items, gone, client.store_time(), is_empty=is_empty),
-            now=client.store_time(),
+            absent=[*held_jobs(report.hold, now), *absent_jobs(report.items, gone, now, is_empty=is_empty)],
+            now=now,
+            may_restart=report.hold.excuses(now),
         )
         return with_acknowledgements(reader, found, report.items)
 

@@ -219,6 +219,7 @@ class Ground(StrEnum):
     EXIT_CODE = "exit-code"  # failed, because a command did not exit with 0
     SUBTASKS = "subtasks"  # failed or lost by the subtasks that it waited for; the detail has their counts
     PAUSED = "paused"  # skipped, because the job was paused
+    HELD = "held"  # skipped, because a deploy held all jobs, and the run was not caught up
     NOT_WANTED = "not-wanted"  # skipped, because the task's option `once` was met already
     IN_THE_WAY = "in-the-way"  # skipped for another run of its job; the detail says what that one was doing
     LOCKED = "locked"  # skipped, because a library such as celery-singleton sent no message

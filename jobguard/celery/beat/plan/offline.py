@@ -31,7 +31,7 @@ class OfflineSender:
         publish: PublishRun,
         sent: dict[str, set[datetime]],
     ) -> None:
-        self._clock, self._publish, self._sent = clock, publish, sent
+        self._definitions, self._clock, self._publish, self._sent = definitions, clock, publish, sent
         self._jobs = [
             each.job for each in definitions.planned.values() if each.job.policy.no_quorum == "run-unguarded"
         ]
@@ -46,6 +46,8 @@ class OfflineSender:
         try:
             now = self._clock()
         except LeadershipEnded:  # this host's clock is wrong, so it does not know which runs are due
+            return
+        if self._definitions.hold.active(now):  # as last read: without the store, only its time can end it
             return
         for job in self._jobs:
             try:

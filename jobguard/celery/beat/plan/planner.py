@@ -27,14 +27,16 @@ from jobguard.celery.beat.schedule.definitions import READ_TOGETHER, Definitions
 from jobguard.celery.beat.schedule.job import occurrence_text
 from jobguard.celery.beat.send.dispatcher import Dispatcher
 from jobguard.errors import ServerError
+from jobguard.etcd.txn import put_op
 from jobguard.inputs.masking import error_text
 from jobguard.jobs.times import next_look
 from jobguard.runs import beat_transactions
+from jobguard.runs.holds import HoldState
 from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.restore import is_from_backup, may_have_run_until
 from jobguard.runs.state import RunState, states_of
-from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Written
+from jobguard.runs.transaction_parts import TOGETHER, Led, Seen, Transaction, Written, only_if
 
 logger = get_logger("jobguard.beat")
 
@@ -105,7 +107,17 @@ class Planner:
     def begin(self) -> None:
         """Continue where the last leader stopped, and install this beat's definitions if they are newer."""
         now, self._agenda, self.faults = self.store.clock(), _Agenda(), {}
-        self._reconcile(self.definitions.begin(), now)
+        names = self.definitions.begin()
+        self.read_hold()
+        self._reconcile(names, now)
+
+    def read_hold(self) -> None:
+        """Find out whether a deploy holds the jobs, and confirm a new hold to the process that waits."""
+        store, keys = self.store, self.store.keys
+        self.definitions.hold = state = HoldState.of(keys, store.client.prefix(keys.prefix("hold")).kvs)
+        if (hold := state.active(store.clock())) and state.obeyed != hold.id:
+            store.send(only_if([store.fence.holds()], put_op(keys.key("hold", "obeyed"), hold.id.encode())))
+            logger.info("jobguard: %s holds all jobs, so no new run starts", hold.who)
 
     def reload_jobs(self, *names: str) -> None:
         """Plan these jobs by their new definitions. Thousands may have changed, for example in an import."""
@@ -175,6 +187,8 @@ class Planner:
     def plan_due(self, *, after_outage: bool = False) -> datetime | None:
         """Plan and publish due runs of a limited number of jobs. Return when the next job is due."""
         now, until = self.store.clock(), time.monotonic() + _TICK_S
+        if self.definitions.hold.active(now):  # the cursors stay, so each job catches up afterwards
+            return self.definitions.hold.end
         unsure = self._jobs_with_claims() if after_outage else ()
         due = deque[str]()
         for name in self._agenda.take(now, _TICK):
@@ -240,6 +254,7 @@ class Planner:
             dones,
             schedule_mod=planned.revision,
             control_mod=control.mod_revision if control else 0,
+            hold=self.definitions.hold,
         )
         return Plan(name, following, opens, dones, step, now)
 
@@ -266,6 +281,7 @@ class Planner:
             starves=name in self._starving,
             nonce=self.dispatcher.nonce,
             intent=intent,
+            hold=self.definitions.hold,
         )
 
     def _reconcile_alone(self, name: str, now: datetime) -> None:

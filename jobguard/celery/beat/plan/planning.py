@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from jobguard.celery.beat.schedule.job import Job
 from jobguard.jobs.polled import Polled
 from jobguard.jobs.times import Due, Missed, period_after
+from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.records.run import Done, Ground, Open, Verdict
 from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.restore import RESTORED, is_from_backup
@@ -41,6 +42,7 @@ class JobFacts:
     starves: bool  # see "backlogs" below
     nonce: str  # of this leader
     intent: str  # the same, or empty if messages have to wait
+    hold: HoldState = NO_HOLD  # the latest one, which is over
 
 
 def find_due(facts: JobFacts) -> tuple[Due, Cursor]:
@@ -99,6 +101,9 @@ def _missed(facts: JobFacts, missed: Missed) -> Open | Done:
         return replace(
             done, verdict=Verdict.SKIPPED, reason=control.skip_reason, ground=Ground.PAUSED, detail=None
         )
+    if facts.hold.covers(missed.nominal + job.delay, missed.until + job.delay):
+        reason = f"{facts.hold.skip_reason}, and its catch_up policy does not include this run"
+        return replace(done, verdict=Verdict.SKIPPED, reason=reason, ground=Ground.HELD, detail=None)
     return replace(done, reason=_FAULTY, ground=Ground.OTHER, detail=None) if facts.was_faulty else done
 
 
@@ -109,19 +114,26 @@ def _started(facts: JobFacts, nominal: datetime, found: Due, others: Collection[
     behind = not several and _keeps_backlog(job, nominal) and _joins_backlog(job, nominal, now, others)
     starves = facts.starves and nominal == found.starts[0]
     run = job.opened(nominal, now, several=several, planner=facts.intent, behind=behind, starves=starves)
-    if objection := _why_not_started(job, run, facts.control, now, others):
+    if objection := _why_not_started(facts, run, others):
         verdict, ground, reason = objection
         return run.ended(verdict, reason=reason, ground=ground, finished=now, nonce=facts.nonce)
     return run
 
 
 def _why_not_started(
-    job: Job, run: Open, control: Control, now: datetime, others: Collection[RunState]
+    facts: JobFacts, run: Open, others: Collection[RunState]
 ) -> tuple[Verdict, Ground, str] | None:
     """Return the verdict, its ground and its reason if a due run does not start; None if it does."""
+    job, control, now = facts.job, facts.control, facts.now
     if control.skips(run.nominal + job.delay):
         return Verdict.SKIPPED, Ground.PAUSED, control.skip_reason
     if run.deadline and run.deadline <= now:
+        if facts.hold.covers(run.nominal + job.delay):
+            return (
+                Verdict.SKIPPED,
+                Ground.HELD,
+                f"{facts.hold.skip_reason}, and its start_deadline has passed",
+            )
         return Verdict.MISSED, Ground.NO_BEAT, "no beat led before its start_deadline"
     if job.policy.overlap == "queue-one" and _has_waiting_run(others):
         return Verdict.SKIPPED, Ground.IN_THE_WAY, _QUEUED

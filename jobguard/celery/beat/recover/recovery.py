@@ -189,6 +189,7 @@ class Recovery:
             checkpoint=checkpoint,
             tally=tally.record if tally else None,
             pace=self.pace,
+            hold=self.definitions.hold,
         )
 
     def _listed_workers(self) -> list[Worker]:

@@ -28,6 +28,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import RUNS_COMPARED, Cron, owed_run, within
 from jobguard.observe.reader import Reader, under
 from jobguard.runs import beat_transactions
+from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Open
@@ -113,6 +114,7 @@ class Definitions:
     left_out: dict[str, str] = field(default_factory=dict)  # why a job in `code` is not installed, by name
     planned: dict[str, Planned] = field(default_factory=dict)
     controls: dict[str, Seen[Control] | None] = field(default_factory=dict)
+    hold: HoldState = NO_HOLD  # as the planner has last read it
     revision: int = 0  # of the store, when the schedule was read
     _is_code_active: bool = False
     _stored: dict[str, _StoredJob] = field(default_factory=dict)

@@ -116,7 +116,9 @@ class Dispatcher:
         unsigned = [each for each in part if each.record.planner != self.nonce]
         keys, fence, known = self.store.keys, self.store.fence, self.definitions.revision_of
         steps = [
-            beat_transactions.intend(keys, fence, each, self.nonce, known(each.record.job))
+            beat_transactions.intend(
+                keys, fence, each, self.nonce, known(each.record.job), self.definitions.hold
+            )
             for each in unsigned
         ]
         for each, outcome in zip(unsigned, self.store.send_all(steps), strict=True):
