@@ -83,9 +83,7 @@ class Writer:
         whose = next(iter(report.undone)) if len(report.undone) == 1 else f"{len(report.undone):,} jobs"
         if not report.is_daily:
             missed = sum(each.runs for each in undone if each.what == What.MISSED)
-            title = (
-                f"A beat leads again, and {_runs(missed)} of {whose} {'were' if missed > 1 else 'was'} missed"
-            )
+            title = f"The beat plans jobs again, but has missed {_runs(missed)} of {whose}"
         elif undone:
             title = f"Daily report: {_runs(sum(each.runs for each in undone))} of {whose} went wrong"
         else:

@@ -16,7 +16,7 @@ from jobguard.jobs.time_zones import zone_called
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.undone import is_news
-from jobguard.observe.problems import BEATS, KINDS, REPORT, Kind
+from jobguard.observe.problems import BEATS, KINDS, REPORT, SCHEDULE, Kind
 from jobguard.runs.records.alarm import Alarm, Named
 from jobguard.runs.setbacks import KEPT, Setback, What
 
@@ -86,7 +86,7 @@ def _is_listed(concern: Concern) -> bool:
 
 
 def after_outage(named: Named, jobs: Jobs, alarms: Iterable[Alarm], now: datetime) -> Report | None:
-    """Return the report of the runs that were missed while no beat led, if that has lasted."""
+    """Return the report of the runs that were missed while no beat planned them, if that has lasted."""
     missed = _missed(named, jobs, alarms)
     every = [each for setbacks in missed.values() for each in setbacks if each.what == What.MISSED]
     new = (each for each in every if not named.left_out_until or each.at > named.left_out_until)
@@ -96,8 +96,8 @@ def after_outage(named: Named, jobs: Jobs, alarms: Iterable[Alarm], now: datetim
 
 
 def left_by(alarm: Alarm, named: Named, jobs: Jobs, others: Iterable[Alarm]) -> Undone:
-    """Return what stays undone when an alarm ends. After a problem of the beats, these are missed runs."""
-    if not alarm.jobs and alarm.subject == BEATS:
+    """Return what stays undone when an alarm ends. After a problem of the planning, these are missed runs."""
+    if not alarm.jobs and alarm.subject in (BEATS, SCHEDULE):
         return _missed(named, jobs, others)
     undone = {}
     for name, seen in alarm.jobs.items():

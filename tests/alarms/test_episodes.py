@@ -270,7 +270,9 @@ def test_a_beat_that_is_back_says_what_was_missed(team: Team, monkeypatch: pytes
     team.end("poll", Verdict.MISSED, 140, ground=Ground.NO_BEAT, count=6, until=datetime.now(UTC))
     caught_up = Open(n=1, r=0, job="poll", nominal=datetime.now(UTC), task="t", published=1)
     put(team.desk.client, Keys(team.desk.client.namespace).open(caught_up.occurrence), caught_up)
-    assert team.news() + team.play("poll", ".") == ["A beat leads again, and 7 runs of 2 jobs were missed"]
+    assert team.news() + team.play("poll", ".") == [
+        "The beat plans jobs again, but has missed 7 runs of 2 jobs"
+    ]
     assert team.status() == ("well", ["undone runs"])
     assert team.next_morning() == []
 
