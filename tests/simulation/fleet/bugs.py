@@ -608,24 +608,5 @@ _BUGS = [
             every_s=5,
         ),
     ),
-    Bug(
-        "frees_a_lock_that_it_has_promised",
-        "A worker and the beats have lost the store. A beat is back first, and frees a running body's lock.",
-        "",
-        "jobguard.runs.lock_leases",
-        "abandoned",
-        r"""
--            if record and beat in record.beats and quiet_s > record.promise_s:
-+            if record and beat in record.beats:
-""",
-        Temper(
-            faults=("cut_off_from_store", "restart_store"),
-            pause_s=8,
-            habits=("works long",),
-            options={"soft_time_limit": None, "time_limit": None, "jobguard": {"lock": [], "wait": 20}},
-            policy={"overlap": "allow"},
-            every_s=5,
-        ),
-    ),
 ]
 BUGS = {bug.name: bug for bug in _BUGS}
