@@ -180,7 +180,10 @@ def test_an_unsendable_message_is_tried_once_and_the_corrected_job_recovers(stag
     assert [(each.state, ERRORS["signature"] in each.text) for each in concerns(stage)] == [("failed", True)]
     stage.broker = Sent.YES
     setback_after(stage, leader, 7200)
-    assert ([each.job for each in work(stage)], problems(stage)) == (["work"], [])
+    assert [each.job for each in work(stage)] == ["work"]
+    assert [(each.headline, each.is_trouble) for each in concerns(stage)] == [
+        ("Some runs have gone wrong in the last day", False)
+    ]
 
 
 def test_the_error_is_forgotten_once_the_message_is_published(stage: Stage) -> None:
