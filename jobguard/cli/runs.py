@@ -334,6 +334,9 @@ def _print_details(run: observe.Run) -> None:
         "Repeated": run.repeated,
         "Arguments": " ".join(each for each in (run.arguments, run.arguments_note) if each),
         "Result": run.result,
+        "Log lines": "Not recorded. To record them, start the workers with JOBGUARD_RECORD_OUTPUT=1."
+        if run.lacks_log
+        else "",
     }
     lines = [one_line(f"{name}: {text}") for name, text in facts.items() if text]
     if lines:

@@ -43,3 +43,11 @@ def test_show_has_the_arguments_and_the_log_lines(client: Client, run: Run) -> N
     put(client, Keys(client.namespace).attempt(record.occurrence, 1), attempt)
     ended(client, record)
     assert "Arguments: [17]\n\nLast log lines:\none\n two\n" in run("runs", "show", "digest").stdout
+
+
+def test_a_failed_run_without_log_lines_says_how_to_get_them(client: Client, run: Run) -> None:
+    record = done("digest", 5, Verdict.FAILED)
+    attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="x", since=record.finished)
+    put(client, Keys(client.namespace).attempt(record.occurrence, 1), attempt)
+    ended(client, record)
+    assert "start the workers with JOBGUARD_RECORD_OUTPUT=1" in run("runs", "show", "digest").stdout

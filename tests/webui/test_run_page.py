@@ -88,6 +88,16 @@ def seen_by(role: Role, app: Flask, client: Client, paths: list[str], *texts: st
     return [path for path, page in pages.items() if any(text in page.text for text in texts)]
 
 
+def test_a_failed_run_says_how_to_get_log_lines_to_all_who_see_none(
+    app: Flask, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(auth, "NEW_S", 0.0)
+    runs = finished(client, 30), finished(client, 20, log="no route"), finished(client, 10, Verdict.RAN)
+    paths = [f"/runs/{each}" for each in runs]
+    assert seen_by("operator", app, client, paths, "JOBGUARD_RECORD_OUTPUT=1") == paths[:1]
+    assert seen_by("viewer", app, client, paths, "Only operators can see them") == paths[:2]
+
+
 def test_only_operators_see_the_output_of_a_command(
     app: Flask, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.lateness import LATE
 from jobguard.observe.wording import clock as utc_clock
 from jobguard.observe.wording import duration
+from jobguard_webui.durations import has_more_to_do, seconds_taken, usual_seconds
 from jobguard_webui.hidden_fields import form_key
 from jobguard_webui.reading import sentence
 
@@ -37,6 +38,9 @@ def install(app: Flask) -> None:
         countdown,
         state_name,
         seconds_run,
+        seconds_taken,
+        usual_seconds,
+        has_more_to_do,
         since,
         ahead,
         lasting,
@@ -170,7 +174,7 @@ def seconds_run(run: Run) -> float:
     """Return how long a run took, or how long it has been running."""
     if run.is_at_work and run.started_at:
         return max((now() - run.started_at).total_seconds(), 0.0)
-    return run.duration_seconds or 0.0
+    return seconds_taken(run) or 0.0
 
 
 def hanging(run: Run, job: JobHealth | None) -> bool:

@@ -205,6 +205,12 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         return self.verdict == Phase.RUNNING or self.waits_for == "subtasks"
 
     @property
+    def lacks_log(self) -> bool:
+        """Whether its task has failed in a worker, and `log` is null. Only a single run can say."""
+        is_own = self.trigger != "host" and bool(self.history) and not self.subtasks_at_end
+        return self.verdict == Verdict.FAILED and is_own and self.log is None
+
+    @property
     def rejected(self) -> bool:
         """Whether the process at `where` did not run it, but rejected it."""
         return self.verdict in REJECTED

@@ -19,6 +19,7 @@ from jobguard.observe.views.jobs import JOBS_MAX
 from jobguard.observe.views.run_in_full import successful_repeats
 from jobguard.operate.silence import end_silence, silence
 from jobguard_webui.auth import by_form
+from jobguard_webui.durations import usual_seconds
 from jobguard_webui.hidden_fields import SENT_BEFORE, is_sent_first, seen_revision
 from jobguard_webui.reading import first_page, read, sentence, store
 from jobguard_webui.schedule_form import end_of_pause, end_of_silence, in_words, pause_ends
@@ -36,6 +37,9 @@ def index() -> ResponseReturnValue:
     details = {
         each.schedule.job: each for each in read(observe.jobs, among={each.job for each in shown}).items
     }
+    jobs = [(details[each.job], each) for each in shown if each.job in details]
+    if sort == "duration":  # subtasks are known only for the jobs on this page
+        jobs.sort(key=lambda each: -(usual_seconds(*each) or 0.0))
     unsent = read(schedulers).unsent
     rows = [each for each in unsent.disabled if name.casefold() in each.casefold()]
     rows_count = len(rows) if name else unsent.disabled_count
@@ -43,7 +47,7 @@ def index() -> ResponseReturnValue:
     counts["disabled"] += rows_count
     return render_template(
         "schedules/index.html",
-        jobs=[(details[each.job], each) for each in shown if each.job in details],
+        jobs=jobs,
         counts=counts,
         disabled_rows=rows if state in ("", "disabled") and not next_cursor else [],
         rows_left_out=rows_count - len(rows),
