@@ -20,8 +20,6 @@ from typing import Any
 from celery import Celery, signals
 from celery.app import utils
 
-from jobguard.celery.log_output import ensure_output
-
 STEPS = frozenset(("jobguard.celery.worker.boot:GuardTasks", "jobguard.celery.worker.boot:KeepLease"))
 
 _SPAWNED = "jobguard.celery.spawned"
@@ -78,6 +76,8 @@ def _on_worker_init(sender: Any, **_: object) -> None:
 
 
 def _on_beat_init(sender: Any, **_: object) -> None:
+    from jobguard.celery.log_output import ensure_output
+
     ensure_output()
     if _is_enabled(sender.app):
         from jobguard.celery.kept_scheduler.choose import GuardedService
