@@ -174,6 +174,7 @@ class Worker:
         task = SimpleNamespace(
             name="t", backend=backend, ignore_result=False, acks_late=message.unacknowledged
         )
+        task.app, task.time_limit, task.soft_time_limit = SimpleNamespace(conf=None), 60, 50
         task.reject_on_worker_lost, task.acks_on_timeout = (
             message.celery_requeues,
             not message.celery_requeues,
