@@ -109,6 +109,7 @@ class Failures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     succeeded_after: int = 0
     streaks: int = 0
     streak: int = 0  # the length of the latest one
+    longest: list[tuple[int, datetime]] = []  # of the day before it, two at most: their lengths and ends
     is_frequent: bool = False  # a run had succeeded shortly before the latest streak
     relapses: int = 0  # the frequent streaks that began with a known cause
     usual_cause: str = ""  # of the first relapse
@@ -189,6 +190,8 @@ def after_failure(recent: Recent, job: str, cause: str, error: str, at: datetime
         if is_frequent and (cause in causes or len(causes) >= CAUSES_MAX):
             was = replace(was, relapses=was.relapses + 1, usual_cause=was.usual_cause or cause)
             was = replace(was, usual_error=error[:_ERROR_MAX])
+        earlier = (each for each in (*was.longest, (was.streak, was.at)) if each[0] and at - each[1] < QUIET)
+        was = replace(was, longest=sorted(earlier)[-2:])
         was = replace(was, streaks=was.streaks + 1, streak=0, streak_since=at, is_frequent=is_frequent)
     causes[cause] = causes.pop(cause, (at, at))[0], at
     failures = replace(

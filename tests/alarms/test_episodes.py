@@ -65,6 +65,8 @@ def is_routine(runs: str, every: int = 5) -> bool:
         (("x" + "." * 50) * 3 + "xx", True),
         (("x" + "." * 50) * 3 + "xxxx", False),
         ("x" * 100 + ("." * 50 + "x") * 2 + "xxx", False),  # a long outage does not make failures usual
+        (("x" + "." * 50) * 3 + "xxxxx." * 2 + "x" * 10, True),  # a third outage must be twice as long
+        (("x" + "." * 50) * 3 + "xxxxx." * 2 + "x" * 11, False),
         ("g..h..i..j..k", True),  # each error is another one
     ],
 )
@@ -88,16 +90,27 @@ def test_an_episode_counts_its_runs_and_ends_after_a_day_without_a_failure() -> 
     assert episode("..x", later=9 * DAY), "it has not succeeded yet"
 
 
-@pytest.mark.parametrize("share", [0.02, 0.2, 0.5])
-def test_chance_alone_seldom_makes_a_streak_that_counts_as_an_outage(share: float) -> None:
+def alarms_of(shares: list[float]) -> int:
+    """Count the alarms of a minutely job, given the share of its runs that fail on each day."""
     draw, recent, alarms, was_routine = Random(7), None, 0, True
-    for minute in range(7 * DAY):
-        done = run(minute, FAILED if draw.random() < share else RAN)
+    for minute in range(len(shares) * DAY):
+        done = run(minute, FAILED if draw.random() < shares[minute // DAY] else RAN)
         recent = after_verdict(recent, done)
         found = episode_of(recent, at(minute + 1), done.finished)
         routine = done.verdict is RAN or (found is not None and found.is_routine)
         alarms, was_routine = alarms + (was_routine and not routine), routine
-    assert 1 <= alarms <= 3
+    return alarms
+
+
+@pytest.mark.parametrize("share", [0.02, 0.2, 0.5])
+def test_chance_alone_seldom_makes_a_streak_that_counts_as_an_outage(share: float) -> None:
+    assert 1 <= alarms_of([share] * 7) <= 3
+
+
+@pytest.mark.parametrize("share", [0.5, 0.9])
+def test_a_job_that_suddenly_fails_far_more_often_raises_a_few_alarms(share: float) -> None:
+    calm = [0.02] * 3
+    assert 1 <= alarms_of([*calm, share]) - alarms_of(calm) <= 6
 
 
 # --- what people get ---

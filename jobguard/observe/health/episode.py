@@ -61,8 +61,15 @@ def episode_of(
 
 
 def _is_lasting(failures: Failures) -> bool:
-    """Whether the latest streak is too long for chance. An earlier outage counts as one failure."""
+    """Whether the latest streak is too long for chance. An earlier outage counts as one failure.
+
+    After two such streaks in a day, the job fails more often than it used to. People know that by then, so a
+    further streak must be twice as long.
+    """
     if failures.relapses < OFTEN:
         return failures.streak > 1
     share = failures.streaks / (failures.streaks + failures.succeeded)
+    second_longest = failures.longest[0][0] if failures.longest[1:] else 0
+    if share**second_longest < _BY_CHANCE:
+        return failures.streak > 2 * second_longest
     return share**failures.streak < _BY_CHANCE
