@@ -28,7 +28,7 @@ _REGRESSIONS = [
             "jobguard.celery.task.claiming",
             "_may_spare",
             r"""
--    return delivery.header.asks and not must_stop and getattr(delivery.task, OPTION, None) is None
+-    return delivery.header.asks and not must_stop and (lease.lock_lease != 0 or not _has_option(delivery))
 +    return False
 """,
         ),
@@ -118,8 +118,8 @@ _REGRESSIONS = [
             "jobguard.observe.health.job_health",
             "is_overdue",
             r"""
--    return late.waited_seconds > allowed
-+    return True
+-    if late.kind is not Kind.NOT_STARTED:
++    if True:
 """,
         ),
         "cold-start",

@@ -48,8 +48,13 @@ def test_the_exceptions_are_the_rows_of_the_readme_with_their_policies() -> None
 
 @pytest.mark.long
 def test_planted_bugs_are_found() -> None:
-    """If a bug no longer fits, a change has moved the lines that it changes: move them in `bugs.py`, too."""
     out = subprocess.run(
         [*COMMAND, "--bug=all"], cwd=ROOT, stdout=subprocess.PIPE, check=True, text=True
     ).stdout
     assert out.count("replay: ") == len(BUGS)
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_fits_the_code(name: str) -> None:
+    """If this fails, a change has moved the lines that the bug changes: move them in `bugs.py`, too."""
+    assert BUGS[name].bug.code()

@@ -54,5 +54,10 @@ def test_jobguard_tells_the_truth_in_drawn_histories() -> None:
 
 @pytest.mark.long
 def test_planted_bugs_are_found() -> None:
-    """If a bug no longer fits, a change has moved the lines that it changes: move them in `bugs.py`, too."""
     assert simulate("--bug=all").count("replay: ") == len(BUGS)
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_fits_the_code(name: str) -> None:
+    """If this fails, a change has moved the lines that the bug changes: move them in `bugs.py`, too."""
+    assert BUGS[name].bug.code()
