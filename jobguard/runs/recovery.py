@@ -128,6 +128,7 @@ class End:
     workers: str = ""  # as in Done
     ground: Ground = Ground.OTHER  # likewise
     detail: str | None = None  # likewise
+    doubt: str = ""  # the counts, if its subtasks may not have run; not stored, because they may still report
 
 
 Step = DoNothing | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | End
@@ -229,8 +230,9 @@ def _by_subtasks(tally: Tally, last: datetime, *, is_cut_short: bool) -> End:
         if counting.is_loss(tally):
             return End(Verdict.LOST, why, ground=Ground.SUBTASKS, detail=counts)
         return End(Verdict.FAILED, "", why, last, ground=Ground.SUBTASKS, detail=counts)
-    is_on_purpose = is_cut_short and not (tally.unreported or tally.cut)
-    return End(Verdict.RAN, f"{_REPLACED}, which a step has ended early" if is_on_purpose else "", at=last)
+    if tally.unreported or tally.cut:
+        return End(Verdict.RAN, "", at=last, doubt=counting.text(tally))
+    return End(Verdict.RAN, f"{_REPLACED}, which a step has ended early" if is_cut_short else "", at=last)
 
 
 def _while_job_is_busy(record: Open, workers: Workers) -> Step:

@@ -4,19 +4,27 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from jobguard import observe
 from jobguard.celery.beat.schedule.job import Job
 from jobguard.celery.beat.send.sending import SendResult, Sent
 from jobguard.celery.worker.dead_claims import lose_unstarted
+from jobguard.runs import claim_endings
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import Header
-from jobguard.runs.records.run import Attempt, Open, Verdict
+from jobguard.runs.records.run import Attempt, Open, Verdict, Waiting
+from jobguard.runs.records.subtasks import Lookout, Origin, Series
 from jobguard.runs.recovery import LEASE_EXPIRED, Workers
+from jobguard.runs.subtasks import transactions
+from jobguard.runs.subtasks.counting import Report
+from jobguard.runs.subtasks.patience import Sight
 from tests.celery.stage import (
     START,
     Stage,
     finish,
     job,
+    operators,
+    problems_of_jobs,
     shared_of,
     why_of_last_run,
 )
@@ -389,3 +397,44 @@ def test_a_retry_on_an_unguarded_worker_does_not_block_its_job(stage: Stage) -> 
     done = stage.done()[0]
     assert (done.verdict, done.r, "w9@old" in done.reason) == (Verdict.UNCLAIMED, 1, True)
     assert ("02:01:00", 1, 1) not in stage.sent
+
+
+@pytest.mark.parametrize(
+    ("report", "counts", "shown_as"),
+    [
+        (
+            Report({"a": Series(sent=1, queue="mail")}),
+            "1 of 1 subtask has not reported",
+            "subtasks not reported",
+        ),
+        (Report(cut=True), "the counts are incomplete", "subtasks not counted"),
+    ],
+)
+def test_a_run_that_has_waited_is_not_said_to_have_run_if_its_subtasks_are_in_doubt(
+    stage: Stage, caplog: pytest.LogCaptureFixture, report: Report, counts: str, shown_as: str
+) -> None:
+    """A worker of another namespace may have taken the subtask, and it may have failed there."""
+    caplog.set_level("INFO", "jobguard.beat")
+    leader = stage.term(job(subtasks="wait"))
+    stage.at(60)
+    leader.plan_due()
+    claimed = stage.claim(1)
+    record, run = claimed.open.record, claimed.open.record.occurrence
+    done = record.ended(Verdict.RAN, finished=stage.now, nonce="f")
+    held = claim_endings.held_open(record, Waiting(done=done, subtasks=True, timeout_s=20), stage.now)
+    ends = {"token": claimed.token, "done": done, "attempt": stage.attempt(record), "held": held}
+    claim_endings.finish(stage.keys, run, **ends).send(stage.client)
+    origin = Origin(ns=stage.keys.namespace, job=run.job, nominal=run.stamp, timeout_s=20, waits=True)
+    for seconds in (61, 90):
+        stage.at(seconds)
+        sight = Sight(Lookout(since=START, at=stage.now, present=("mail",)))
+        seen = transactions.look(stage.keys, run, stage.now).send(stage.client)
+        assert transactions.store(stage.keys, origin, seen, report, sight).send(stage.client)
+    stage.recover(leader)
+
+    with operators(stage) as client:
+        assert observe.run(client, observe.run_id(run)).shown_as == shown_as
+    assert problems_of_jobs(stage) == ["subtasks not reported"]
+    (logged,) = [each for each in caplog.records if "work of 2026-11-24T02:01:00Z:" in each.message]
+    assert ": ran" not in logged.message
+    assert (logged.levelname, logged.message.endswith(counts)) == ("WARNING", True)

@@ -8,7 +8,8 @@ from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.records.run import Verdict
-from jobguard.runs.records.subtasks import SUBTASK, Tally, read_subtask
+from jobguard.runs.records.subtasks import SUBTASK, Series, Subtask, Tally, read_subtask
+from jobguard.runs.subtasks.counting import unpacked
 from tests.simulation.fleet.ending import CALM
 from tests.simulation.fleet.ledger import Broken
 from tests.simulation.fleet.records import KEYS
@@ -31,6 +32,7 @@ class Subtasks:
             dict
         )  # task names by id; not by our header
         self._numbers: dict[Occurrence, set[tuple[str, int]]] = defaultdict(set)
+        self._headers: dict[str, Subtask] = {}  # by task id
         self._sent_at: dict[str, float] = {}  # by task id, if the run's own body has sent it
         self._last_sent: dict[Occurrence, float] = {}
 
@@ -41,6 +43,7 @@ class Subtasks:
             self._sent[run][headers["id"]] = headers["task"]
         if subtask := read_subtask(headers.get(SUBTASK), headers["id"]):
             self._numbers[subtask.origin.occurrence].add((subtask.sender, subtask.number))
+            self._headers[headers["id"]] = subtask
             if subtask.depth == 1:
                 self._sent_at.setdefault(headers["id"], self._world.kernel.now)
             self._last_sent[subtask.origin.occurrence] = self._world.kernel.now
@@ -79,6 +82,8 @@ class Subtasks:
         own = {id: name for id, name in sent.items() if self._sent_at.get(id, 0.0) >= began}
         if run.done.verdict is Verdict.RAN:
             for id, name in own.items():
+                if run.nominal <= CALM[0] and self._is_unreported(id, tally):
+                    continue  # the run is shown as "subtasks not reported", and not as "ran"
                 if name == BAD_PART or (name == SLOW_PART and ended_at.get(id, float("inf")) > run.ended):
                     raise Broken(f"its subtask {id} has not succeeded: {run}")
             if run.nominal > CALM[0] and self._last_sent.get(occurrence, 0.0) > run.ended:
@@ -89,6 +94,11 @@ class Subtasks:
             earliest = began + run.open.waiting.timeout_s - MOMENT - self._world.faults.clocks_ahead_s
             if run.ended < earliest:
                 raise Broken(f"it has not waited for its subtasks_timeout: {run}")
+
+    def _is_unreported(self, id: str, tally: Tally) -> bool:
+        """Whether the beat has given this subtask up, because a worker may have run it without a report."""
+        subtask = self._headers[id]
+        return bool(unpacked(tally.senders.get(subtask.sender, Series()).unreported) >> subtask.number & 1)
 
     def _tally(self, run: Occurrence) -> Tally:
         stored = self._world.store.machine.keys.get(KEYS.subtasks(run))

@@ -275,7 +275,7 @@ _REGRESSIONS = [
             r"""
 +    if is_cut_short:
 +        return End(Verdict.LOST, "its workflow has not ended")
-     is_on_purpose = is_cut_short and not (tally.unreported or tally.cut)
+     if tally.unreported or tally.cut:
 """,
         ),
         "workflow-stopped-on-purpose",

@@ -302,7 +302,11 @@ class Recovery:
             verdict, finished=at, nonce=nonce, ground=end.ground, detail=end.detail, **how
         )
         step = beat_transactions.close(store.keys, store.fence, opened, done, lost)
-        if isinstance(store.send(step), Written):
+        if not isinstance(store.send(step), Written):
+            return
+        name = occurrence_text(opened.record.occurrence)
+        if end.doubt:
+            logger.warning("jobguard: %s: it is unknown whether all its subtasks ran: %s", name, end.doubt)
+        else:
             log = logger.info if verdict is Verdict.RAN else logger.warning
-            why = reason or end.error or "its subtasks have ended"
-            log("jobguard: %s: %s, %s", occurrence_text(opened.record.occurrence), verdict, why)
+            log("jobguard: %s: %s, %s", name, verdict, reason or end.error or "its subtasks have ended")
