@@ -22,6 +22,7 @@ from jobguard.runs.records.subtasks import OpenAccount, Origin, SubtaskError, Ta
 from tests.harness.forked import JOBGUARD
 from tests.harness.forked import run as run_process
 from tests.harness.sample_records import NOT_SOON, NOW, done, ended, put
+from tests.harness.stores import eventually, nodes
 
 Run = Callable[..., Result]
 ANN = schedules.Actor(by="ann", via="test", reason="migration")
@@ -128,6 +129,18 @@ def test_a_signal_reaches_the_command_and_ends_the_hold(client: Client) -> None:
     script = "kill -TERM $PPID; exec sleep 60"
     ended = run_process([JOBGUARD, "hold", *store_options(client), "--", "sh", "-c", script], timeout=50)
     assert (ended.returncode, is_held(client)) == (-signal.SIGTERM, False)
+
+
+@pytest.mark.long
+def test_a_hold_outlasts_an_outage_of_the_store_that_is_longer_than_its_lease() -> None:
+    with nodes() as (node,), Client([node.url], timeout=30) as client:
+        kept = KeptHold(client, ANN, lasts=HOUR, ttl_s=6)
+        node.kill()
+        eventually(lambda: not kept.is_surely_kept())
+        node.start()
+        node.wait_until_ready()
+        assert is_held(client)
+        kept.renew()
 
 
 @pytest.mark.parametrize(

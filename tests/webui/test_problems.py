@@ -788,3 +788,10 @@ def garbled(text: Any, seed: str) -> Any:
     letters = string.ascii_lowercase
     cipher = dict(zip(letters, random.Random(seed).sample(letters, 26), strict=True))
     return re.sub(r"\{.*?\}|%\w|[a-z]", lambda found: cipher.get(found[0], found[0]), text)
+
+
+@pytest.mark.parametrize("path", ["/", "/schedules"])
+def test_the_pages_say_who_holds_the_jobs(scene: Scene, app: Flask, pages: FlaskClient, path: str) -> None:
+    scene.put(scene.keys.key("hold", "record"), hold_until(NOW + 24 * HOUR))
+    expire_all(app)
+    assert "ann holds all jobs, until " in pages.get(path, follow_redirects=True).text

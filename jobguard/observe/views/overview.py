@@ -30,7 +30,7 @@ from jobguard.observe.health.job_health import BadEnd, JobHealth, need_beat
 from jobguard.observe.health.lateness import PlannedJobs
 from jobguard.observe.health.refused_logins import refused_logins
 from jobguard.observe.health.store_health import Cluster, cluster, emptied, why_unreadable
-from jobguard.observe.problems import ABSENT
+from jobguard.observe.problems import ABSENT, Kind
 from jobguard.observe.reader import Reader, last_keys
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import readable
@@ -122,6 +122,10 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def unended(self) -> set[str]:
         return {run.id for run in self.open_runs}
+
+    @property
+    def hold(self) -> Concern | None:
+        return next((each for each in self.attention if each.kind is Kind.HELD), None)
 
     def problem_of(self, job: str) -> Concern | None:
         return next((each for each in self.attention if job in each.jobs and each.kind not in ABSENT), None)

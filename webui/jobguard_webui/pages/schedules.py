@@ -32,7 +32,8 @@ def index() -> ResponseReturnValue:
     name, state = request.args.get("name", "").strip(), request.args.get("state", "")
     cursor, sort = request.args.get("cursor"), request.args.get("sort", "")
     sort = sort if sort in ORDERS else "state"
-    named = [each for each in read(first_page).health if name.casefold() in each.job.casefold()]
+    view = read(first_page)
+    named = [each for each in view.health if name.casefold() in each.job.casefold()]
     shown, next_cursor = page_of(named, state=state, sort=sort, cursor=cursor)
     details = {
         each.schedule.job: each for each in read(observe.jobs, among={each.job for each in shown}).items
@@ -49,6 +50,7 @@ def index() -> ResponseReturnValue:
         "schedules/index.html",
         jobs=jobs,
         counts=counts,
+        hold=view.hold,
         disabled_rows=rows if state in ("", "disabled") and not next_cursor else [],
         rows_left_out=rows_count - len(rows),
         name=name,
