@@ -1,7 +1,8 @@
 """Score the alarms in simulated weeks of one team (`make sim ARGS="--truth --weeks 200"`).
 
 It counts incidents without a timely alarm, undone runs that no message names within a day, and surplus
-messages. It fails if one of the first two counts is above zero. A week depends only on its seed and the code.
+messages. It fails if one of the first two counts is above zero, or if a hold lets a task run during a
+migration or loses a daily run. A week depends only on its seed and the code.
 """
 
 import argparse
@@ -87,6 +88,9 @@ def _summary(scores: list[Score]) -> Iterator[str]:
     unnamed = Counter(run.outcome for each in scores for run in each.unnamed)
     yield f"undone runs that no message names: {unnamed.total():,} of {sum(each.undone for each in scores):,}"
     yield from (f"    {outcome}: {count:,}" for outcome, count in unnamed.most_common())
+    migrations, holds = sum(each.migrations for each in scores), sum(each.holds for each in scores)
+    harmed = sum(len(each.harmed) for each in scores)
+    yield f"runs that a hold has not protected: {harmed:,}, in {holds:,} holds with {migrations:,} migrations"
     surplus, messages = [len(each.surplus) for each in scores], [each.messages for each in scores]
     yield f"surplus messages in the median week: {median(surplus):g} of {median(messages):g}"
     for kind, name in (("failure", "alarms"), ("success", "all-clears"), ("info", "reports")):
@@ -127,7 +131,7 @@ def main() -> None:
             print(line, flush=True)
     print(f"{asked.weeks} weeks from seed {asked.first} on; {sum(os.times()[:4]):.0f} s of CPU time")
     print(*_summary(scores), sep="\n")
-    sys.exit(any(each.untimely or each.unnamed for each in scores))
+    sys.exit(any(each.untimely or each.unnamed or each.harmed for each in scores))
 
 
 if __name__ == "__main__":

@@ -57,11 +57,15 @@ class Score:
     incidents: int = 0
     undone: int = 0
     messages: int = 0
+    holds: int = 0
+    migrations: int = 0
+    harmed: list[Run] = field(default_factory=list)  # ran during a migration, or is daily and lost in a hold
 
 
 def judge(week: Week, ledger: Ledger) -> Score:
     undone = sorted(each for each in ledger.undone(week) if each.due < min(WEEK, week.end))
     score = Score(incidents=len(week.incidents), undone=len(undone))
+    score.holds, score.migrations, score.harmed = len(ledger.holds), ledger.migrations, _harmed(week, ledger)
     needed: set[Mail] = set()
     counted: set[Undone] = set()
     for incident in week.incidents:
@@ -81,6 +85,17 @@ def judge(week: Week, ledger: Ledger) -> Score:
     mails = [each for each in ledger.mails if each.at < WEEK]
     score.surplus, score.messages = [each for each in mails if each not in needed], len(mails)
     return score
+
+
+def _harmed(week: Week, ledger: Ledger) -> list[Run]:
+    daily = (job for job in week.jobs if job.every_s >= DAY)
+    held = (Run(job.name, due) for job in daily for hold in ledger.holds for due in job.times(*hold))
+    # A deploy that loses all jobs is an incident of its own.
+    gone = [each for each in week.incidents if each.kind is Kind.NO_JOBS]
+    wanted = (
+        run for run in held if not any(each.at - MINUTE < run.due < each.until + MINUTE for each in gone)
+    )
+    return sorted(ledger.beside_migration.union(run for run in wanted if run not in ledger.ends))
 
 
 # --- incidents ---
@@ -192,6 +207,7 @@ def _all_clear_at(alarm: Mail, job: str, mails: Sequence[Mail]) -> float:
 def findings(score: Score) -> Iterator[str]:
     """Yield a line for each incident without a timely alarm, and for each job's unnamed runs of one kind."""
     yield from (f"{kind}: {expected}" for kind, expected in score.untimely)
+    yield from (f"a hold has not protected {job}'s run of {when(due)}" for job, due in score.harmed)
     firsts = {(each.job, each.outcome): each for each in reversed(score.unnamed)}
     for (job, outcome), count in Counter((each.job, each.outcome) for each in score.unnamed).items():
         first = when(firsts[job, outcome].due)

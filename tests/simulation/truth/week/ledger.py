@@ -17,6 +17,7 @@ class Outcome(StrEnum):
     MISSED = "missed"
     DROPPED = "dropped as late"
     PAUSED = "skipped by a pause"
+    HELD = "skipped by a hold"
 
 
 class End(NamedTuple):
@@ -51,6 +52,9 @@ def when(at: float) -> str:
 class Ledger:
     ends: dict[Run, End] = field(default_factory=dict)  # of the runs that reached a worker in time
     mails: list[Mail] = field(default_factory=list)
+    holds: list[tuple[float, float]] = field(default_factory=list)
+    migrations: int = 0  # the other holds have given up waiting
+    beside_migration: set[Run] = field(default_factory=set)  # their tasks or subtasks ran during one
 
     def undone(self, week: Week) -> Iterator[Undone]:
         """Yield the runs whose work was wanted and was not done. A job that is gone has no runs."""
@@ -58,7 +62,7 @@ class Ledger:
         pauses = list(week.periods(Act.PAUSE, Act.RESUME))
         outages = list(week.periods(Act.STOP_BEAT, Act.START_BEAT))
         empty = [step.at for step in week.steps if step.act is Act.START_BEAT_WITHOUT_JOBS]
-        gone = [(since, until) for since, until in outages if any(since < at < until for at in empty)]
+        gone = [(since - 1, until) for since, until in outages if any(since < at < until for at in empty)]
         for run in week.runs:
             job, due = run
             if end := self.ends.get(run):
@@ -68,6 +72,8 @@ class Ledger:
                 continue
             elif any(since <= due < until for since, until in pauses):
                 yield Undone(due, job, due, Outcome.PAUSED)
+            elif back := [until for since, until in self.holds if since <= due < until - every_s[job]]:
+                yield Undone(back[0], job, due, Outcome.HELD)
             elif back := [until for since, until in outages if since <= due < until - every_s[job]]:
                 yield Undone(back[0], job, due, Outcome.MISSED)  # a beat catches up on the last run only
             else:

@@ -1,12 +1,13 @@
 """Play a week in a few seconds, with a model of the processes around jobguard's real decisions.
 
 Real: the store's state machine; the leading beat's `Term`, which installs the schedule, plans, and ends late
-and lost runs; the transactions by which workers claim and end runs and report subtasks; pauses; the
-summaries; and the `Sender`, with the health check, its decisions and its texts.
+and lost runs; the transactions by which workers claim and end runs and report subtasks; pauses; a
+hold, with its decision that nothing is at work; the summaries; and the `Sender`, with the health check, its
+decisions and its texts.
 
 Modelled: Celery, the broker, the workers' processes, and the trimming of old verdicts. A worker has room for
 all runs, unless its queue is filled. No message is lost. All subtasks of a run report at once. While the
-store restarts, everything waits.
+store restarts, everything waits. The loop of `jobguard hold` is modelled, too, and no hold is killed.
 
 Two shortcuts make it fast:
 
@@ -25,8 +26,9 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import cache, partial
+from importlib.util import find_spec
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -69,8 +71,10 @@ from tests.simulation.truth.week.direct import DirectClient
 from tests.simulation.truth.week.ledger import End, Ledger, Outcome
 from tests.simulation.truth.week.project import now, seconds, task_of, utc
 from tests.simulation.truth.week.team import (
+    HOLD_TIMEOUT_S,
     HOUR,
     MAIN,
+    MIGRATION_S,
     MINUTE,
     MONTH,
     RETRY_S,
@@ -86,7 +90,9 @@ from tests.simulation.truth.week.team import (
 KEYS = Keys()
 SUBTASKS_S = 20
 _LOOK_S = 5.05  # the sender's pause, and its work
-_LEASE_S = 15  # after a worker's death. Leases are granted for longer than a week, to save their renewals
+_LEASE_S = 25
+"""From a worker's death until its runs are lost: its lease expires, and the beat asks it in vain. Leases are
+granted for longer than a week, to save their renewals."""
 _MOMENT_S = 0.02
 _SILENT = (Kind.HANG, Kind.RETRYING, Kind.DEAD_QUEUE, Kind.NO_JOBS)  # no verdict marks their beginning
 _ANN = schedules.Actor(by="ann", via="cli", reason="database migration")
@@ -146,7 +152,9 @@ class Model:
         self._workers: dict[str, _Worker] = {}  # by queue, those that take messages
         self._filled: set[str] = set()
         self._is_paused = self._is_store_down = False
-        self._changed = threading.Event()  # any of these five
+        self._is_held = self._is_migrating = False
+        self._at_work: set[Run] = set()  # a task or a subtask of theirs is running
+        self._changed = threading.Event()  # the beat, a worker, a queue, the pause or the store
         self._ticks, self._looks = _Agenda(self._tick, _MOMENT_S), _Agenda(self._look, _LOOK_S)
         self._verdicts = dict.fromkeys(self._jobs, (Verdict.RAN, ""))  # each job's last one, with its error
         self._subtasks_failed: dict[str, bool] = {}  # in the last run, for the jobs in which they ever have
@@ -223,6 +231,8 @@ class Model:
                 self._switch_store()
             case Act.PAUSE | Act.RESUME:
                 self._switch_pause()
+            case Act.HOLD if find_spec("jobguard.operate.holds"):
+                _thread(self._migrate_in_hold)
             case Act.STOP_RUN:
                 run = run_to_stop(self._client, step.of)
                 stop_run(self._client, run, actor=schedules.Actor(by="ann", via="cli", reason="it hangs"))
@@ -246,7 +256,7 @@ class Model:
         start = run.due + 2 * _MOMENT_S
         end = start + fate.work_s
         if (
-            not (fate.error or fate.is_long or self._is_paused or self._is_store_down)
+            not (fate.error or fate.is_long or self._is_paused or self._is_held or self._is_store_down)
             and end + SUBTASKS_S < calm_until
             and self._verdicts[run.job][0] is Verdict.RAN
             and run.job not in self._subtasks_failed
@@ -336,6 +346,31 @@ class Model:
         for job in self._jobs:
             (schedules.pause if self._is_paused else schedules.resume)(self._client, job, actor=_ANN)
         self._beat.term.start_over()
+
+    def _migrate_in_hold(self) -> None:
+        from jobguard.operate.holds import KeptHold  # release 0.4.0 has none
+
+        since, self._is_held = now(), True
+        kept = KeptHold(self._client, _ANN, lasts=timedelta(hours=1), ttl_s=MONTH)
+        self._tell_beat_of_hold()
+        while (awaited := kept.standstill().awaited) and now() < since + HOLD_TIMEOUT_S:
+            time.sleep(2)
+        if not awaited:
+            self.ledger.migrations += 1
+            self.ledger.beside_migration |= self._at_work
+            self._is_migrating = True
+            time.sleep(MIGRATION_S)
+            self._is_migrating = False
+        kept.end()
+        self.ledger.holds.append((since, now()))
+        self._tell_beat_of_hold()
+        self._tick()
+        self._is_held = False
+        self._looks.at(now() + 1, now() + 35)
+
+    def _tell_beat_of_hold(self) -> None:
+        if self._beat:
+            self._beat.term.planner.read_hold()
 
     # --- the sender ---
 
@@ -437,6 +472,9 @@ class Model:
         if fate.is_long:
             self._looks.at(now() + fate.work_s - 3 * _LOOK_S)
         worker.running.add(run)
+        self._at_work.add(run)
+        if self._is_migrating:
+            self.ledger.beside_migration.add(run)
         time.sleep(fate.work_s)
         self._wait_for(lambda: True)
         worker.running.remove(run)
@@ -445,6 +483,7 @@ class Model:
             self._retry(claim, attempt, fate)
         elif is_alive:
             self._end(run, fate, claim, attempt)
+        self._at_work.remove(run)
         self._exit_if_idle(worker)
         return is_alive and retry < fate.retries
 

@@ -16,6 +16,7 @@ _WORDS = {
     Outcome.MISSED: "miss|did not run",
     Outcome.DROPPED: r"dropped|\blate\b|replaced|did not run",
     Outcome.PAUSED: "pause",
+    Outcome.HELD: r"\bhold\b|\bheld\b",
 }
 _ANY_JOB = re.compile("|".join(BY_NAME))
 _NUMBER = r"(?<![\w:.,-])(\d[\d,]*|an?|one)"

@@ -23,6 +23,7 @@ MONDAY = datetime(2026, 9, 28, tzinfo=ZONE)  # Thursday is the first of a month,
 MAIN, MAIL, SLOW, PARTNERS = QUEUES = ("celery", "mail", "slow", "partners")
 """Each queue has one worker. That of MAIN shares its host with the only beat."""
 RETRY_S = 180  # Celery's default
+HOLD_TIMEOUT_S, MIGRATION_S = 180, 90  # together less than the five minutes between two events
 
 
 def moment(at: float) -> datetime:
@@ -107,6 +108,7 @@ class Act(Enum):
     PAUSE = auto()  # all jobs
     RESUME = auto()
     STOP_RUN = auto()
+    HOLD = auto()  # all jobs, for a migration. A build without holds migrates beside its jobs
 
 
 class Step(NamedTuple):
@@ -283,7 +285,8 @@ class _Draw:
     # --- what is no incident ---
 
     def _deploy(self, at: float, start: Act = Act.START_BEAT) -> float:
-        """Restart the beat and all workers. Return when the beat is back."""
+        """Migrate in a hold, and restart the beat and all workers. Return when the beat is back."""
+        self._week.steps.append(Step(at - 1, Act.HOLD))
         back = at + self._chance.uniform(5, 40)
         self._week.steps += Step(at, Act.STOP_BEAT), Step(back, start)
         for queue in QUEUES:

@@ -44,6 +44,7 @@ def test_people_hear_of_all_that_goes_wrong_in_a_week_and_of_little_else(seed: i
     score = simulate(f"--first={seed}")
     assert "incidents without a timely alarm: 0 of 11" in score
     assert "undone runs that no message names: 0 of" in score
+    assert re.search(r"runs that a hold has not protected: 0, in 10 holds with [1-9]", score)
     (surplus,) = re.findall(r"surplus messages in the median week: (\d+)", score)
     assert int(surplus) <= SURPLUS_OF_0_4 / 5
 
