@@ -16,7 +16,7 @@ from jobguard.observe.wording import why_open
 from jobguard.operate.audited import Actor, commit, store_time
 from jobguard.runs.holds import MARGIN, OBEYS_HOLDS, Hold, HoldState, is_parked
 from jobguard.runs.host_runs import OnceHolder
-from jobguard.runs.keys import Keys, stamp
+from jobguard.runs.keys import HOLD, Keys, stamp
 from jobguard.runs.records.encoding import encode, first_readable, readable
 from jobguard.runs.records.schedule import CLEAN_UP
 from jobguard.runs.records.subtasks import OpenAccount
@@ -74,15 +74,15 @@ class KeptHold:
             renewed_until=now + self.ttl,
         )
         writes = (
-            put_op(keys.key("hold", "record"), encode(self.hold)),
-            put_op(keys.key("hold", "process"), self.hold.id.encode(), self._lease),
+            put_op(keys.key(HOLD, "record"), encode(self.hold)),
+            put_op(keys.key(HOLD, "process"), self.hold.id.encode(), self._lease),
         )
         return commit(self._client, self._actor.audit("hold", "all jobs"), [state.unchanged(keys)], writes)
 
     def standstill(self) -> Standstill:
         """Raises NotHeld if the hold is over, or if a beat has joined that would not obey."""
         reader, keys = Reader(self._client), self._keys
-        parts = "hold", "open", "running", "active", "open-accounts", "once-hosts"
+        parts = HOLD, "open", "running", "active", "open-accounts", "once-hosts"
         found = reader.read(reader.part("elections", "beat"), *map(reader.part, parts))
         beats, hold, opened, running, active, accounts, hosts = found.ranges
         state, now = HoldState.of(keys, hold), self._client.store_time()
@@ -115,7 +115,7 @@ class KeptHold:
                 raise NotHeld("the hold is lost, because its lease was not renewed in time")
             until = now + lasts if lasts else self.hold.until
             hold = replace(self.hold, until=until, renewed_until=None if detach else now + self.ttl)
-            write = put_op(keys.key("hold", "record"), encode(hold))
+            write = put_op(keys.key(HOLD, "record"), encode(hold))
             if only_if([state.unchanged(keys)], write).send(self._client):
                 self.hold = hold
                 return
@@ -140,7 +140,7 @@ class KeptHold:
 
 def hold_state(client: Client) -> HoldState:
     reader = Reader(client)
-    return HoldState.of(reader.keys, reader.read_one(reader.part("hold")))
+    return HoldState.of(reader.keys, reader.read_one(reader.part(HOLD)))
 
 
 def end_hold(client: Client, *, actor: Actor, only: str = "") -> HoldState:
@@ -152,7 +152,7 @@ def end_hold(client: Client, *, actor: Actor, only: str = "") -> HoldState:
         if hold is None or hold.ended or only not in ("", hold.id):
             return state
         ended = replace(hold, until=min(state.end, now), renewed_until=None, ended=True)
-        writes = put_op(keys.key("hold", "record"), encode(ended)), delete_op(keys.key("hold", "process"))
+        writes = put_op(keys.key(HOLD, "record"), encode(ended)), delete_op(keys.key(HOLD, "process"))
         if commit(client, actor.audit("end hold", "all jobs"), [state.unchanged(keys)], writes):
             return state
 

@@ -1,8 +1,8 @@
 """Say whether a deploy holds all jobs, and until when. `operate/holds.py` begins and ends a hold.
 
-    hold/record    the latest hold. It stays afterwards, because it explains the runs that were due in it
-    hold/process   exists while the process that keeps the hold lives, on that process's lease
-    hold/obeyed    the id of the hold that a leading beat has seen
+    deploy-hold/record    the latest hold. It stays, because it explains the runs that were due in it
+    deploy-hold/process   exists while the process that keeps the hold lives, on that process's lease
+    deploy-hold/obeyed    the id of the hold that a leading beat has seen
 
 A hold stops three steps: a beat plans a run, a beat sends the first message of an attempt, and a host takes a
 run. Workers know nothing of holds, so a run whose message is out must end before the deploy may begin.
@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 
 from jobguard.etcd.txn import compare_mod
 from jobguard.etcd.wire import Compare, KeyValue
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.records.encoding import Record, first_readable
 from jobguard.runs.records.run import Open
 from jobguard.system.struct_types import build_decoders, structs_in
@@ -58,7 +58,7 @@ class HoldState:
 
     @classmethod
     def of(cls, keys: Keys, kvs: Iterable[KeyValue]) -> "HoldState":
-        """Read the keys under hold/."""
+        """Read the keys under deploy-hold/."""
         found = {keys.parts(kv.key)[1]: kv for kv in kvs}
         record, obeyed = found.get("record"), found.get("obeyed")
         return cls(
@@ -101,7 +101,7 @@ class HoldState:
         )
 
     def unchanged(self, keys: Keys) -> Compare:
-        return compare_mod(keys.key("hold", "record"), self.mod_revision)
+        return compare_mod(keys.key(HOLD, "record"), self.mod_revision)
 
 
 NO_HOLD = HoldState()

@@ -34,7 +34,7 @@ from jobguard.etcd.wire import Compare, RequestOp, TxnResponse
 from jobguard.inputs.masking import masked_command
 from jobguard.jobs.times import FromMidnight, due, times_of, upcoming
 from jobguard.runs.holds import NO_HOLD, Hold, HoldState
-from jobguard.runs.keys import Keys, Occurrence, stamp
+from jobguard.runs.keys import HOLD, Keys, Occurrence, stamp
 from jobguard.runs.records.encoding import Record, encode, first_readable
 from jobguard.runs.records.operator import Audit
 from jobguard.runs.records.run import Checkpoint, Done, Ground, Verdict, released_by
@@ -299,7 +299,7 @@ def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
     runs, holder, done, planned = map(get_op, asked)
     waiting = get_prefix_op(keys.prefix("once-hosts", job, "waiting"))
     control, checkpoint = get_op(keys.control(job)), get_op(keys.checkpoint(Occurrence(job, nominal)))
-    cursor, hold = get_op(keys.cursor(job)), get_prefix_op(keys.prefix("hold"))
+    cursor, hold = get_op(keys.cursor(job)), get_prefix_op(keys.prefix(HOLD))
     reads = runs, holder, waiting, done, planned, control, checkpoint, cursor, hold
     return Transaction((), reads, (), situation)
 

@@ -25,6 +25,9 @@ history's budget, and are deleted together."""
 SUBTASKS_ONCE = "subtasks-once"
 """Also counts against the budget. But a run shares these keys with its repeats, so they go with the last."""
 
+HOLD = "deploy-hold"
+"""The keys of a hold begin like `Keys.deploy`, so the leading beat needs only one watch for both."""
+
 
 @dataclass(frozen=True, slots=True, order=True)
 class Occurrence:

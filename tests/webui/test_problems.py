@@ -42,7 +42,7 @@ from jobguard.runs.claim_endings import held_open
 from jobguard.runs.holds import Hold
 from jobguard.runs.host_runs import OnceJob, OnceRun
 from jobguard.runs.job_summary import JobSummary, Pace, add
-from jobguard.runs.keys import Keys, cluster_name
+from jobguard.runs.keys import HOLD, Keys, cluster_name
 from jobguard.runs.records.alarm import NOTIFY, Emptied, Receipt
 from jobguard.runs.records.clash import Clash
 from jobguard.runs.records.operator import Audit
@@ -333,8 +333,8 @@ CASES = {
     ),
     Kind.GONE: advice(lambda s: s.put(s.keys.key("gone", "old"), GONE)),
     Kind.PAUSED: advice(lambda s: s.paste("jobguard pause digest --reason migration")),
-    Kind.HELD: advice(lambda s: s.put(s.keys.key("hold", "record"), hold_until(NOW + 24 * HOUR))),
-    Kind.HOLD_EXPIRED: advice(lambda s: s.put(s.keys.key("hold", "record"), hold_until(NOW - HOUR))),
+    Kind.HELD: advice(lambda s: s.put(s.keys.key(HOLD, "record"), hold_until(NOW + 24 * HOUR))),
+    Kind.HOLD_EXPIRED: advice(lambda s: s.put(s.keys.key(HOLD, "record"), hold_until(NOW - HOUR))),
     Kind.SILENCED: advice(lambda s: s.paste("jobguard acknowledge digest --until 3d")),
     Kind.TOO_LARGE: advice(lambda s: s.patch.setattr("jobguard.observe.health.attention.JOBS_MAX", 0)),
     Kind.LONG_NAMES: advice(lambda s: s.job("é" * 501)),
@@ -792,6 +792,6 @@ def garbled(text: Any, seed: str) -> Any:
 
 @pytest.mark.parametrize("path", ["/", "/schedules"])
 def test_the_pages_say_who_holds_the_jobs(scene: Scene, app: Flask, pages: FlaskClient, path: str) -> None:
-    scene.put(scene.keys.key("hold", "record"), hold_until(NOW + 24 * HOUR))
+    scene.put(scene.keys.key(HOLD, "record"), hold_until(NOW + 24 * HOUR))
     expire_all(app)
     assert "ann holds all jobs, until " in pages.get(path, follow_redirects=True).text

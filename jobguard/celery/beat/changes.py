@@ -1,7 +1,7 @@
 """Watch keys in the store for the loop, which never waits for a change."""
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from threading import Event, Thread
 
 from celery.utils.log import get_logger
@@ -18,7 +18,7 @@ _AGAIN_S = 1.0
 
 
 class Changes:
-    """Collects changes in the store, with a thread for each watched key or prefix.
+    """Collects changes in the store, with a thread for each watched prefix.
 
     Invariant: these threads only collect the changes. The loop's own thread takes them and acts on them.
     """
@@ -30,10 +30,10 @@ class Changes:
         self._closed = Event()
         self._watches: dict[bytes, Watch] = {}
 
-    def start(self, keys: dict[bytes, bool], revision: int) -> None:
-        """Watch `keys` for changes made after `revision`. A key maps to True if it is a prefix."""
-        for key, prefix in keys.items():
-            self._watches[key] = Watch(self._client, key, prefix=prefix, start_revision=revision + 1)
+    def start(self, prefixes: Iterable[bytes], revision: int) -> None:
+        """Watch the keys with these `prefixes` for changes made after `revision`."""
+        for key in prefixes:
+            self._watches[key] = Watch(self._client, key, start_revision=revision + 1)
             Thread(target=self._follow, args=(key,), name="jobguard-changes", daemon=True).start()
 
     def take(self) -> Iterator[KeyValue]:

@@ -26,6 +26,7 @@ from jobguard.celery.beat.send.allowed_tasks import AllowedTasks
 from jobguard.celery.beat.send.dispatcher import Dispatcher
 from jobguard.celery.beat.send.sending import SendResult
 from jobguard.history.summarise import Summariser
+from jobguard.runs.keys import HOLD
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import CLEAN_UP, CODE, JOBS_MAX, SPLIT_THE_JOBS, TOO_MANY_JOBS
 from jobguard.runs.recovery import PACE, ResendPace
@@ -130,12 +131,11 @@ class Term:
         definitions, keys = self.definitions, self.store.keys
         self._stop_watching()
         self.planner.begin()
-        watched = {
-            keys.prefix("schedules"): True,
-            keys.prefix("controls"): True,  # `OfflineSender` cannot ask whether a job is paused
-            keys.prefix("hold"): True,
-            keys.deploy(): False,
-        }
+        watched = (
+            keys.prefix("schedules"),
+            keys.prefix("controls"),  # `OfflineSender` cannot ask whether a job is paused
+            keys.deploy(),  # also the keys under HOLD
+        )
         self._changes, self._summaries = Changes(self.store.client), Summariser(self.store.client)
         self._changes.start(watched, definitions.revision)
         self._summaries.start()
@@ -161,7 +161,7 @@ class Term:
         for kv in self._changes.take():
             if kv.key.startswith(keys.prefix("controls")):
                 definitions.note_control(kv)
-            elif kv.key.startswith(keys.prefix("hold")):
+            elif kv.key.startswith(keys.prefix(HOLD)):
                 self.planner.read_hold()
             elif not definitions.has_seen(kv):
                 new.append(kv)

@@ -37,7 +37,7 @@ from jobguard.observe.reader import ConsistentRead, KeyValues, Reader
 from jobguard.observe.records_by_job import JobSummaries, RecordsByJob, RecordsByRun, read_again
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.job_summary import JobSummary
-from jobguard.runs.keys import Keys
+from jobguard.runs.keys import HOLD, Keys
 from jobguard.runs.records.alarm import Acknowledgement, Silence
 from jobguard.runs.records.encoding import first_readable
 from jobguard.runs.records.run import Open
@@ -132,7 +132,7 @@ class HealthCheck:
         others += self._failing, self._unreported, self._closed, self._days
         others += self._silences, self._gone
         while True:
-            wanted = [*open_ranges(reader), reader.part("elections"), reader.part("hold")]
+            wanted = [*open_ranges(reader), reader.part("elections"), reader.part(HOLD)]
             wanted += self._summaries.asked(reader)
             snapshot = read_again(reader, [*self.jobs.records, *others], *wanted)
             if self._summaries.learn(snapshot.ranges[-1], snapshot.cluster, snapshot.revision):

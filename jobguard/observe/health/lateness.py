@@ -21,7 +21,7 @@ from jobguard.observe.reader import KeyValues, Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.runs.holds import NO_HOLD, HoldState
 from jobguard.runs.host_runs import OnceJob
-from jobguard.runs.keys import Keys, Occurrence
+from jobguard.runs.keys import HOLD, Keys, Occurrence
 from jobguard.runs.records.run import BY_HAND, Open
 from jobguard.runs.records.schedule import Control, Cursor, StoredSchedule
 from jobguard.runs.recovery import attempt_text, with_send_error
@@ -162,7 +162,7 @@ class Lateness:
 
     def look(self, *, stale: bool = False) -> Page[Late]:
         reader = Reader(self._client, stale)
-        parts = map(reader.part, ("open", "running", "elections", "hold"))
+        parts = map(reader.part, ("open", "running", "elections", HOLD))
         snapshot = read_again(reader, self._jobs.records, *parts)
         self._jobs.update_times()
         opened, running, elections, held = snapshot.ranges

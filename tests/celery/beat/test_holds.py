@@ -11,6 +11,7 @@ from jobguard import Client, observe, schedules
 from jobguard.celery.beat.leader_store import Stale
 from jobguard.operate.holds import hold_state
 from jobguard.runs.holds import MARGIN, Hold
+from jobguard.runs.keys import HOLD
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Ground, Open, Verdict
 from tests.celery.stage import START, Stage, job
@@ -22,7 +23,7 @@ from tests.harness.workers import Bench, until
 def hold(stage: Stage, until_s: float, **how: Any) -> None:
     end = START + timedelta(seconds=until_s)
     record = Hold(id="1", by="ann", since=stage.now, covers_from=stage.now - MARGIN, until=end, **how)
-    stage.client.put(stage.keys.key("hold", "record"), encode(record))
+    stage.client.put(stage.keys.key(HOLD, "record"), encode(record))
 
 
 def by_hand(stage: Stage, deadline_s: float) -> None:
@@ -98,9 +99,9 @@ def test_a_run_that_has_begun_gets_its_rerun_so_that_the_wait_can_end(stage: Sta
 def test_without_the_store_a_beat_still_obeys_the_hold_that_it_has_confirmed(stage: Stage) -> None:
     leader = stage.term(job(no_quorum="run-unguarded"))
     hold(stage, 200, renewed_until=START + timedelta(seconds=30))
-    stage.client.put(stage.keys.key("hold", "process"), b"1")
+    stage.client.put(stage.keys.key(HOLD, "process"), b"1")
     leader.read_hold()
-    assert stage.client.get(stage.keys.key("hold", "obeyed"))
+    assert stage.client.get(stage.keys.key(HOLD, "obeyed"))
     offline = stage.offline(leader, {})
     stage.at(199)
     offline.send_due()

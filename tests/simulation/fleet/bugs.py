@@ -294,7 +294,7 @@ _BUGS = [
         "jobguard.celery.beat.term",
         "Term._begin",
         r"""
--            keys.prefix("controls"): True,  # `OfflineSender` cannot ask whether a job is paused
+-            keys.prefix("controls"),  # `OfflineSender` cannot ask whether a job is paused
 """,
         Temper(
             faults=("pause", "lose_quorum"),

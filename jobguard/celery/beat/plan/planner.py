@@ -32,6 +32,7 @@ from jobguard.inputs.masking import error_text
 from jobguard.jobs.times import next_look
 from jobguard.runs import beat_transactions
 from jobguard.runs.holds import HoldState
+from jobguard.runs.keys import HOLD
 from jobguard.runs.records.run import Done, Open
 from jobguard.runs.records.schedule import Control, Cursor
 from jobguard.runs.restore import is_from_backup, may_have_run_until
@@ -114,9 +115,9 @@ class Planner:
     def read_hold(self) -> None:
         """Find out whether a deploy holds the jobs, and confirm a new hold to the process that waits."""
         store, keys = self.store, self.store.keys
-        self.definitions.hold = state = HoldState.of(keys, store.client.prefix(keys.prefix("hold")).kvs)
+        self.definitions.hold = state = HoldState.of(keys, store.client.prefix(keys.prefix(HOLD)).kvs)
         if (hold := state.active(store.clock())) and state.obeyed != hold.id:
-            store.send(only_if([store.fence.holds()], put_op(keys.key("hold", "obeyed"), hold.id.encode())))
+            store.send(only_if([store.fence.holds()], put_op(keys.key(HOLD, "obeyed"), hold.id.encode())))
             logger.info("jobguard: %s holds all jobs, so no new run starts", hold.who)
 
     def reload_jobs(self, *names: str) -> None:
