@@ -117,6 +117,8 @@ def _pause(last: Reported, present: Present, remind: timedelta | None) -> timede
 
 def event_of(job: JobHealth) -> str:
     """Return the event of a job's problem; empty if it has none that ever raises an alarm."""
+    if job.kind is Kind.REPLACED:  # the webhook has no report, so it gets the event of the run's verdict
+        return KINDS[job.state].row.event
     return job.kind.row.event if job.kind else ""
 
 
@@ -296,7 +298,7 @@ def _raises(kind: Kind, job: JobHealth) -> bool:
     """Whether people get an alarm for a job's problem of this kind. Otherwise the daily report has it."""
     if kind is Kind.FAILS_OFTEN:
         return job.about.alert_after == 1 and not job.silenced_until
-    return is_alarming(job) and not job.has_routine_failure
+    return ALARM in kind.row.outlet and is_alarming(job) and not job.has_routine_failure
 
 
 def _first_report(

@@ -89,11 +89,11 @@ class Notify:
         if not settled or any(each.kind is Kind.ALL_GONE for each in concerns):
             return  # a report would lack the jobs, which may come back
         alarms = self._open.values()
-        if self._named.reported_at < due:
+        if report := reports.after_outage(self._named, jobs, alarms, view.at):
+            self._write(self._send_report(report, jobs, view.at))  # first, or the daily one would bury it
+        elif self._named.reported_at < due:
             report = reports.daily(self._named, concerns, jobs, alarms) if self._report_at else None
             self._write(self._send_report(report or Report({}, is_daily=True), jobs, view.at))
-        elif report := reports.after_outage(self._named, jobs, alarms, view.at):
-            self._write(self._send_report(report, jobs, view.at))
         elif stored is None:  # so that the next report is due, also after a restart
             self._write([self._note_named({}, view.at)])
 

@@ -302,6 +302,15 @@ def test_an_outage_of_more_jobs_than_the_record_can_name_is_reported_once(
         assert len(team.news() + team.news()) == 1, outage
 
 
+def test_an_outage_that_has_delayed_the_daily_report_has_its_own_message(
+    team: Team, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reports, "_SETTLED", timedelta())
+    team.end("poll", Verdict.MISSED, 3000, ground=Ground.NO_BEAT)
+    team.end("poll")
+    assert team.next_morning() + team.news() == ["The beat plans jobs again, but has missed 1 run of poll"]
+
+
 def test_the_report_has_acknowledged_problems_but_not_those_that_have_reminders(team: Team) -> None:
     team.play("poll", "x")
     team.play("digest", "y")

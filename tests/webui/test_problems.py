@@ -282,7 +282,7 @@ CASES = {
     Kind.LOST: Case(lambda s: s.ends(Verdict.LOST, "attempt 1 on h pid 1 was lost: killed"), "lost"),
     Kind.LATE: Case(lambda s: s.ends(Verdict.LATE, recovery.NO_WORKER), "late"),
     Kind.REPLACED: Case(
-        lambda s: (s.ends(Verdict.LATE, recovery.NO_WORKER), s.waits(-60)), urgent=False, alarm=False
+        lambda s: (s.ends(Verdict.LATE, recovery.NO_WORKER), s.waits(-60)), "late", urgent=False, alarm=False
     ),
     Kind.NEVER_SENT: Case(lambda s: s.ends(Verdict.LATE, recovery.NOT_PUBLISHED), "late"),
     Kind.MISSED: Case(lambda s: s.ends(Verdict.MISSED), "missed", urgent=False),
