@@ -221,7 +221,8 @@ class Writer:
             yield f"Disabled: {_some(disabled, _JOBS_NAMED)}"
         succeeded = [name for name in alarm.jobs if name in jobs and not jobs[name].disabled]
         if succeeded and not (repeat and len(alarm.jobs) == 1):  # that would read as if its work was done
-            label = "Succeeded" if len(alarm.jobs) < JOBS_KEPT else "Succeeded, among others"
+            label = "Later runs have succeeded" if repeat else "Succeeded"
+            label += ", among others" * (len(alarm.jobs) >= JOBS_KEPT)
             yield f"{label}: {_some(succeeded, _JOBS_NAMED)}"
         if removed := [name for name in alarm.jobs if name not in jobs]:
             yield f"Removed: {_some(removed, _JOBS_NAMED)}"

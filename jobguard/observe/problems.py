@@ -194,7 +194,7 @@ class Kind(StrEnum):
         state="not started",
     )
     ABANDONED = _job(
-        "abandoned", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason",
+        "abandoned", URGENT, "lost", "A run of {job} was lost", "Runs of {jobs} were lost for one reason",
         fix="{again}; to abandon the run instead: jobguard runs stop {name}",
         state="lost",
     )
@@ -220,7 +220,7 @@ class Kind(StrEnum):
         several="Subtasks of {jobs} are outstanding",
         fix="nothing yet, because they may be waiting or running; check that a worker consumes their queue",
     )
-    LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "{jobs} were lost for one reason")
+    LOST = _job("lost", URGENT, "lost", "A run of {job} was lost", "Runs of {jobs} were lost for one reason")
     LATE = _job("late", URGENT, "late", "{job} did not run", "{jobs} did not run")
     REPLACED = _job(
         "replaced", UNDONE, "", "A run of {job} did not start, and a newer one follows",

@@ -18,7 +18,7 @@ _PHRASES: dict[str, str] = {
     What.DROPPED: "{runs} {were} dropped, because no worker started {them} in time",
     What.MISSED: "{runs} {were} missed",
     What.PAUSED: "{runs} {were} skipped in a pause",
-    What.HELD: "{runs} {were} skipped in a hold",
+    What.HELD: "{runs} {were} skipped while a deploy held all jobs",
     What.STOPPED: "{runs} {were} stopped by an operator",
     What.UNKNOWN: "{runs} may not have taken place",
     What.SUBTASKS: "{subtasks} of {runs} did not succeed",
