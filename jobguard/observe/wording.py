@@ -122,7 +122,7 @@ def why_ended(done: Done, zone: str = "UTC") -> str:
             return f"Ran{at} as attempt {done.n}{lost}{because}.{killed if done.killed else ''}"
         case Verdict.FAILED:
             error = done.error or done.reason or "no error recorded"
-            return f"Failed{at} as attempt {done.n}{lost}: {error}."
+            return f"Failed{at} as attempt {done.n}{lost}: {error.removesuffix('.')}."
         case Verdict.SKIPPED if blocking := done.run_in_the_way:
             how = detail if ground is Ground.IN_THE_WAY else "in its way"
             return f"Not started: the run due at {clock(blocking.nominal, zone)} was {how}."

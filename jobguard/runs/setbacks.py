@@ -134,8 +134,9 @@ class Recent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
     """Return the record with one more verdict."""
+    run = _as_repeat(recent, done)
     if done.verdict is Verdict.RAN:
-        recent = after_success(recent, done.occurrence, done.finished)
+        recent = after_success(recent, run, done.finished)
         what = What.RERUN if done.lost else None
     else:
         what = _BY_GROUND.get(done.read_reason()[0], _BY_VERDICT.get(done.verdict))
@@ -148,7 +149,7 @@ def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
         # The detail of a run that has waited for its subtasks has only their counts.
         cause = error if done.read_reason()[0] is Ground.SUBTASKS else detail
         recent = after_failure(recent, done.job, f"{what} {cause}", error, done.finished)
-    if repeats_setback(recent, done.occurrence):
+    if repeats_setback(recent, run):
         return recent
     new = Setback(what=what, due=done.nominal, at=done.finished, until=done.until, error=error)
     new = replace(new, runs=max(done.count, 1), is_more=not done.count)
@@ -157,6 +158,16 @@ def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
         if last.what == what and is_unbroken and _hour(last) == _hour(new):
             recent, new = replace(recent, setbacks=recent.setbacks[:-1]), last.and_then(new)
     return with_setback(recent, new)
+
+
+def _as_repeat(recent: Recent | None, done: Done) -> Occurrence:
+    """Take a run that an operator has started after a bad one for its repeat. It is meant to do that work."""
+    run = done.occurrence
+    if recent and recent.setbacks and done.trigger == "manual" and run == run.original:
+        last = recent.setbacks[-1]
+        if last.what != What.RERUN and not (recent.succeeded_at and recent.succeeded_at >= last.at):
+            return Occurrence(run.job, last.last_due + timedelta.resolution)
+    return run
 
 
 def after_success(recent: Recent | None, run: Occurrence, at: datetime) -> Recent | None:

@@ -68,6 +68,14 @@ def test_only_a_repeat_that_succeeds_makes_up_for_a_run() -> None:
     assert undone(*twice, repeat(5, of=1), repeat(6, of=0)) == {}
 
 
+def test_a_run_by_hand_stands_in_for_the_latest_bad_run_unless_the_job_has_succeeded_since() -> None:
+    by_hand = run(5, trigger="manual")
+    assert undone(run(0, FAILED), run(4, FAILED, trigger="manual"), by_hand) == {}
+    assert undone(run(0, FAILED), run(1, FAILED), by_hand) == {"failed": 1}
+    assert undone(run(0, FAILED), run(1), by_hand) == {"failed": 1}
+    assert undone(run(4, FAILED, trigger="manual"), run(5)) == {"failed": 1}
+
+
 def test_the_record_ends_after_two_good_days_but_not_before_the_first_success() -> None:
     assert record(run(0, FAILED), *(run(hour * HOUR) for hour in range(1, 48)))
     assert record(run(0, FAILED), *(run(hour * HOUR) for hour in range(1, 52))) is None
