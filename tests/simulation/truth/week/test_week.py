@@ -28,7 +28,7 @@ from tests.simulation.truth.week.team import (
     draw,
 )
 
-SURPLUS_OF_0_4 = 440  # in its median week
+SURPLUS_OF_0_4 = 436  # the median of 200 weeks
 
 
 def simulate(*arguments: str) -> str:
