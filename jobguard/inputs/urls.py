@@ -64,10 +64,11 @@ def split_login(urls: Iterable[str]) -> UrlLogin:
         if len(urls) > 1 or re.search(r"[,\s][\"']?\w+://", urls[0]):
             raise ValueError("a database's URL must be the only endpoint")
         return _split_database_login(urls[0])
-    if not all(map(_may_be_node, urls)):
+    if wrong := [url for url in urls if not _may_be_node(url)]:
+        has_no_secret = len(urls) == 1 and re.fullmatch(r"[a-z+]+://[\w.-]+", wrong[0])
         raise ValueError(
             f"write a database's address as {_DATABASE_FORM}, with nothing before it, and a node's as "
-            "http://host:port"
+            f"http://host:port{f', not {wrong[0]!r}' if has_no_secret else ''}"
         )
     parts = [_parts(url) for url in urls]
     logins = {login for _, login, _ in parts if login}

@@ -35,7 +35,9 @@ SECRET = "s3cr3t"
 
 _AS_A_NAME = "".join(f"(?<!{word} )" for word in ("with", "without", "switch", "upgrade", "and"))
 _OPTION = r"--(?:reason|verdict) \w+|--[\w-]+"
-_ARGUMENT = rf"""(?:{_OPTION}|[A-Z]+\b|"[^"]+"|[\w:-]*\d[\w:-]*|digest|backup|old|removed|emptied|gone)"""
+_ARGUMENT = (
+    rf"""(?:{_OPTION}|[A-Z]+\b|"[^"]+"|[\w:-]*\d[\w:-]*|digest|backup|old|removed|emptied|gone|publication)"""
+)
 _SHOWING = (["runs", "show"], ["locks", "list"], ["workers"], ["leaders"])
 
 
@@ -82,7 +84,8 @@ def test_the_commands_for_a_problem_show_it_on_any_store(
     CASES[problem].stage(scene)
     (concern,) = observe.status(client).attention
     for words in commands(concern.fix.replace("celery.backend_cleanup", "JOB")):
-        assert words[0] not in ("cluster", "store"), "PostgreSQL has no nodes, and a venv may lack the extra"
+        is_for_nodes = words[0] in ("cluster", "store") and words != ["cluster", "sql"]
+        assert not is_for_nodes, "PostgreSQL has no nodes, and a venv may lack the extra"
         if words[:2] in _SHOWING:
             shown = scene.paste(shlex.join(["jobguard", *words]))
             assert shown.exit_code == 0, shown.output

@@ -36,7 +36,7 @@ ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 # These pages' programs need processes of their own, or other libraries.
-WHOLE_PROGRAMS = ("ten-servers.md", "other-schedulers.md", "tutorial.md")
+WHOLE_PROGRAMS = ("ten-servers.md", "other-schedulers.md", "tutorial.md", "django-app.md")
 
 
 @contextlib.contextmanager
@@ -147,8 +147,8 @@ def test_what_the_pages_show_in_python_runs(
         if page.name in WHOLE_PROGRAMS:
             continue
         for block in blocks(page, "python"):
-            # The tests of fencing and of subtasks run such code.
-            if re.search(r"fencing\.(django|redis)|send_mail\.delay", block):
+            # The tests of fencing, of subtasks, of the mounts and of `trigger --wait` run such code.
+            if re.search(r"fencing\.(django|redis)|send_mail\.delay|create_app\(|wait_for\(", block):
                 continue
             exec(compile(block.replace("http://127.0.0.1:2379", bench.store.url), page, "exec"), scope)
             for name in (in_django := scope.pop("CELERY_JOBGUARD_JOBS", {})):

@@ -32,7 +32,9 @@ def test_runs_may_have_started_until_the_restore_was_noticed_by_the_later_clock(
 ) -> None:
     cursor = Cursor(nominal=at(-3600), nonce="", cluster=written_in)
     replaced_at = 0.0 if replaced is None else at(replaced).timestamp()
-    found = restore.may_have_run_until(cursor, "new", replaced_at=replaced_at, clock_offset=offset, now=NOW)
+    found = restore.may_have_run_until(
+        cursor, "new", restore.Past(), replaced_at=replaced_at, clock_offset=offset, now=NOW
+    )
     assert found == (None if until is None else at(until))
 
 

@@ -251,7 +251,7 @@ CASES = {
         lambda s: (ended(s.client, *(done("digest", 86400 * day) for day in (3, 2, 1))), s.awaits(3600)),
         "hanging",
     ),
-    Kind.RETRYING: advice(lambda s: s.waits(60, r=1, retry_at=after(60), retries=ONE_RETRY)),
+    Kind.RETRYING: advice(lambda s: s.waits(60, r=1, retry_at=after(86400), retries=ONE_RETRY)),
     Kind.KEEPS_RETRYING: Case(lambda s: s.waits(r=37, retry_at=after(60), retries=MANY_RETRIES), "hanging"),
     Kind.SUBTASKS_KEEP_RETRYING: Case(
         lambda s: s.hears_nothing(
@@ -282,7 +282,7 @@ CASES = {
     Kind.LOST: Case(lambda s: s.ends(Verdict.LOST, "attempt 1 on h pid 1 was lost: killed"), "lost"),
     Kind.LATE: Case(lambda s: s.ends(Verdict.LATE, recovery.NO_WORKER), "late"),
     Kind.REPLACED: Case(
-        lambda s: (s.ends(Verdict.LATE, recovery.NO_WORKER), s.waits(-60)), "late", urgent=False, alarm=False
+        lambda s: (s.ends(Verdict.LATE, recovery.NO_WORKER), s.runs(5)), "late", urgent=False, alarm=False
     ),
     Kind.NEVER_SENT: Case(lambda s: s.ends(Verdict.LATE, recovery.NOT_PUBLISHED), "late"),
     Kind.MISSED: Case(lambda s: s.ends(Verdict.MISSED), "missed", urgent=False),

@@ -31,6 +31,12 @@ TOO_LONG = ("trouble", ["keeps retrying"], ["hanging"])
 SUBTASKS_TOO_LONG = ("trouble", ["subtasks keep retrying"], ["hanging"])
 
 
+@pytest.fixture(autouse=True)
+def time_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The records count from `NOW`, which may be minutes ago. A retry that is due soon must not be late."""
+    monkeypatch.setattr("jobguard.etcd.client.EtcdClient.store_time", lambda _: NOW)
+
+
 def standing(scene: Scene) -> tuple[str, list[str], list[str]]:
     """Return what `status` says, and the events for the webhook."""
     status, view = observe.status(scene.client), observe.overview(scene.client)

@@ -29,7 +29,7 @@ def test_a_late_run_names_its_deadline_and_what_kept_the_workers_busy(stage: Sta
     stage.recover(leader)
     stage.client.delete(stage.keys.worker("w1@h1"))  # the verdict keeps what was true then
     assert [each.read_reason()[0] for each in stage.done()] == [Ground.NO_WORKER]
-    (late,) = [each for each in status_of(stage).attention if each.kind == "late"]
+    (late,) = [each for each in status_of(stage).attention if each.state == "late"]
     assert late.text.startswith(
         "Not started: no worker started it before its start_deadline. Its deadline was 2026-11-24 02:01:30 "
         "UTC, 30 s after it was due. When it was dropped, a worker had its message, and w1@h1 was busy with "

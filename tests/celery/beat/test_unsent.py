@@ -16,6 +16,8 @@ from tests.celery.stage import ANN, Stage, concerns, operators, problems, source
 from tests.harness.sample_records import NOT_SOON
 from tests.harness.workers import PATIENCE_S, until
 
+MISSED_SOME = "Some runs have gone wrong in the last day"
+
 
 @pytest.fixture(autouse=True)
 def one_job_each_minute(app: Celery) -> None:
@@ -146,7 +148,7 @@ def test_a_schedule_class_that_raises_stops_only_its_job(stage: Stage, app: Cele
     assert concern.text == "invoices: planning it fails (FileNotFoundError: holidays.json)."
     assert alarms(stage) == ["No beat sends invoices"]
     workdays.is_missing = False
-    assert (jobs_that_run(stage, tick, 195), problems(stage)) == (["invoices", "work"], [])
+    assert (jobs_that_run(stage, tick, 195), problems(stage)) == (["invoices", "work"], [MISSED_SOME])
 
 
 def test_a_run_that_a_schedule_class_has_cost_does_not_blame_the_beats(stage: Stage, app: Celery) -> None:
@@ -179,4 +181,4 @@ def test_a_schedule_class_that_hangs_stops_only_its_job(
     assert "Workdays.is_due has not returned" in concern.text
     workdays.has_answered.set()
     until(lambda: "jobguard-schedule" not in {each.name for each in threading.enumerate()}, "it returns")
-    assert (jobs_that_run(stage, tick, 120), problems(stage)) == (["invoices", "work"], [])
+    assert (jobs_that_run(stage, tick, 120), problems(stage)) == (["invoices", "work"], [MISSED_SOME])

@@ -55,7 +55,7 @@ def test_a_run_that_the_other_beat_did_not_send_is_caught_up(played: Played, sch
 def test_a_renamed_row_that_loses_its_policy_runs_and_is_reported(played: Played) -> None:
     seen = played("django")["renamed"]
     assert (seen["before"], seen["runs"]) == ([], ["03:00 jobguard hourly"])
-    assert seen["problems"] == ["The policy for every belongs to no job"]
+    assert seen["problems"] == ["The policy for every belongs to no job", "every is gone from the schedule"]
 
 
 def test_the_policy_of_a_disabled_or_finished_row_is_not_stale(played: Played) -> None:

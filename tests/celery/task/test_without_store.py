@@ -37,6 +37,8 @@ from tests.harness.beats import beats
 from tests.harness.stores import Node, etcd
 from tests.harness.workers import Bench, until
 
+LIMITS = {"app": SimpleNamespace(conf=None), "time_limit": 60, "soft_time_limit": 50}
+
 pytestmark = pytest.mark.covers("no_quorum", "P12")
 
 
@@ -98,11 +100,11 @@ def test_a_run_that_needs_its_turn_or_whose_process_was_suspended_is_left_unclai
 
     process: Any = SimpleNamespace(
         policy=lambda job: policy_of({job: {"no_quorum": "run-unguarded"}}, job),
-        client=SimpleNamespace(txn=txn),
+        client=SimpleNamespace(txn=txn, key=str, urls=Settings().endpoints),
         keys=Keys("default"),
         settings=Settings(),
     )
-    task, request = SimpleNamespace(name="t", acks_late=False), Context(id="1", retries=0)
+    task, request = SimpleNamespace(name="t", acks_late=False, **LIMITS), Context(id="1", retries=0)
 
     def without_store() -> object:
         ours = header("default", Occurrence("work", START), 1, without_store=True)
@@ -134,7 +136,7 @@ def test_a_retry_of_a_body_that_ran_unguarded_runs_at_once(stage: Stage, directo
     def deliver(retries: int) -> object:
         request = Context(id="1", retries=retries, hostname="w1@test")
         told = header(keys.namespace, Occurrence("work", stage.now), 1)
-        task = SimpleNamespace(name="t", acks_late=False)
+        task = SimpleNamespace(name="t", acks_late=False, **LIMITS)
         return claiming.claim(process, Delivery.read(task, request, told))
 
     try:
@@ -152,7 +154,7 @@ def test_a_skipped_retry_ends_the_run_if_the_one_before_ran_unguarded(
     directory.lease_file().write(WorkerLease(bench.client.grant(600).id, boottime() + 600, 600))
     process = PoolProcess(Settings(endpoints=(bench.store.url,), namespace=bench.namespace), directory)
     retried, running = bench.plan("work", "t"), bench.plan("work", "t")
-    task = SimpleNamespace(name="t", acks_late=False, ignore_result=True, backend=Mock())
+    task = SimpleNamespace(name="t", acks_late=False, ignore_result=True, backend=Mock(), **LIMITS)
 
     def deliver(occurrence: Occurrence, retries: int) -> object:
         request = Context(id=occurrence.stamp, retries=retries, hostname="w1@test")
@@ -229,7 +231,7 @@ def test_a_body_that_ran_unguarded_has_a_verdict_unless_another_message_follows(
     request = Context(
         id="1", retries=1, hostname="w1@test", **{NAME: Notes(body=body_end.BodyFacts(**noted))}
     )
-    task = SimpleNamespace(name="t", acks_late=False)
+    task = SimpleNamespace(name="t", acks_late=False, **LIMITS)
     delivery = Delivery.read(task, request, header("default", Occurrence("work", START), 1))
 
     def body() -> None:
