@@ -15,6 +15,7 @@ from jobguard.errors import JobguardError, OutcomeUnknown
 from jobguard.observe.facts.beats import schedulers
 from jobguard.observe.facts.schedules import defined
 from jobguard.observe.wording import named
+from jobguard.operate.holds import hold_state
 from jobguard.runs.records.schedule import StoredSchedule
 
 
@@ -85,6 +86,8 @@ def _stored(client: Client, job: str) -> StoredSchedule | None:
 
 def _trigger(client: Client, job: str, actor: schedules.Actor) -> tuple[int, str]:
     warning = observe.overlap(client, job) if schedulers(client).leading else "It waits until a beat leads."
+    if hold := hold_state(client).active(client.store_time()):
+        warning = f"It waits until the hold by {hold.who} has ended."
     run = schedules.trigger(client, job, actor=actor)
     text = format_html("{} of “{}” is planned. {}", links.to_run(run, "A new run"), job, warning)
     return messages.WARNING if warning else messages.SUCCESS, text

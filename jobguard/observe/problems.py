@@ -427,11 +427,10 @@ class Kind(StrEnum):
         fix="nothing, if a deploy is in progress. To end the hold now: jobguard hold --end",
     )
     HOLD_EXPIRED = KindRow(
-        "hold expired", SCHEDULE, ADVICE, "A hold has expired before its deploy ended it",
+        "hold expired", SCHEDULE, UNDONE, "A hold has expired before its deploy ended it",
         text="The hold by {who} ended at {end}, because {why}. Jobs have been starting again since then.",
-        fix="check that the deploy has finished, and that no job ran during its migration. This advice ends "
-        "after a day, or with: jobguard hold --end",
-        told_by=REPORT,
+        fix="check whether the deploy has finished; jobguard runs list shows the runs that may have met its "
+        "migration. This problem ends after a day, or with: jobguard hold --end",
     )
     SILENCED = KindRow(
         "silenced", SCHEDULE, ADVICE, "{jobs_are} silenced",
@@ -555,7 +554,14 @@ ABSENT = (*WITHDRAWN, Kind.PAUSED, Kind.SILENCED)
 CLOSABLE = (Kind.SUBTASKS_FAILED, Kind.SUBTASKS_LOST, Kind.SUBTASKS_NOT_REPORTED)
 """The problems that an operator can close, because their task may never be sent again."""
 
-NEVER_RECOVER = (Kind.UNGUARDED, Kind.WITHOUT_JOB, Kind.ENDED_WITHOUT_JOB, Kind.RESTORED, Kind.ALL_GONE)
+NEVER_RECOVER = (
+    Kind.UNGUARDED,
+    Kind.WITHOUT_JOB,
+    Kind.ENDED_WITHOUT_JOB,
+    Kind.RESTORED,
+    Kind.ALL_GONE,
+    Kind.HOLD_EXPIRED,
+)
 """The problems about runs that also disappear if the work was not done."""
 
 KINDS = {kind.row.name: kind for kind in Kind}

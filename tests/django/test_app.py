@@ -4,6 +4,7 @@ import json
 import re
 import socket
 from collections.abc import Iterator
+from datetime import timedelta
 from html import unescape
 
 import pytest
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 from jobguard import Client, observe, schedules
 from jobguard.observe.facts.schedules import defined
 from jobguard.operate import people
+from jobguard.operate.holds import KeptHold
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.run import Verdict
 from jobguard.runs.records.schedule import DJANGO_CELERY_BEAT
@@ -179,6 +181,11 @@ def test_the_button_starts_a_guarded_run_and_no_ordinary_call(site: Site, server
     )
     assert triggered(site.client) == [("schedule manual", "zoë")]
     assert "an ordinary call" not in server.log.read_text()
+    kept = KeptHold(site.client, ANN, lasts=timedelta(hours=1), ttl_s=600)
+    try:
+        assert "It waits until the hold by ann" in run_selected(server.browser("zoë"), "manual")
+    finally:
+        kept.end()
 
 
 def test_no_row_runs_with_former_arguments(site: Site, servers: dict[str, Server]) -> None:

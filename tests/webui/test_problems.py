@@ -334,7 +334,9 @@ CASES = {
     Kind.GONE: advice(lambda s: s.put(s.keys.key("gone", "old"), GONE)),
     Kind.PAUSED: advice(lambda s: s.paste("jobguard pause digest --reason migration")),
     Kind.HELD: advice(lambda s: s.put(s.keys.key(HOLD, "record"), hold_until(NOW + 24 * HOUR))),
-    Kind.HOLD_EXPIRED: advice(lambda s: s.put(s.keys.key(HOLD, "record"), hold_until(NOW - HOUR))),
+    Kind.HOLD_EXPIRED: Case(
+        lambda s: s.put(s.keys.key(HOLD, "record"), hold_until(NOW - HOUR)), urgent=False
+    ),
     Kind.SILENCED: advice(lambda s: s.paste("jobguard acknowledge digest --until 3d")),
     Kind.TOO_LARGE: advice(lambda s: s.patch.setattr("jobguard.observe.health.attention.JOBS_MAX", 0)),
     Kind.LONG_NAMES: advice(lambda s: s.job("é" * 501)),
