@@ -24,7 +24,7 @@ from jobguard.etcd.txn import delete_op, put_op
 from jobguard.etcd.wire import RequestOp
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.problems import Kind
+from jobguard.observe.problems import END_IF_ACKNOWLEDGED, Kind
 from jobguard.observe.reader import Reader
 from jobguard.observe.records_by_job import RecordsByJob, read_again
 from jobguard.observe.views.overview import Overview
@@ -131,7 +131,7 @@ class Notify:
                 yield from self._put(self._writer.closed(each, now), each, on_call)
         for each in closed:
             yield delete_op(self._keys.alarm(each.cause))
-            if each.state != Kind.ENDED_WITHOUT_JOB:  # without its acknowledgement, it would come back
+            if each.state not in END_IF_ACKNOWLEDGED:
                 yield delete_op(self._keys.acknowledged(each.cause))
 
     def _send_report(self, report: Report, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:

@@ -31,6 +31,7 @@ def plain(text: str, most: int = _LINE_MAX) -> str:
     """Return one line that looks like `text`, and that no service reads as markup or as a mention."""
     line = " ".join("".join(each if each.isprintable() else " " for each in text).split())
     line = _EMPHASIS.sub("\N{MODIFIER LETTER LOW MACRON}", _cut(line, most).translate(_LOOK_ALIKES))
+    line = line.replace(" \N{BROKEN BAR} psql ", " | psql ")  # our own command, in an error or a fix
     return _BREAK_AFTER.sub(rf"\g<0>{_INVISIBLE}", line)
 
 

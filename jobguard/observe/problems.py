@@ -24,6 +24,10 @@ RENEW = (
     "jobguard cluster renew --out DIR"
 )
 STORE_FIRST = "fix the store first: no beat can be elected until the store accepts writes"
+RESTORE_FIRST = (
+    "the database has none of jobguard's tables. If you are about to restore it, start nothing until that is "
+    "done. Otherwise start a beat with JOBGUARD_ENABLED=1"
+)
 _ONLY_IF_NOT = "only if it did not: jobguard runs again JOB DUE"  # pasted as it is, this starts nothing
 _OR_CLOSE = (
     "A later run also ends this problem, if the same task succeeds in it. If nothing is left to do, close "
@@ -535,6 +539,9 @@ DATA_LOST = (Kind.EMPTIED, Kind.LOST_WRITES)
 
 NEIGHBOURS = (Kind.BACKUP_ROLE, Kind.PUBLICATION)
 """What jobguard's schema may do to a database's other tools. Only a person knows whether it does."""
+
+END_IF_ACKNOWLEDGED = (Kind.ENDED_WITHOUT_JOB, Kind.LOST_WRITES, *NEIGHBOURS)
+"""The problems that no run can end. They come back if their acknowledgement is deleted."""
 
 DISMISSIBLE = (*DATA_LOST, *NEIGHBOURS)
 """The problems of a store that works. They hide no other problem, and end by an acknowledgement."""

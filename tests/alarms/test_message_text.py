@@ -16,6 +16,7 @@ from jobguard.alarms.message_text import Writer
 from jobguard.alarms.plain_text import fitted, pasteable, plain
 from jobguard.alarms.shell import Shell
 from jobguard.observe.wording import clock
+from jobguard.postgres.schema import APPLY
 from jobguard.runs.records.run import Verdict
 from tests.alarms.desk import ANN, Desk, chat_texts, chat_url, work
 from tests.harness.receiver import Receiver
@@ -142,3 +143,8 @@ def test_an_alarm_with_links_says_nothing_of_shells_and_files(
     link = "Run" if jobs else "Web UI"
     assert [each.partition(":")[0] for each in lines][2:] == [link, "Since", "Acknowledge"]
     assert "sudo" in writer.about_store("app1", "refused", view.at).body, "no page works without the store"
+
+
+def test_the_command_that_applies_the_schema_keeps_its_pipe() -> None:
+    assert APPLY in plain(f"it is gone | run: {APPLY}")
+    assert (APPLY in pasteable(APPLY), "|" in plain("a | b ||c||")) == (True, False)

@@ -25,6 +25,7 @@ from jobguard.doctor.store import check_store
 from jobguard.errors import ConfigurationError, Unavailable
 from jobguard.observe.facts.alarms import alarms
 from jobguard.observe.facts.schedules import defined
+from jobguard.observe.problems import KINDS
 from jobguard.operate import users
 from jobguard.operate.acknowledge import acknowledge
 from jobguard.runs.keys import Keys
@@ -38,6 +39,7 @@ from tests.harness.receiver import Receiver
 from tests.harness.sample_records import done, ended, occurrence
 from tests.harness.stores import eventually, running
 from tests.processes.changes import data_dir
+from tests.webui.test_problems import CASES, Scene
 
 TWELVE = [f"job-{number:02}" for number in range(12)]
 
@@ -469,3 +471,16 @@ def test_a_later_success_does_not_settle_a_run_that_a_restore_left_in_doubt(
     in_doubt = "The store was restored, and it is unknown whether invoices ran"
     assert titles(service) == [in_doubt, f"Closed: {in_doubt}"]
     assert "does not mean that the work was done" in chat_texts(service)[-1]
+
+
+@pytest.mark.parametrize("kind", ["lost writes", "backup role", "publication"])
+def test_a_warning_that_an_acknowledgement_has_ended_does_not_come_back(
+    kind: str, client: Client, desk: Desk, service: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    CASES[KINDS[kind]].stage(Scene(client, monkeypatch))
+    beat = desk.sender(notify=(chat_url(service),))
+    work(beat)
+    acknowledge(client, kind, actor=ANN)
+    work(beat, beat, beat)
+    assert len(service.requests) == 1
+    assert kind not in [each.kind for each in observe.status(client).attention]

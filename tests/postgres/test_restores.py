@@ -154,6 +154,7 @@ def test_a_command_that_only_reads_creates_no_schema(url: str, admin: Admin, lin
     assert without.exit_code == run(url, line).exit_code
     assert "Error" not in without.output
     assert "All is well" not in without.output
+    assert line != "status" or "start nothing until that is done" in without.output
 
 
 def test_a_command_that_writes_creates_the_schema(url: str) -> None:

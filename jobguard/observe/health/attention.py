@@ -22,7 +22,7 @@ from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.health.job_health import JobHealth, failing_often, need_beat
 from jobguard.observe.health.store_health import Cluster, store_concerns
 from jobguard.observe.health.undone import undone_runs
-from jobguard.observe.problems import ABSENT, BEATS, STORE_FIRST, WORST, Kind
+from jobguard.observe.problems import ABSENT, BEATS, RESTORE_FIRST, STORE_FIRST, WORST, Kind
 from jobguard.observe.wording import named, sentence, what_outage_did
 from jobguard.runs.keys import stamp
 from jobguard.runs.records.alarm import WEBHOOK
@@ -92,7 +92,7 @@ def attention(
         blocked = (late.state,)
     held_up = [each for each in jobs if each.state in blocked]
     found = [
-        *(_beats(beat, held_up, store_is_down=cluster.health == "down") if beat or need_beat(jobs) else ()),
+        *(_beats(beat, held_up, cluster) if beat or need_beat(jobs) else ()),
         *(() if has_workers else _no_workers(jobs)),
         *of_workers,
         *_loose_ends(loose_ends or LooseEnds()),
@@ -145,13 +145,16 @@ def headline(concerns: Sequence[Concern], jobs: int, nothing_runs: str = "") -> 
 # --- the problems of the beats, the workers and the schedule --------------------------------------
 
 
-def _beats(beat: Leader | None, unplanned: Sequence[JobHealth], *, store_is_down: bool) -> Iterator[Concern]:
+def _beats(beat: Leader | None, unplanned: Sequence[JobHealth], cluster: Cluster) -> Iterator[Concern]:
+    store_is_down = cluster.health == "down"
     if beat is None:
         due = f" {len(unplanned)} job{'s are' if len(unplanned) > 1 else ' is'} due." if unplanned else ""
         found = system_concern(
             Kind.NO_LEADER, since=_began(unplanned), jobs=[each.job for each in unplanned], due=due
         )
-        yield replace(found, fix=STORE_FIRST) if store_is_down else found
+        yield replace(
+            found, fix=STORE_FIRST if store_is_down else found.fix if cluster.has_tables else RESTORE_FIRST
+        )
     elif not beat.standing_by and not store_is_down:  # without the store, a standby cannot stand for election
         yield system_concern(Kind.ALONE, beat=beat.where)
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.job_health import JobHealth
-from jobguard.observe.problems import CLOSABLE, JOB, NEIGHBOURS, UNDONE, URGENT, Kind
+from jobguard.observe.problems import CLOSABLE, END_IF_ACKNOWLEDGED, JOB, UNDONE, URGENT, Kind
 from jobguard.observe.reader import Reader, readable_by_name
 from jobguard.runs.records.alarm import Acknowledgement
 
@@ -115,9 +115,6 @@ def digest(*parts: object) -> str:
 # --- acknowledgements -----------------------------------------------------------------------------
 
 
-_END_IF_ACKNOWLEDGED = (Kind.ENDED_WITHOUT_JOB, Kind.LOST_WRITES, *NEIGHBOURS)  # no run can end these
-
-
 def with_acknowledgements(
     reader: Reader, concerns: Sequence[Concern], jobs: Sequence[JobHealth]
 ) -> list[Concern]:
@@ -131,7 +128,7 @@ def with_acknowledgements(
         if (found := stored.get(concern.cause)) and applies(found, concern, by_name, now)
         else concern
         for concern in concerns
-        if not (concern.kind in _END_IF_ACKNOWLEDGED and concern.cause in stored)
+        if not (concern.kind in END_IF_ACKNOWLEDGED and concern.cause in stored)
     ]
 
 

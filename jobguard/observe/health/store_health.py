@@ -69,7 +69,8 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
 
     If `health` is `degraded`, the store still serves reads and writes. If it is `down`, it serves no writes.
     `advice` says what to do, the most urgent first. `strays` names the nodes that answer for another cluster.
-    If the store is a database, `postgresql` is its release, and it has no members and no leader.
+    If the store is a database, `postgresql` is its release, and it has no members and no leader. It
+    `has_tables` once a beat or a worker has used it.
     """
 
     health: Health
@@ -83,6 +84,7 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     strays: list[str] = []
     notices: list[Notice] = []
     postgresql: str = ""
+    has_tables: bool = True
 
 
 def cluster(client: Client) -> Cluster:
@@ -130,6 +132,7 @@ def _database(client: Client) -> Cluster:
         revision=int(status.revision),
         notices=[*lost_writes(status, datetime.now(UTC)), *disturbed(status.neighbours)],
         postgresql=status.version,
+        has_tables=bool(status.cluster_id),
     )
 
 
