@@ -79,7 +79,8 @@ def test_a_failed_run_is_shown_with_its_traceback_and_fails_the_doctor(client: C
     attempt = Attempt(n=1, r=0, host="h", pid=1, nonce="x", since=NOW, traceback=traceback)
     put(client, Keys(client.namespace).attempt(failed.occurrence, 1), attempt)
     ended(client, failed, done("digest", 1, Verdict.SKIPPED))
-    assert f"  KeyError: 'price'\n\n{traceback}\n" in run("runs", "show", "digest").stdout
+    no_log = "Log lines: Not recorded. To record them, start the workers with JOBGUARD_RECORD_OUTPUT=1."
+    assert f"  KeyError: 'price'\n\n{no_log}\n\n{traceback}\n" in run("runs", "show", "digest").stdout
     assert run("doctor").exit_code == 1
 
 

@@ -35,7 +35,7 @@ class DatabaseGateway(Gateway):
         self._channel: Channel | None = None
 
     def _open(self) -> Channel:
-        self._channel = self._channel or Channel(self.url, None, time.monotonic() + self._timeout_s)
+        self._channel = self._channel or Channel(self.url, lambda: None, time.monotonic() + self._timeout_s)
         return self._channel
 
     def send(
