@@ -30,7 +30,7 @@ CAUSES_MAX = 3
 KEPT = timedelta(days=2)
 """For how long setbacks are kept. That is longer than from one report to the next, which may be delayed."""
 
-_SETBACKS_MAX, _ERROR_MAX = 40, 200
+_FEW, _SETBACKS_MAX, _ERROR_MAX = 3, 40, 200
 
 
 class What(StrEnum):
@@ -155,7 +155,9 @@ def after_verdict(recent: Recent | None, done: Done) -> Recent | None:
     new = replace(new, runs=max(done.count, 1), is_more=not done.count)
     for last in recent.setbacks[-1:]:  # a job that always fails needs only one setback for each hour
         is_unbroken = not recent.succeeded_at or recent.succeeded_at < last.at
-        if last.what == what and is_unbroken and _hour(last) == _hour(new):
+        # A job that runs each second would fill the record, which is written again after each verdict.
+        is_crowded = len(recent.setbacks) >= _FEW and new.at - last.at < timedelta(minutes=1)
+        if last.what == what and (is_unbroken or is_crowded) and _hour(last) == _hour(new):
             recent, new = replace(recent, setbacks=recent.setbacks[:-1]), last.and_then(new)
     return with_setback(recent, new)
 

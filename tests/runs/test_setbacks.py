@@ -91,3 +91,9 @@ def test_a_job_that_fails_now_and_then_keeps_a_small_record_with_exact_counts_fo
     for since in (START, at(3 * DAY), at(4 * DAY - HOUR)):
         failed = sum(each.verdict is FAILED and each.finished >= since for each in runs)
         assert sum(each.runs for each in recent.setbacks if each.at >= since) == failed
+
+
+def test_a_job_that_loses_every_other_run_of_each_second_keeps_a_short_record() -> None:
+    recent = record(*(run(second / 60, Verdict.LATE if second % 2 else RAN) for second in range(600)))
+    assert recent
+    assert [each.runs for each in recent.setbacks] == [1, 1, 298]
