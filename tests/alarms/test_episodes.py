@@ -259,9 +259,8 @@ def test_a_run_that_a_newer_one_replaces_raises_an_alarm_only_when_the_job_is_ov
 ) -> None:
     def drop(job: str, due_s_ago: float) -> None:
         why = {"ground": Ground.NO_WORKER, "reason": recovery.NO_WORKER} if verdict is Verdict.LATE else {}
-        done = team.end(
-            job, verdict, due_s_ago, finished=datetime.now(UTC) - timedelta(seconds=due_s_ago), **why
-        )
+        due = datetime.now(UTC).replace(microsecond=0) - timedelta(seconds=due_s_ago)
+        done = team.end(job, verdict, nominal=due, finished=due + timedelta(seconds=1), **why)
         newer = Open(n=1, r=0, job=job, nominal=datetime.now(UTC), task="t", published=1)
         put(team.desk.client, Keys(team.desk.client.namespace).open(newer.occurrence), newer)
         assert observe.health_of(team.desk.client, job).state == done.verdict
