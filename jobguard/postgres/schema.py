@@ -3,6 +3,14 @@
 A program refuses a schema with a higher `VERSION`, so only a change that older programs cannot work with
 raises it. Every change raises the `EDITION`. A program upgrades a schema with a lower edition, and uses one
 with a higher edition as it is.
+
+The files in sql/ both create the schema and upgrade it, while older programs use it. So when you change one:
+
+- Raise `EDITION`.
+- Keep each released function, with its arguments and its result. Other arguments make a second function.
+- Add a table instead of a column, because ALTER TABLE waits for a running pg_dump, and so would all jobs.
+  But a new table that is not UNLOGGED stops logical replicas until it exists there, so tell the users.
+- Put a statement that locks a table behind an IF, so that it runs only once.
 """
 
 from pathlib import Path
@@ -12,9 +20,12 @@ import msgspec
 from jobguard.postgres.neighbours import NEIGHBOURS_QUERY
 
 VERSION = 1
-EDITION = 5
+EDITION = 6
 WRITE_LOCK = int.from_bytes(b"jobguard")
 """The number of the advisory lock on which writers take turns."""
+
+# The files in sql/ that install.sql runs, in this order, as a part of its block of PL/pgSQL.
+_PARTS = "tables", "basics", "ranges", "transactions", "leases", "changes", "restarts", "requests"
 
 APPLY = 'jobguard cluster sql | psql "$DATABASE_URL"'
 
@@ -62,10 +73,10 @@ FROM (SELECT) one LEFT JOIN ours ON relname = 'keys'""".encode()
 
 def schema_sql() -> str:
     """Return one statement that creates the schema, or brings it up to this program's edition."""
-    folder = Path(__file__).parent
+    folder = Path(__file__).with_name("sql")
     script = (folder / "install.sql").read_text()
     for name, text in {
-        "definitions": (folder / "schema.sql").read_text(),
+        "definitions": "\n".join((folder / f"{part}.sql").read_text() for part in _PARTS),
         "installed_edition": INSTALLED_EDITION,
         "is_whole": _IS_WHOLE,
         "neighbours": NEIGHBOURS_QUERY,

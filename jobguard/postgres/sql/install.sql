@@ -51,8 +51,6 @@ earlier := ARRAY(SELECT oid FROM pg_class WHERE relnamespace = ours
                  UNION ALL SELECT oid FROM pg_proc WHERE pronamespace = ours);
 
 {definitions}
--- === Rights ================================================================================================
-
 -- A new table or function gets the grants of the old ones, or an upgrade would lock their users out.
 FOR permission IN
     SELECT format('GRANT %s ON %s TO %s', privilege_type, object,

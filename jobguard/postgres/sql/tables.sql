@@ -1,0 +1,72 @@
+-- The tables. They make a key-value store in which each write has a number, its revision.
+
+-- One row, which seldom changes. The current revision is not in it, because a long transaction of the
+-- application keeps vacuum from removing old versions of a row, and every request would have to skip them.
+CREATE TABLE IF NOT EXISTS jobguard.store (
+    version       integer NOT NULL,            -- of this schema
+    cluster_id    bigint  NOT NULL,            -- a new one tells clients that writes may have been lost
+    former_id     bigint,                      -- the cluster before this one, if there was one
+    began         timestamptz NOT NULL DEFAULT now(),  -- this cluster
+    origin        text,                        -- the server, timeline and database that last served it
+    term          bigint  NOT NULL DEFAULT 1,  -- grows whenever leases get their full TTL again
+    compacted     bigint  NOT NULL DEFAULT 0,  -- earlier revisions cannot be read any more
+    skipped_from  bigint  NOT NULL DEFAULT 1,  -- the revision jumped from here ...
+    skipped_to    bigint  NOT NULL DEFAULT 1   -- ... to here at the last restart
+);
+IF (SELECT relreplident FROM pg_class WHERE oid = 'jobguard.store'::regclass) <> 'f' THEN
+    ALTER TABLE jobguard.store REPLICA IDENTITY FULL;  -- a publication of all tables would forbid updates
+END IF;
+
+-- One row that says when the last request was served. A crash or a failover empties it.
+CREATE UNLOGGED TABLE IF NOT EXISTS jobguard.pulse (
+    at    timestamptz NOT NULL,
+    boot  text        NOT NULL
+);
+
+-- One row while it is undecided whether a failover has lost writes. See the function `is_decided`.
+CREATE UNLOGGED TABLE IF NOT EXISTS jobguard.doubt (
+    until    timestamptz NOT NULL,
+    vouched  boolean     NOT NULL,
+    boot     text        NOT NULL
+);
+
+CREATE TABLE IF NOT EXISTS jobguard.leases (
+    id       bigint      PRIMARY KEY,
+    ttl_s    bigint      NOT NULL,  -- 0 once it has expired, while its keys are deleted in steps
+    expires  timestamptz NOT NULL,
+    excused  boolean     NOT NULL DEFAULT false  -- it got more time after a silence, with no renewal since
+);
+
+CREATE TABLE IF NOT EXISTS jobguard.keys (
+    key              bytea  PRIMARY KEY,
+    create_revision  bigint NOT NULL,
+    mod_revision     bigint NOT NULL,
+    version          bigint NOT NULL,
+    lease            bigint NOT NULL,  -- 0 if it has none
+    value            bytea  NOT NULL
+) WITH (autovacuum_vacuum_scale_factor = 0.02);
+IF to_regclass('jobguard.keys_by_lease') IS NULL THEN
+    CREATE INDEX keys_by_lease ON jobguard.keys (lease) WHERE lease <> 0;
+END IF;
+
+-- The writes of the last five minutes, for watches and for reads at a past revision.
+CREATE TABLE IF NOT EXISTS jobguard.changes (
+    revision  bigint      NOT NULL,
+    position  bigint      GENERATED ALWAYS AS IDENTITY,
+    at        timestamptz NOT NULL DEFAULT now(),
+    key       bytea       NOT NULL,
+    before    jobguard.keys,  -- null if the key was created
+    after     jobguard.keys,  -- null if the key was deleted
+    PRIMARY KEY (revision, position)
+) WITH (autovacuum_vacuum_scale_factor = 0.05);
+
+-- A restore adds the primary keys last. So one that broke off has left them out.
+IF to_regclass('jobguard.leases_pkey') IS NULL THEN
+    ALTER TABLE jobguard.leases ADD PRIMARY KEY (id);
+END IF;
+IF to_regclass('jobguard.keys_pkey') IS NULL THEN
+    ALTER TABLE jobguard.keys ADD PRIMARY KEY (key);
+END IF;
+IF to_regclass('jobguard.changes_pkey') IS NULL THEN
+    ALTER TABLE jobguard.changes ADD PRIMARY KEY (revision, position);
+END IF;
