@@ -179,7 +179,7 @@ class Recovery:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class AlarmChange:
     """One transaction: store the alarm `keep`, delete the alarms of the causes `close`, and send `report`."""
 
     keep: Alarm | None = None
@@ -215,7 +215,7 @@ class Causes:
         *,
         settled: bool = True,
         unended: Container[str] = (),
-    ) -> list[Step]:
+    ) -> list[AlarmChange]:
         """Return what to do, given the `alarms` that are open. Unless `settled`, late jobs are left out.
 
         `unended` has the ids of the runs that have not ended.
@@ -307,7 +307,7 @@ def _first_report(
     jobs: Mapping[str, JobHealth],
     lingering: Sequence[Alarm],
     now: datetime,
-) -> Iterator[Step]:
+) -> Iterator[AlarmChange]:
     event = concern.kind.row.event
     alike = [each for each in lingering if event and _event(each) == event]
     if names and all(any(_stands_for(each, jobs[name], now) for each in alike) for name in names):
@@ -324,7 +324,7 @@ def _first_report(
         runs=_runs(names, jobs),
         jobs=_sightings(names[:JOBS_KEPT], jobs, now),
     )
-    yield Step(alarm, [each.cause for each in replaced], Alert(concern, names, again=False))
+    yield AlarmChange(alarm, [each.cause for each in replaced], Alert(concern, names, again=False))
 
 
 def _stands_for(alarm: Alarm, job: JobHealth, now: datetime) -> bool:
@@ -347,7 +347,7 @@ def _follow_up(
     now: datetime,
     *,
     again: bool,
-) -> Iterator[Step]:
+) -> Iterator[AlarmChange]:
     """Add the jobs that have joined a reported cause, and repeat its message if that is due."""
     new = _sightings(
         [name for name in names if name not in alarm.jobs][: JOBS_KEPT - len(alarm.jobs)], jobs, now
@@ -355,9 +355,9 @@ def _follow_up(
     grown = replace(alarm, jobs=alarm.jobs | new) if new else alarm
     if again:
         reported = replace(grown, at=now, runs=_runs(names, jobs), headline=concern.headline)
-        yield Step(reported, report=Alert(concern, names, again=True))
+        yield AlarmChange(reported, report=Alert(concern, names, again=True))
     elif grown is not alarm:
-        yield Step(grown)
+        yield AlarmChange(grown)
 
 
 def _sightings(names: Sequence[str], jobs: Mapping[str, JobHealth], now: datetime) -> dict[str, Sighting]:
@@ -390,14 +390,14 @@ def _event(alarm: Alarm) -> str:
     return KINDS[alarm.state].row.event if alarm.state in KINDS else ""  # a newer build may have stored it
 
 
-def _recoveries(over: Sequence[Alarm]) -> Iterator[Step]:
+def _recoveries(over: Sequence[Alarm]) -> Iterator[AlarmChange]:
     """A job that hung and then failed has two alarms. One success ends both, with one message."""
     covered: set[str] = set()
     for alarm in sorted(over, key=lambda each: (len(each.jobs), each.at), reverse=True):
         # A dismissed warning ends although nothing may have been fixed.
         is_news = alarm.state not in DISMISSIBLE and not (len(alarm.jobs) == 1 and covered >= {*alarm.jobs})
         covered |= {*alarm.jobs}
-        yield Step(close=[alarm.cause], report=Recovery(alarm) if is_news else None)
+        yield AlarmChange(close=[alarm.cause], report=Recovery(alarm) if is_news else None)
 
 
 def _runs(names: Sequence[str], jobs: Mapping[str, JobHealth]) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from jobguard.alarms import reports
-from jobguard.alarms.incidents import Alert, Causes, Recovery, Step
+from jobguard.alarms.incidents import AlarmChange, Alert, Causes, Recovery
 from jobguard.alarms.message_text import Writer
 from jobguard.alarms.outbox import BURST, BURST_WINDOW, Outbox, write
 from jobguard.alarms.reports import Report, Undone
@@ -107,7 +107,7 @@ class Notify:
         for name in receivers_of((), self._tags):
             self._outboxes[name].unstored.append(message)
 
-    def _carry_out(self, step: Step, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
+    def _carry_out(self, step: AlarmChange, jobs: Jobs, now: datetime) -> Iterator[RequestOp]:
         closed = [self._open.pop(cause) for cause in step.close if cause in self._open]
         if alarm := step.keep:
             if not alarm.incident:

@@ -8,12 +8,12 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from jobguard.alarms.incidents import Step
+from jobguard.alarms.incidents import AlarmChange
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.runs.records.alarm import Alarm
 
 
-def without_silenced(alarms: Iterable[Alarm], jobs: Mapping[str, JobHealth]) -> Iterator[Step]:
+def without_silenced(alarms: Iterable[Alarm], jobs: Mapping[str, JobHealth]) -> Iterator[AlarmChange]:
     """Yield a step for each alarm with a silenced job. None of them sends a message to people."""
     for alarm in alarms:
         rest = {
@@ -22,4 +22,4 @@ def without_silenced(alarms: Iterable[Alarm], jobs: Mapping[str, JobHealth]) -> 
             if not (name in jobs and jobs[name].silenced_until)
         }
         if len(rest) < len(alarm.jobs):
-            yield Step(keep=replace(alarm, jobs=rest)) if rest else Step(close=[alarm.cause])
+            yield AlarmChange(keep=replace(alarm, jobs=rest)) if rest else AlarmChange(close=[alarm.cause])

@@ -23,7 +23,7 @@ from jobguard.etcd.http import AnswerLost, HttpAnswer, NotConnected
 from jobguard.postgres import installing
 from jobguard.postgres.empty_store import empty_answer
 from jobguard.postgres.facts import SERVER_QUERY
-from jobguard.postgres.installing import Step
+from jobguard.postgres.installing import SchemaStep
 from jobguard.postgres.link import Failed, Parameters
 from jobguard.postgres.neighbours import NEIGHBOURS_QUERY, Neighbours
 from jobguard.postgres.pool import Pool
@@ -152,24 +152,24 @@ class Database:
         found = msgspec.json.decode(self._run(parameters, INSTALLED_QUERY, deadline), type=Installed)
         step = installing.next_step(found, gone_s=self._gone_s(found), only_reads=installing.only_reads())
         match step:
-            case Step.USE:
+            case SchemaStep.USE:
                 pass
-            case Step.CREATE:
+            case SchemaStep.CREATE:
                 neighbours = self._neighbours(parameters, deadline)
                 self._install(parameters, deadline)
                 for each in neighbours.warnings():
                     log.warning(
                         "the schema jobguard was created. %s To fix that, %s", each["text"], each["fix"]
                     )
-            case Step.UPGRADE:
+            case SchemaStep.UPGRADE:
                 self._install(parameters, deadline)
-            case Step.ASK_THE_OWNER:
+            case SchemaStep.ASK_THE_OWNER:
                 raise ServerError(7, installing.ask_the_owner(found))
-            case Step.LEAVE_IT:
+            case SchemaStep.LEAVE_IT:
                 return empty_answer(request, found, partial(self._neighbours, parameters, deadline))
-            case Step.WAIT_FOR_THE_REST:
+            case SchemaStep.WAIT_FOR_THE_REST:
                 raise NotConnected(installing.INCOMPLETE)
-            case Step.WAIT_FOR_A_RESTORE:
+            case SchemaStep.WAIT_FOR_A_RESTORE:
                 raise NotConnected(installing.GONE)
             case _:
                 assert_never(step)

@@ -24,7 +24,7 @@ GONE = (
 )
 
 
-class Step(Enum):
+class SchemaStep(Enum):
     USE = auto()
     CREATE = auto()
     UPGRADE = auto()
@@ -34,18 +34,18 @@ class Step(Enum):
     LEAVE_IT = auto()
 
 
-def next_step(found: Installed, *, gone_s: float | None, only_reads: bool) -> Step:
+def next_step(found: Installed, *, gone_s: float | None, only_reads: bool) -> SchemaStep:
     """`gone_s` says for how long this process has missed the schema. It is None if it has never used one."""
     if not found.is_begun:
         if only_reads:
-            return Step.LEAVE_IT if gone_s is None else Step.WAIT_FOR_A_RESTORE
+            return SchemaStep.LEAVE_IT if gone_s is None else SchemaStep.WAIT_FOR_A_RESTORE
         wait_s = WAIT_IF_VACANT_S if found.is_vacant else WAIT_S
-        return Step.CREATE if gone_s is None or gone_s >= wait_s else Step.WAIT_FOR_A_RESTORE
+        return SchemaStep.CREATE if gone_s is None or gone_s >= wait_s else SchemaStep.WAIT_FOR_A_RESTORE
     if found.is_whole and found.edition >= EDITION:
-        return Step.USE
+        return SchemaStep.USE
     if not (found.is_whole and found.has_index):  # an upgrade would add the index before the restore does
-        return Step.WAIT_FOR_THE_REST
-    return Step.UPGRADE if found.may_upgrade else Step.ASK_THE_OWNER
+        return SchemaStep.WAIT_FOR_THE_REST
+    return SchemaStep.UPGRADE if found.may_upgrade else SchemaStep.ASK_THE_OWNER
 
 
 def ask_the_owner(found: Installed) -> str:

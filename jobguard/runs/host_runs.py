@@ -277,7 +277,7 @@ class Held:
     hold: Hold
 
 
-Step = Proceed | Write | StandBy | Held | Leave | Refuse
+HostStep = Proceed | Write | StandBy | Held | Leave | Refuse
 
 
 def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
@@ -304,7 +304,7 @@ def read(keys: Keys, job: str, nominal: datetime) -> Transaction[Situation]:
     return Transaction((), reads, (), situation)
 
 
-def next_step(keys: Keys, now: Situation, me: Candidate) -> Step:
+def next_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
     """Say what this process does. A `Write` may fail, because others write at the same time."""
     step = _unheld_step(keys, now, me)
     if not isinstance(step, Write):
@@ -327,7 +327,7 @@ def _during_hold(keys: Keys, now: Situation, me: Candidate) -> Write | None:
     return None
 
 
-def _unheld_step(keys: Keys, now: Situation, me: Candidate) -> Step:
+def _unheld_step(keys: Keys, now: Situation, me: Candidate) -> HostStep:
     if now.holder and now.holder.record.nonce == me.nonce:
         return Proceed(int(now.holder.create_revision))
     if now.is_planned and now.done and now.done.trigger != "host" and not now.has_open(me.nominal):
@@ -374,7 +374,7 @@ def _retry(keys: Keys, now: Situation, done: Done, me: Candidate) -> Write | Non
     return Write(_take(keys, now, msgspec.structs.replace(_with_my_times(known, me), runs=(run,)), me))
 
 
-def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) -> Step:
+def _arrive(keys: Keys, now: Situation, known: OnceJob | None, me: Candidate) -> HostStep:
     """Decide about a run that nobody has begun, or that has ended so long ago that its verdict is gone."""
     if now.is_planned:
         return _name_is_taken(me)

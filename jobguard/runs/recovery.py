@@ -131,7 +131,7 @@ class End:
     doubt: str = ""  # the counts, if its subtasks may not have run; not stored, because they may still report
 
 
-Step = DoNothing | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | End
+RecoveryStep = DoNothing | AskWorkers | NoteUnguarded | GiveWay | Publish | Rerun | End
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,7 +155,7 @@ class RunFacts:
     hold: HoldState = NO_HOLD
 
 
-def decide(state: RunState, facts: RunFacts) -> Step:
+def decide(state: RunState, facts: RunFacts) -> RecoveryStep:
     """Decide what the leading beat does next with one open run.
 
     A run ends as *lost* if its attempt was lost and its `reruns` are used up, or if its rerun or retry has
@@ -235,7 +235,7 @@ def _by_subtasks(tally: Tally, last: datetime, *, is_cut_short: bool) -> End:
     return End(Verdict.RAN, f"{_REPLACED}, which a step has ended early" if is_cut_short else "", at=last)
 
 
-def _while_job_is_busy(record: Open, workers: Workers) -> Step:
+def _while_job_is_busy(record: Open, workers: Workers) -> RecoveryStep:
     # Its message is out, because it was sent without the store, or because another run has come first since.
     # A worker without jobguard may run it now, and be gone by its turn.
     if record.unguarded or workers not in (Workers.UNKNOWN, Workers.MIXED):
@@ -243,7 +243,7 @@ def _while_job_is_busy(record: Open, workers: Workers) -> Step:
     return NoteUnguarded() if workers is Workers.MIXED else AskWorkers()
 
 
-def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: datetime) -> Step:
+def _lost(record: Open, attempt: Attempt, checkpoint: Checkpoint | None, now: datetime) -> RecoveryStep:
     lost, why = f"{attempt_text(record)} on {attempt.holder} was lost", attempt.error or LEASE_EXPIRED
     stalled, allowed = record.lost, record.reruns
     if checkpoint and checkpoint.resumable and record.lost < RESUMES_MAX:
@@ -259,7 +259,7 @@ def is_last(record: Open, checkpoint: Checkpoint | None) -> bool:
     return record.lost >= record.reruns and not (checkpoint and checkpoint.resumable)
 
 
-def _late(record: Open, workers: Workers) -> Step:
+def _late(record: Open, workers: Workers) -> RecoveryStep:
     if record.published == 0 and not record.unguarded:
         if record.overlap == "wait" and not record.send_error:
             return End(Verdict.LATE, "its turn did not come before its start_deadline")
@@ -276,13 +276,13 @@ def _longest_wait(record: Open) -> timedelta:
     return RERUN_WAIT_MAX
 
 
-def _unstarted_for_long(record: Open, workers: Workers) -> Step:
+def _unstarted_for_long(record: Open, workers: Workers) -> RecoveryStep:
     if workers in (Workers.UNKNOWN, Workers.UNASKED):
         return AskWorkers()
     return _unstarted(record, workers, Verdict.LOST, f"no worker started {attempt_text(record)} within a day")
 
 
-def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) -> Step:
+def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) -> RecoveryStep:
     if record.unguarded or workers in (Workers.MIXED, Workers.VANISHED):
         verdict, reason = Verdict.UNCLAIMED, "no guarded worker claimed it; an unguarded one may have run it"
     elif workers is Workers.UNKNOWN:
@@ -296,7 +296,7 @@ def _unstarted(record: Open, workers: Workers, verdict: Verdict, reason: str) ->
 
 def _resend(
     state: RunState, record: Open, workers: Workers, now: datetime, pace: ResendPace, *, hurry: bool
-) -> Step:
+) -> RecoveryStep:
     """Decide when to send a run's message again, after a beat has sent it or has died while sending it."""
     if record.unguarded:
         return DoNothing()

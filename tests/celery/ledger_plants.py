@@ -33,7 +33,7 @@ def lost_runs_are_forgotten() -> None:
     """The leader waits for a run whose worker died."""
     decide = recovery.decide
 
-    def patient(state: RunState, facts: recovery.RunFacts) -> recovery.Step:
+    def patient(state: RunState, facts: recovery.RunFacts) -> recovery.RecoveryStep:
         return recovery.DoNothing() if state.phase is Phase.LAPSED else decide(state, facts)
 
     beat_recovery.decide = patient  # type: ignore[attr-defined]

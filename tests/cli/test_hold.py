@@ -168,7 +168,7 @@ def test_a_host_takes_no_run_after_a_hold_has_begun_and_only_its_latest_run_wait
     )
     holder = host_runs.OnceHolder(nominal=due, host="h", pid=1, nonce="n", since=due)
 
-    def step(seconds: int) -> host_runs.Step:
+    def step(seconds: int) -> host_runs.HostStep:
         me = host_runs.Candidate(job, replace(holder, since=due + timedelta(seconds=seconds)), lease=0)
         return host_runs.next_step(keys, host_runs.read(keys, "j", due).send(client), me)
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from jobguard_store.cluster.member_changes import MemberChanges
-from jobguard_store.cluster.messages import Step
+from jobguard_store.cluster.messages import MemberStep
 from jobguard_store.config import RequestLimits
 from jobguard_store.errors import MemberNotFound, PeerURLExists
 from jobguard_store.raft.core import Raft
@@ -17,14 +17,14 @@ URLS = ("http://s4:2380",)
 REFUSED_ONCE_DONE = pytest.mark.parametrize(
     ("first", "then", "refusal"),
     [
-        ((Step.ADD_LEARNER, 4), (Step.MOVE, 3), PeerURLExists),
-        ((Step.REMOVE, 3), (Step.MOVE, 3), MemberNotFound),
+        ((MemberStep.ADD_LEARNER, 4), (MemberStep.MOVE, 3), PeerURLExists),
+        ((MemberStep.REMOVE, 3), (MemberStep.MOVE, 3), MemberNotFound),
     ],
 )
 
 
 def asked(
-    first: tuple[Step, int], then: tuple[Step, int]
+    first: tuple[MemberStep, int], then: tuple[MemberStep, int]
 ) -> tuple[Raft, MemberChanges, asyncio.Future[None]]:
     """Ask a leader for `then`, while `first` is in its log but not committed."""
     raft = settled_leader()
@@ -39,7 +39,7 @@ def asked(
 
 @REFUSED_ONCE_DONE
 async def test_a_change_is_rejected_because_of_a_committed_one(
-    first: tuple[Step, int], then: tuple[Step, int], refusal: type[Exception]
+    first: tuple[MemberStep, int], then: tuple[MemberStep, int], refusal: type[Exception]
 ) -> None:
     raft, member_changes, answer = asked(first, then)
     assert not answer.done()
@@ -51,7 +51,7 @@ async def test_a_change_is_rejected_because_of_a_committed_one(
 
 @REFUSED_ONCE_DONE
 async def test_a_change_is_not_rejected_because_of_one_that_is_lost(
-    first: tuple[Step, int], then: tuple[Step, int], refusal: type[Exception]
+    first: tuple[MemberStep, int], then: tuple[MemberStep, int], refusal: type[Exception]
 ) -> None:
     """`member add` timed out at a leader that was cut off. The second try was rejected, as the URLs were
     known already. So the operator started the new member, but the next leader did not know it.

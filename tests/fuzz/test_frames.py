@@ -19,11 +19,11 @@ from jobguard_store.cluster.messages import (
     CODES,
     Forward,
     Hello,
+    MemberStep,
     Reconfigure,
     Roster,
     RosterRequest,
     SnapshotHello,
-    Step,
     Welcome,
 )
 from jobguard_store.cluster.transport import BadFrame, Frames, decode_frame, encode_frame, read_frame
@@ -81,7 +81,7 @@ SPECIAL: dict[type, Any] = {
     SnapshotHello: SnapshotHello(hello=HELLO, offer=OFFER, size=100),
     Forward: Forward(sender=2, to=1, term=3, sequences=(1,), commands=(PUT,)),
     Reconfigure: Reconfigure(
-        sender=2, to=1, term=3, sequence=1, step=Step.ADD, member=3, peer_urls=("http://127.0.0.1:3",)
+        sender=2, to=1, term=3, sequence=1, step=MemberStep.ADD, member=3, peer_urls=("http://127.0.0.1:3",)
     ),
     Roster: Roster(cluster_id=1, configuration=CONFIGURATION.encode()),
 }
@@ -196,8 +196,8 @@ POISON: list[Any] = [
     SnapshotHello(hello=HELLO, offer=OFFER, size=-1),
     SnapshotHello(hello=dataclasses.replace(HELLO, nonce=2**63), offer=OFFER, size=1),
     Roster(cluster_id=1, configuration=b"{}"),
-    Reconfigure(sender=2, to=1, term=3, sequence=1, step=Step.ADD, member=-1),
-    Reconfigure(sender=2, to=1, term=3, sequence=1, step=Step.MOVE, member=1, peer_urls=("http://[",)),
+    Reconfigure(sender=2, to=1, term=3, sequence=1, step=MemberStep.ADD, member=-1),
+    Reconfigure(sender=2, to=1, term=3, sequence=1, step=MemberStep.MOVE, member=1, peer_urls=("http://[",)),
 ]
 
 

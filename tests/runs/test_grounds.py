@@ -25,12 +25,12 @@ def ended(verdict: Verdict, **how: Any) -> Done:
     return decode(encode(RUN.ended(verdict, nonce="n", finished=NOW, **how)), Done)
 
 
-def decided(end: recovery.Step) -> Done:
+def decided(end: recovery.RecoveryStep) -> Done:
     assert isinstance(end, recovery.End)
     return ended(end.verdict, reason=end.reason, error=end.error, ground=end.ground, detail=end.detail)
 
 
-def given_up() -> recovery.Step:
+def given_up() -> recovery.RecoveryStep:
     waiting = Waiting(done=ended(Verdict.RAN), subtasks=True, timeout_s=60)
     tally = counting.added(Tally(), counting.Report(sent={"a": Series(sent=3)}))
     return recovery._after_waiting(RUN, waiting, tally, NOW.replace(day=9))

@@ -14,10 +14,10 @@ from jobguard.runs.recovery import (
     GiveWay,
     NoteUnguarded,
     Publish,
+    RecoveryStep,
     Rerun,
     ResendPace,
     RunFacts,
-    Step,
     Workers,
     decide,
 )
@@ -40,7 +40,7 @@ def attempt(**facts: Any) -> Attempt:
     return Attempt(**{"n": 1, "r": 0, "host": "h1", "pid": 7, "nonce": "x", "since": DUE, **facts})
 
 
-def needs(record: Open, now: float, **facts: Any) -> Step:
+def needs(record: Open, now: float, **facts: Any) -> RecoveryStep:
     found = {name: Seen(each, 1) for name in ("active", "attempt") if (each := facts.pop(name, None))}
     found["begun"] = facts.pop("begun", False)
     known = {"workers": Workers.UNKNOWN, "from_backup": False, "busy": False}

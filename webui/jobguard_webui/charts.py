@@ -46,7 +46,7 @@ def day(begins: date) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class Span:
     """A time in which a run waited, or in which a process worked on it. `word` is how that ended."""
 
     start: datetime
@@ -64,8 +64,8 @@ class Steps:
 
     due: datetime
     end: datetime
-    waits: Sequence[Step]
-    attempts: Sequence[tuple[RunAttempt, Step]]
+    waits: Sequence[Span]
+    attempts: Sequence[tuple[RunAttempt, Span]]
 
     @property
     def start(self) -> datetime:
@@ -84,9 +84,9 @@ class Steps:
         return bool(self.waits)
 
     @property
-    def workers(self) -> dict[str, list[Step]]:
+    def workers(self) -> dict[str, list[Span]]:
         """The attempts of each worker."""
-        found: dict[str, list[Step]] = {}
+        found: dict[str, list[Span]] = {}
         for attempt, step in self.attempts:
             found.setdefault(attempt.worker or attempt.host, []).append(step)
         return found
@@ -110,13 +110,13 @@ def steps(run: observe.Run, now: datetime) -> Steps:
     for number, attempt in enumerate(history, 1):
         last = number == len(history)
         ended = attempt.ended_at or (end if last else history[number].started_at)
-        waits.append(Step(done, attempt.started_at))
+        waits.append(Span(done, attempt.started_at))
         outcome = attempt.outcome or (run.verdict if last else "ended")
-        attempts.append((attempt, Step(attempt.started_at, ended, outcome)))
+        attempts.append((attempt, Span(attempt.started_at, ended, outcome)))
         done = ended
     has_waited = bool(history) and history[-1].outcome in (Outcome.RETURNED, Outcome.REPLACED)
     if has_waited or (not run.ended and run.verdict != "running"):
-        waits.append(Step(done, end))
+        waits.append(Span(done, end))
     return Steps(due=run.nominal_time, end=end, waits=waits, attempts=attempts)
 
 

@@ -54,7 +54,7 @@ class BodyFacts:
     workflow: bool = False  # it has replaced itself with a workflow, for which the run waits
 
 
-class Step(Enum):
+class ClaimStep(Enum):
     FINISH = auto()  # with a verdict
     RETRY = auto()  # the run continues in the message that the body has published
     HAND_OVER = auto()  # to the next attempt
@@ -65,7 +65,7 @@ class Step(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    step: Step
+    step: ClaimStep
     verdict: Verdict = Verdict.LOST
     reason: str = ""
     error: str = ""
@@ -87,33 +87,37 @@ def ending(
     must_leave = body.asked_to_leave and not (body.replaced or body.workflow)  # it has caught HandedOver
     match end.how:
         case How.TIMED_OUT | How.KILLED | How.SHUT_DOWN | How.EXITED if end.in_pool_process:
-            return Ending(Step.LEAVE)
+            return Ending(ClaimStep.LEAVE)
         case how if flagged or how is How.STOPPED:  # even if it returned: its claim may have ended before
-            return Ending(Step.LOSE, reason=f"jobguard stopped it, because {flagged or end.value}")
+            return Ending(ClaimStep.LOSE, reason=f"jobguard stopped it, because {flagged or end.value}")
         case how if body.retry_at or (how is How.IGNORED and body.replaced):
-            return Ending(Step.RETRY)
+            return Ending(ClaimStep.RETRY)
         case how if how is How.HANDED_OVER or (must_leave and how in (How.RETURNED, How.IGNORED, How.RAISED)):
-            return Ending(Step.HAND_OVER)
+            return Ending(ClaimStep.HAND_OVER)
         case How.RAISED if refused:  # a verdict would leave the rest of the work undone
-            return Ending(Step.LOSE, reason=f"its claim was gone, and the body raised {error}")
+            return Ending(ClaimStep.LOSE, reason=f"its claim was gone, and the body raised {error}")
         case _ if body.skipped:
-            return Ending(Step.FINISH, Verdict.SKIPPED, body.skipped, ground=body.skip_ground)
+            return Ending(ClaimStep.FINISH, Verdict.SKIPPED, body.skipped, ground=body.skip_ground)
         case how if how is How.RETURNED or (how is How.IGNORED and body.workflow):
-            return Ending(Step.FINISH, Verdict.RAN)
+            return Ending(ClaimStep.FINISH, Verdict.RAN)
         case How.IGNORED if not body.failure:
-            return Ending(Step.FINISH, Verdict.RAN, "the task ended by Ignore or was replaced by a workflow")
+            return Ending(
+                ClaimStep.FINISH, Verdict.RAN, "the task ended by Ignore or was replaced by a workflow"
+            )
         case How.IGNORED | How.RAISED:
-            return Ending(Step.FINISH, Verdict.FAILED, error=error or body.failure)
+            return Ending(ClaimStep.FINISH, Verdict.FAILED, error=error or body.failure)
         case How.REJECTED:
-            return Ending(Step.FINISH, Verdict.FAILED, error=kept_text(f"rejected: {end.value.reason}"))
+            return Ending(ClaimStep.FINISH, Verdict.FAILED, error=kept_text(f"rejected: {end.value.reason}"))
         case How.HANDED_BACK:
-            return Ending(Step.GIVE_BACK)
+            return Ending(ClaimStep.GIVE_BACK)
         case How.TIMED_OUT:
-            return Ending(Step.FINISH, Verdict.FAILED, f"hard time limit: {end.value}", error)
+            return Ending(ClaimStep.FINISH, Verdict.FAILED, f"hard time limit: {end.value}", error)
         case How.KILLED if revoked:
-            return Ending(Step.FINISH, Verdict.FAILED, "terminated by a revoke", error)
+            return Ending(ClaimStep.FINISH, Verdict.FAILED, "terminated by a revoke", error)
         case _:
-            return Ending(Step.LOSE, reason=f"the body raised {error}" if end.how is How.EXITED else error)
+            return Ending(
+                ClaimStep.LOSE, reason=f"the body raised {error}" if end.how is How.EXITED else error
+            )
 
 
 def run(process: PoolProcess, body: Callable[[], Any], record: Callable[[BodyEnd], None]) -> Any:

@@ -33,7 +33,7 @@ from celery.utils.log import get_logger
 from jobguard.body import current
 from jobguard.celery.compat import Context, Task
 from jobguard.celery.task import body_end, resend, saved_results
-from jobguard.celery.task.body_end import BodyEnd, How, Step, ending
+from jobguard.celery.task.body_end import BodyEnd, ClaimStep, How, ending
 from jobguard.celery.task.call_limit_option import CallLimitOption
 from jobguard.celery.task.delivery import Dropped, notes_of
 from jobguard.celery.task.message_fate import LATER_S
@@ -485,20 +485,20 @@ class _HeldRun:
         ended, returned = ending(end, body, flagged=self.stoppable.flagged), end.how is How.RETURNED
         has_failed = call.within and body.failure  # by the state that it has stored, as its run counts it
         match ended.step:
-            case Step.FINISH | Step.RETRY:
-                done = call.is_once and returned and ended.step is Step.FINISH and not has_failed
+            case ClaimStep.FINISH | ClaimStep.RETRY:
+                done = call.is_once and returned and ended.step is ClaimStep.FINISH and not has_failed
                 leave = partial(call.leave, held.key, held.token, held.lease, self.stoppable.sparing)
                 kept = self._complete(end.value) if done else leave()
                 if returned and not kept:
                     what = f"{call.name} (token {held.token})"
                     raise LockLost(f"{call} finished, but {what} was no longer held")
-            case Step.HAND_OVER | Step.GIVE_BACK:
+            case ClaimStep.HAND_OVER | ClaimStep.GIVE_BACK:
                 # Wait until the key is free, or the next delivery would be dropped as a second one.
                 call.process.send_or_leave(call.nonce, call.leaving(held.key, held.token), held.lease)
-            case Step.LOSE | Step.LEAVE:
+            case ClaimStep.LOSE | ClaimStep.LEAVE:
                 call.leave_to_main(held.key)
                 needs_error = end.how in (How.RETURNED, How.STOPPED, How.EXITED)  # for Celery to store
-                if ended.step is Step.LOSE and call.unscheduled and needs_error:
+                if ended.step is ClaimStep.LOSE and call.unscheduled and needs_error:
                     raise LockLost(f"{call} was stopped: {ended.reason}")
 
     def call_body(self, body: Callable[[], Any]) -> Any:

@@ -28,7 +28,7 @@ from jobguard.body.checkpoints import StoredProgress
 from jobguard.celery import compat
 from jobguard.celery.compat import Context, Task
 from jobguard.celery.task import body_end, resend, saved_results, stacks, subtasks
-from jobguard.celery.task.body_end import BodyEnd, How, Step, ending
+from jobguard.celery.task.body_end import BodyEnd, ClaimStep, How, ending
 from jobguard.celery.task.body_output import BodyOutput
 from jobguard.celery.task.claiming import Claim, claim
 from jobguard.celery.task.delivery import Delivery, Dropped, Revoked, noted, notes_of
@@ -257,7 +257,7 @@ class ClaimedRun:
         flagged = self.claim.stoppable.flagged
         ended = ending(end, notes.body, flagged=flagged, refused=refused, revoked=request.id in revoked)
         match ended.step:
-            case Step.FINISH:
+            case ClaimStep.FINISH:
                 how: dict[str, Any] = {"reason": ended.reason, "error": ended.error, "ground": ended.ground}
                 if end.how is How.RETURNED and ended.verdict is Verdict.RAN:
                     self.output.returned = end.value
@@ -266,14 +266,14 @@ class ClaimedRun:
                 traceback = traceback_text(end.value) if end.how is How.RAISED and ended.error else ""
                 is_replaced = end.how is How.IGNORED and notes.body.workflow
                 self._finish(ended.verdict, traceback, is_replaced, **how)
-            case Step.RETRY:  # it may begin once Celery has finished this delivery
+            case ClaimStep.RETRY:  # it may begin once Celery has finished this delivery
                 _hear_of_ends()
                 notes.hand_over = partial(self._end_delivery, notes.body.retry_at or datetime.now(UTC))
-            case Step.HAND_OVER:
+            case ClaimStep.HAND_OVER:
                 self._leave_to_next_attempt()
-            case Step.GIVE_BACK:
+            case ClaimStep.GIVE_BACK:
                 self._give_back()
-            case Step.LOSE:
+            case ClaimStep.LOSE:
                 lost = self.abandon(ended.reason)
                 # Celery would take other BaseExceptions for the body's result, so callers would wait forever.
                 if flagged or end.how not in (How.KILLED, How.SHUT_DOWN):

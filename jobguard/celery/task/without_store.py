@@ -15,7 +15,7 @@ from celery.utils.log import get_logger
 from jobguard.body import current
 from jobguard.body.checkpoints import last_success
 from jobguard.celery.task import resend
-from jobguard.celery.task.body_end import BodyEnd, Step, ending
+from jobguard.celery.task.body_end import BodyEnd, ClaimStep, ending
 from jobguard.celery.task.delivery import Delivery, notes_of
 from jobguard.celery.task.message_fate import NotRun
 from jobguard.celery.task.pool_process import PoolProcess
@@ -65,9 +65,9 @@ class UnguardedRun:
         """Leave a verdict. Without one, the run continues in another message, which a beat may send."""
         process, delivery = self._process, self._delivery
         ended = ending(end, body := notes_of(delivery.request).body)
-        if ended.step is Step.GIVE_BACK:
+        if ended.step is ClaimStep.GIVE_BACK:
             resend.carry_out(delivery, delivery.fate(NotRun.HANDED_BACK))
-        elif ended.step is Step.FINISH:
+        elif ended.step is ClaimStep.FINISH:
             more = {
                 "pid": process.pid,
                 "started": self._started,

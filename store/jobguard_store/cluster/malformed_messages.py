@@ -14,7 +14,15 @@ import msgspec
 
 from jobguard_store.addresses import parse_urls
 from jobguard_store.cluster.members import about
-from jobguard_store.cluster.messages import CODES, AskReply, Forward, Reconfigure, Roster, SnapshotHello, Step
+from jobguard_store.cluster.messages import (
+    CODES,
+    AskReply,
+    Forward,
+    MemberStep,
+    Reconfigure,
+    Roster,
+    SnapshotHello,
+)
 from jobguard_store.errors import StartupError
 from jobguard_store.machine.commands import UnknownCommand, decode
 from jobguard_store.raft.configuration import Configuration
@@ -59,7 +67,7 @@ def flaw(message: object) -> str | None:
             return flaw(message.hello) or flaw(message.offer)
         case Roster():
             return _flaw_of_bytes(message.configuration)
-        case Reconfigure() if message.step in (Step.ADD, Step.ADD_LEARNER, Step.MOVE):
+        case Reconfigure() if message.step in (MemberStep.ADD, MemberStep.ADD_LEARNER, MemberStep.MOVE):
             return _flaw_of_urls(message.peer_urls)
     return None
 

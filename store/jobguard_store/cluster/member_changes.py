@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from jobguard_store.cluster.members import About, about
-from jobguard_store.cluster.messages import Reconfigure, Reconfigured, Step, numbers
+from jobguard_store.cluster.messages import MemberStep, Reconfigure, Reconfigured, numbers
 from jobguard_store.config import RequestLimits
 from jobguard_store.errors import (
     LeaderChanged,
@@ -78,21 +78,21 @@ def change_of(configuration: Configuration, asked: Reconfigure) -> Change:
     # Duplicate peer URLs and too many members are found here, because Raft does not look for them.
     member = configuration.member(asked.member)
     match asked.step:
-        case Step.ADD | Step.ADD_LEARNER:
-            wants_vote = asked.step is Step.ADD
+        case MemberStep.ADD | MemberStep.ADD_LEARNER:
+            wants_vote = asked.step is MemberStep.ADD
             _check_room(configuration, wants_vote=wants_vote)
             _check_addresses(configuration, asked)
             return AddLearner(asked.member, About(peer_urls=asked.peer_urls, wants_vote=wants_vote).encode())
-        case Step.PROMOTE:
+        case MemberStep.PROMOTE:
             return Promote(asked.member)
-        case Step.REMOVE:
+        case MemberStep.REMOVE:
             return Remove(asked.member)
         case _ if member is None:
             raise MemberNotFound
-        case Step.MOVE:
+        case MemberStep.MOVE:
             _check_addresses(configuration, asked)
             return _update(asked.member, about(member), peer_urls=asked.peer_urls)
-        case Step.INTRODUCE:
+        case MemberStep.INTRODUCE:
             return _update(asked.member, about(member), name=asked.name, client_urls=asked.client_urls)
 
 
@@ -148,7 +148,7 @@ class MemberChanges:
 
     def ask(
         self,
-        step: Step,
+        step: MemberStep,
         member: int,
         *,
         peer_urls: tuple[str, ...] = (),
@@ -177,7 +177,7 @@ class MemberChanges:
         us = self._raft.configuration.member(self._raft.node_id)
         if us is None or self._raft.leader is None or self._introduction is not None:
             return
-        asked = self.ask(Step.INTRODUCE, us.id, name=name, client_urls=client_urls)
+        asked = self.ask(MemberStep.INTRODUCE, us.id, name=name, client_urls=client_urls)
         asked.add_done_callback(self._introduced)
         self._introduction = asked
 

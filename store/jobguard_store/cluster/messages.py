@@ -177,7 +177,7 @@ class AskReply:
     granted: int = 0  # the lease's TTL in seconds
 
 
-class Step(IntEnum):
+class MemberStep(IntEnum):
     """The kinds of change that a client can ask for in a Reconfigure message."""
 
     ADD = 0  # as a learner that becomes a voter once it has caught up
@@ -196,7 +196,7 @@ class Reconfigure:
     to: int
     term: int
     sequence: int
-    step: Step
+    step: MemberStep
     member: int
     peer_urls: tuple[str, ...] = ()
     name: str = ""

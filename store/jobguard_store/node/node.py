@@ -14,7 +14,7 @@ from typing import Any, Self
 from jobguard_store.backup.schedule import BackupPart, BackupSchedule
 from jobguard_store.cluster.identity import new_id
 from jobguard_store.cluster.members import MemberInfo
-from jobguard_store.cluster.messages import Question, Step
+from jobguard_store.cluster.messages import MemberStep, Question
 from jobguard_store.config import NodeConfig
 from jobguard_store.counters import Load, Traffic
 from jobguard_store.errors import (
@@ -238,17 +238,19 @@ class Node:
         ReconfigurationRefused and MemberNotFound.
         """
         member = new_id()
-        await self._replica.reconfigure(Step.ADD_LEARNER if is_learner else Step.ADD, member, peer_urls)
+        await self._replica.reconfigure(
+            MemberStep.ADD_LEARNER if is_learner else MemberStep.ADD, member, peer_urls
+        )
         return member
 
     async def promote_member(self, member: int) -> None:
-        await self._replica.reconfigure(Step.PROMOTE, member)
+        await self._replica.reconfigure(MemberStep.PROMOTE, member)
 
     async def remove_member(self, member: int) -> None:
-        await self._replica.reconfigure(Step.REMOVE, member)
+        await self._replica.reconfigure(MemberStep.REMOVE, member)
 
     async def move_member(self, member: int, peer_urls: tuple[str, ...]) -> None:
-        await self._replica.reconfigure(Step.MOVE, member, peer_urls)
+        await self._replica.reconfigure(MemberStep.MOVE, member, peer_urls)
 
     # --- writes -----------------------------------------------------------------------------------
 

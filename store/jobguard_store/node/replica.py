@@ -27,11 +27,11 @@ from jobguard_store.cluster.messages import (
     AskReply,
     Forward,
     ForwardRefused,
+    MemberStep,
     PeerMessage,
     Question,
     Reconfigure,
     Reconfigured,
-    Step,
 )
 from jobguard_store.config import NodeConfig
 from jobguard_store.counters import Load
@@ -145,7 +145,7 @@ class Replica:
         self.rounds.schedule()
         return await future
 
-    async def reconfigure(self, step: Step, member: int, peer_urls: tuple[str, ...] = ()) -> None:
+    async def reconfigure(self, step: MemberStep, member: int, peer_urls: tuple[str, ...] = ()) -> None:
         """Change the cluster's members, and return once the change is applied here."""
         self.rounds.check_running()
         future = self.peers.changes.ask(step, member, peer_urls=peer_urls)

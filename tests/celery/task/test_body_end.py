@@ -15,7 +15,7 @@ from celery.states import RETRY
 
 from jobguard.body.current import HandedOver
 from jobguard.celery.task import body_end, guard
-from jobguard.celery.task.body_end import BodyEnd, BodyFacts, How, Step
+from jobguard.celery.task.body_end import BodyEnd, BodyFacts, ClaimStep, How
 from jobguard.celery.task.delivery import Revoked, notes_of
 from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.stopping import RunAborted
@@ -103,8 +103,8 @@ def test_each_fact_changes_these_endings_and_no_others(
 ) -> None:
     def decided(how: How) -> str:
         ended = body_end.ending(BodyEnd(how, ENDINGS[how], in_pool_process), body, **facts)
-        assert (ended.step is Step.FINISH and ended.verdict == "failed") == bool(ended.error)
-        return ended.verdict if ended.step is Step.FINISH else ended.step.name
+        assert (ended.step is ClaimStep.FINISH and ended.verdict == "failed") == bool(ended.error)
+        return ended.verdict if ended.step is ClaimStep.FINISH else ended.step.name
 
     assert {how: decided(how) for how in How} == ALONE | changes | (FATAL if in_pool_process else {})
 

@@ -208,8 +208,8 @@ _BUGS = [
         "jobguard.celery.task.without_store",
         "UnguardedRun.record",
         r"""
--        elif ended.step is Step.FINISH:
-+        elif ended.step is Step.FINISH and end.how.name != "IGNORED":
+-        elif ended.step is ClaimStep.FINISH:
++        elif ended.step is ClaimStep.FINISH and end.how.name != "IGNORED":
 """,
         Temper(
             faults=("lose_quorum",),

@@ -43,10 +43,10 @@ from jobguard.runs.recovery import (
     GiveWay,
     NoteUnguarded,
     Publish,
+    RecoveryStep,
     Rerun,
     ResendPace,
     RunFacts,
-    Step,
     Workers,
     attempt_text,
     decide,
@@ -225,7 +225,7 @@ class Recovery:
 
     # --- the steps ---
 
-    def _carry_out(self, step: Step, opened: Seen[Open], attempt: Attempt | None) -> None:
+    def _carry_out(self, step: RecoveryStep, opened: Seen[Open], attempt: Attempt | None) -> None:
         match step:
             case DoNothing():
                 return
