@@ -24,7 +24,7 @@ from jobguard.runs.records.run import Checkpoint
 from jobguard.runs.transaction_parts import see
 
 LAST, _RUN = "JOBGUARD_ONCE_CHECKPOINT", "JOBGUARD_ONCE_RUN"
-_UNGUARDED = "unguarded"
+_WITHOUT_STORE = "unguarded"
 _FILES = ("cacert", "cert", "key", "_file", "_dir")  # options that end so name a path
 
 
@@ -40,7 +40,7 @@ class _Attempt(msgspec.Struct, frozen=True):
 def variables(turn: Turn | None, options: Mapping[str, str | None]) -> dict[str, str]:
     """Return what a command needs to resume and to store checkpoints. Without a `turn`, it has no store."""
     if turn is None:
-        return {LAST: "", _RUN: _UNGUARDED}
+        return {LAST: "", _RUN: _WITHOUT_STORE}
     progress, last = turn.progress, turn.progress.last_checkpoint()
     # The command may change its directory.
     given = {name: os.path.abspath(v) if name.endswith(_FILES) else v for name, v in options.items() if v}
@@ -65,7 +65,7 @@ def checkpoint(value: str, done: int | None, total: int | None) -> None:
     example because another host has taken the run over. The command must stop then.
     """
     described = os.environ.get(_RUN, "")
-    if described == _UNGUARDED:
+    if described == _WITHOUT_STORE:
         return
     try:
         attempt = msgspec.json.decode(described, type=_Attempt)

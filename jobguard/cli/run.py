@@ -167,13 +167,15 @@ def run(
     # A renewal that fails is repeated, so it does not concern those who read the command's output.
     logging.getLogger("jobguard").setLevel(logging.ERROR)
     foreground = Foreground(timeout)
-    unguarded = if_unavailable == "run"
+    without_store = if_unavailable == "run"
     try:
         settings = read_settings(options)
         ttl = ttl or settings.session_ttl
         with Client.from_settings(settings) as client:
             if lock is not None:
-                ended = _run_with_lock(foreground, command, client, lock, ttl, wait=wait, unguarded=unguarded)
+                ended = _run_with_lock(
+                    foreground, command, client, lock, ttl, wait=wait, without_store=without_store
+                )
             else:
                 job = client.once(
                     once or "",
@@ -187,7 +189,7 @@ def run(
                 )
                 job.about, job.command_timeout = about.checked(), timeout
                 job.command, job.again, job.start_over = _readable(shlex.join(command)), again, start_over
-                ended = _run_once(foreground, command, job, options, unguarded=unguarded)
+                ended = _run_once(foreground, command, job, options, without_store=without_store)
     except JobguardError as error:
         say(why(error))
         sys.exit(OUR_FAILURE)
@@ -216,17 +218,17 @@ def _run_once(
     job: Once,
     store: Mapping[str, str | None],
     *,
-    unguarded: bool,
+    without_store: bool,
 ) -> CommandEnded:
     """Run the command if it is this host's turn. Returns exit code 0 if another start has the work.
 
-    `store` has the options that say where the store is. `unguarded` says to run the command if the store does
-    not answer, although other hosts may do the same.
+    `store` has the options that say where the store is. `without_store` says to run the command if the store
+    does not answer, although other hosts may do the same.
     """
     try:
         found = job.take()
     except (Unavailable, OutcomeUnknown) as error:
-        if not unguarded:
+        if not without_store:
             raise
         say(f"running the command because of --if-unavailable, possibly on other hosts too: {why(error)}")
         return foreground.run(command, _environment(job, None, store), until=lambda: math.inf, ttl=job.ttl)
@@ -343,15 +345,15 @@ def _run_with_lock(
     ttl: float,
     *,
     wait: float,
-    unguarded: bool,
+    without_store: bool,
 ) -> CommandEnded:
-    """Run the command. `unguarded` says to run it without the lock if the store does not answer."""
+    """Run the command. `without_store` says to run it without the lock if the store does not answer."""
     lock = client.lock(name, ttl)
     try:
         if not lock.acquire(wait):
             raise NotAcquired(f"lock {name!r} is not free{_holder(client, name)}")
     except (Unavailable, OutcomeUnknown, LeaseExpired) as error:
-        if not unguarded:
+        if not without_store:
             raise
         say(f"the command runs without lock {name!r}, as --if-unavailable says: {why(error)}")
         return foreground.run(command, environment(JOBGUARD_LOCK=name), until=lambda: math.inf, ttl=ttl)

@@ -142,7 +142,7 @@ def check_app(app: Celery, client: Client) -> Iterator[Finding]:
     yield from _worker_versions(workers)
     yield from _pools(workers)
     yield from _shutdown(workers)
-    yield from unguarded_tasks(workers.guarding)
+    yield from escaping_tasks(workers.guarding)
     if store_answers:
         yield from call_limits(app, workers)
     yield from _tasks(tasks, workers)
@@ -486,8 +486,8 @@ def _shutdown(workers: WorkerReports) -> Iterator[Finding]:
         )
 
 
-def unguarded_tasks(guarding: Mapping[str, Worker]) -> Iterator[Finding]:
-    """Warn of tasks that ran unguarded on workers that have jobguard. `guarding` has these workers."""
+def escaping_tasks(guarding: Mapping[str, Worker]) -> Iterator[Finding]:
+    """Warn of tasks that ran without a claim on workers that have jobguard. `guarding` has these workers."""
     tasks = {task for worker in guarding.values() for task in worker.escaping}
     if tasks:
         where = named(node for node, worker in guarding.items() if worker.escaping)

@@ -255,7 +255,7 @@ def wait(keys: Keys, seen: Seen[Open]) -> Transaction[Seen[Open] | None]:
     )
 
 
-def record_unguarded(
+def record_without_claim(
     keys: Keys, occurrence: Occurrence, n: int, r: int, done: Done, *, identity: str = ""
 ) -> Transaction[bool]:
     """Write the verdict of a run whose task ran without a claim, for example while the store was unreachable.

@@ -1,4 +1,4 @@
-"""Know whether the loop can use the store, and send what may run unguarded while it cannot.
+"""Know whether the loop can use the store, and send what may run without it while it cannot.
 
 in touch ── a tick fails for want of the store ──▶ cut off ── the store answers ──▶ in touch
 """

@@ -20,7 +20,7 @@ from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import reject, reject_other_namespace
 from jobguard.celery.task.shared_files import NOT_SPARED, Activity, Rival, Sparing, WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
-from jobguard.celery.task.without_store import UnguardedRun
+from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, ServerError, Unavailable
 from jobguard.etcd.probe import probe_store
 from jobguard.etcd.wire import KeyValue
@@ -59,7 +59,7 @@ class Claim:
     entry: JournalEntry | None = None  # if its worker keeps a journal
 
 
-def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedRun:
+def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | RunWithoutStore:
     """Claim the attempt that a delivery asks for. Raises Ignore or Reject if its body must not run.
 
     If the attempt has completed before, but Celery has not stored its result, returns the run's verdict.
@@ -76,7 +76,7 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedR
         give_up_at = time.monotonic() + process.settings.claim_timeout
         while True:
             answer = _send_claim(process, claiming, give_up_at, earlier_retry)
-            if isinstance(answer, Claim | UnguardedRun):
+            if isinstance(answer, Claim | RunWithoutStore):
                 return answer
             if answer.reason not in _PASSING or time.monotonic() >= give_up_at:
                 return reject(process, delivery, answer)
@@ -102,7 +102,7 @@ def claim(process: PoolProcess, delivery: Delivery) -> Claim | Done | UnguardedR
 
 def _send_claim(
     process: PoolProcess, delivery: Delivery, give_up_at: float, earlier_retry: Seen[Open] | None
-) -> Claim | Rejected | UnguardedRun:
+) -> Claim | Rejected | RunWithoutStore:
     while True:
         try:
             lease = process.lease_to_claim_on(_wait_until(process, delivery, process.lease(), give_up_at))
@@ -206,7 +206,7 @@ def _wait_until(process: PoolProcess, delivery: Delivery, lease: WorkerLease, gi
     Otherwise each message would hold up this process, and all tasks behind it, for the whole claim timeout.
     """
     left_s = lease.answer_due_at + process.settings.claim_timeout - boottime()
-    if delivery.header.without_store and not delivery.r and _may_run_unguarded(process, delivery):
+    if delivery.header.without_store and not delivery.r and _may_run_without_store(process, delivery):
         left_s = 0.0  # its beat got no answer either
     # A beat has just sent this message, so the store may be back, and the lease a moment away. But perhaps
     # only this worker is cut off, so it seldom waits.
@@ -231,15 +231,21 @@ def _take_back(
     process.take_new_incarnation()
 
 
-def _without_store(process: PoolProcess, delivery: Delivery, error: Exception) -> UnguardedRun:
+def _without_store(process: PoolProcess, delivery: Delivery, error: Exception) -> RunWithoutStore:
     """Raise Ignore, unless the job's `no_quorum` policy lets the body run without a claim."""
     # If the store answers now, perhaps only this process had been suspended, and the store was never down.
-    if not _may_run_unguarded(process, delivery) or isinstance(error, ServerError) or _store_answers(process):
+    if (
+        not _may_run_without_store(process, delivery)
+        or isinstance(error, ServerError)
+        or _store_answers(process)
+    ):
         _leave_unclaimed(delivery, error)
-    return UnguardedRun(process, delivery.as_own_call() if delivery.header.own_call else delivery, str(error))
+    return RunWithoutStore(
+        process, delivery.as_own_call() if delivery.header.own_call else delivery, str(error)
+    )
 
 
-def _may_run_unguarded(process: PoolProcess, delivery: Delivery) -> bool:
+def _may_run_without_store(process: PoolProcess, delivery: Delivery) -> bool:
     # A task with a `jobguard` option, such as `lock`, needs the store, because its lock is kept there.
     return process.policy(delivery.header.job).no_quorum != "skip" and not _has_option(delivery)
 

@@ -134,10 +134,12 @@ class Delivery:
             **self._fields() | run | more, verdict=verdict, reason=reason, finished=datetime.now(UTC)
         )
 
-    def ending_unguarded(self, keys: Keys, verdict: Verdict, reason: str, **more: Any) -> Transaction[bool]:
+    def ending_without_store(
+        self, keys: Keys, verdict: Verdict, reason: str, **more: Any
+    ) -> Transaction[bool]:
         """Return the step that records the verdict of a body that ran without the store."""
         done, identity = self.done_without_claim(verdict, reason, **more), self.header.identity
-        return claims.record_unguarded(keys, self.occurrence, done.n, done.r, done, identity=identity)
+        return claims.record_without_claim(keys, self.occurrence, done.n, done.r, done, identity=identity)
 
     def _fields(self) -> dict[str, Any]:
         worker = self.request.hostname or ""

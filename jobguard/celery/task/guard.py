@@ -37,7 +37,7 @@ from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.rejected import replay
 from jobguard.celery.task.shared_files import ActivityReport, WorkerDirectory
 from jobguard.celery.task.stopping import CLAIM_TAKEN, LEASE_ENDED, RunAborted
-from jobguard.celery.task.without_store import UnguardedRun
+from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import JobguardError, LockLost, NotGuarded
 from jobguard.etcd.txn import get_prefix_op
 from jobguard.etcd.wire import KeyValue
@@ -84,7 +84,7 @@ class TaskGuard:
             notes.parent = subtasks.as_parent(delivery.header, policy, request.id, has_claim=has_claim)
             if isinstance(claimed, Done):
                 return replay(claimed, delivery)
-            if isinstance(claimed, UnguardedRun):
+            if isinstance(claimed, RunWithoutStore):
                 return body_end.run(process, partial(claimed.call, body), claimed.record)
             notes.claimed = claimed.stoppable, claimed.lease
             run = ClaimedRun.start(process, claimed, delivery, delivery.nonce)

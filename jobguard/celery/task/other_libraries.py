@@ -30,7 +30,7 @@ from jobguard.celery.task.delivery import Delivery, noted, notes_of
 from jobguard.celery.task.guard import ClaimedRun, held_tokens
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.stopping import StoppableBody
-from jobguard.celery.task.without_store import UnguardedRun
+from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import LockLost
 from jobguard.runs.records.header import HEADER
 
@@ -38,7 +38,7 @@ logger = get_logger(__name__)
 
 AIO_POOL = "celery_aio_pool"
 
-BatchedRun = ClaimedRun | UnguardedRun
+BatchedRun = ClaimedRun | RunWithoutStore
 
 
 # --- celery-batches ---
@@ -107,7 +107,7 @@ def _claim_run(
             return dataclasses.replace(run, in_batch=True)
     except (Ignore, Reject):
         return None
-    return claimed if isinstance(claimed, UnguardedRun) else None  # a batch has no result for one message
+    return claimed if isinstance(claimed, RunWithoutStore) else None  # a batch has no result for one message
 
 
 def _call_batch(body: Callable[[Any], Any], requests: list[Any]) -> Any:

@@ -25,7 +25,7 @@ from jobguard.runs.checkpoints import Position
 
 logger = get_logger(__name__)
 
-UNGUARDED = "unguarded, because the store was unreachable"
+WITHOUT_STORE = "unguarded, because the store was unreachable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +46,13 @@ class _UnstoredProgress:
         return last_success(self.process.client, self.process.keys, self.delivery.occurrence)
 
 
-class UnguardedRun:
+class RunWithoutStore:
     """An attempt that has no claim. It calls the body, and leaves the verdict to the main process."""
 
     def __init__(self, process: PoolProcess, delivery: Delivery, store_error: str) -> None:
         logger.warning("%s runs unguarded: %s", delivery, store_error)
         self._process, self._delivery = process, delivery
-        self._why, self._started = f"{UNGUARDED}: {store_error}", datetime.now(UTC)
+        self._why, self._started = f"{WITHOUT_STORE}: {store_error}", datetime.now(UTC)
 
     def call(self, body: Callable[[], Any]) -> Any:
         # If the process dies now, the main process knows that the body had begun.
@@ -74,6 +74,8 @@ class UnguardedRun:
                 "error": ended.error,
                 "ground": ended.ground,
             }
-            step = delivery.ending_unguarded(process.keys, ended.verdict, body.skipped or self._why, **more)
+            step = delivery.ending_without_store(
+                process.keys, ended.verdict, body.skipped or self._why, **more
+            )
             # All runs of a batch have the same nonce.
             process.leave_unsent(f"{delivery.nonce}-unguarded-{secrets.token_hex(4)}", step)

@@ -23,7 +23,7 @@ from jobguard.celery.task.message_fate import Death
 from jobguard.celery.task.pool_process import HOST
 from jobguard.celery.task.shared_files import Activity, ActivityReport
 from jobguard.celery.task.stopping import kill_group
-from jobguard.celery.task.without_store import UNGUARDED
+from jobguard.celery.task.without_store import WITHOUT_STORE
 from jobguard.celery.worker.claim_audit import free_places
 from jobguard.celery.worker.dead_claims import free_claim, lose_unstarted
 from jobguard.celery.worker.outbox import WorkerOutbox
@@ -139,7 +139,7 @@ class Reaper:
             return None
         if ending is Verdict.FAILED and report.runs_without_store:
             fields = {"error": reason, "nonce": report.nonce}
-            shared.send(delivery.ending_unguarded(shared.keys, Verdict.FAILED, UNGUARDED, **fields))
+            shared.send(delivery.ending_without_store(shared.keys, Verdict.FAILED, WITHOUT_STORE, **fields))
         death, delivery = free_claim(shared, delivery, report, ending, reason)
         logger.warning("%s: its process, %s pid %s, has ended: %s", delivery, HOST, pid or "unknown", reason)
         if death is Death.BEFORE_BODY and delivery.task.name in self._unclaimed_runs.tasks:

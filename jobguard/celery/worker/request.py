@@ -336,5 +336,5 @@ def _settle(shared: Shared, delivery: Delivery, done: Done) -> float | None:
     at = claims.retry_to_settle(opened, n, r)
     step = claims.settle(keys, run, n, at, done, identity=delivery.header.identity, unanswered=retry)
     if opened is None and delivery.header.without_store:  # or the beat would plan it later, and send it again
-        step = claims.record_unguarded(keys, run, n, r, done, identity=delivery.header.identity)
+        step = claims.record_without_claim(keys, run, n, r, done, identity=delivery.header.identity)
     return None if shared.send(step) or not waits else AGAIN_S

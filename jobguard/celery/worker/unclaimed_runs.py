@@ -117,7 +117,7 @@ class UnclaimedRuns:
         reason = f"its body ran past the guard on {shared.name}, so it is not known how it ended"
         unclaimed = delivery.done_without_claim(Verdict.UNCLAIMED, reason)
         if seen is None:  # a beat sent it while the store was unreachable, and has not planned it yet
-            step = claims.record_unguarded(keys, occurrence, n, r, unclaimed)
+            step = claims.record_without_claim(keys, occurrence, n, r, unclaimed)
         else:
             step = claims.note_escape(keys, seen, r, None if retried else unclaimed, worker=shared.name)
         if not shared.send(step):

@@ -110,7 +110,7 @@ def test_what_was_sent_counts_as_published_unless_it_has_its_verdict_already(sta
         offline.send_due()
     ran = Occurrence("work", START + timedelta(minutes=1))
     told = Done(job="work", nominal=ran.nominal, verdict=Verdict.RAN, nonce="w", finished=stage.now)
-    step = claims.record_unguarded(stage.keys, ran, 1, 0, told)
+    step = claims.record_without_claim(stage.keys, ran, 1, 0, told)
     assert step.read(stage.client.txn(step.compare, step.success, step.failure))
     assert not step.read(stage.client.txn(step.compare, step.success, step.failure))
     stage.at(185)
@@ -145,7 +145,7 @@ def ran_before_it_was_planned(stage: Stage) -> Done:
     stage.term(job(**DARING))
     ran = Occurrence("work", START + timedelta(minutes=1))
     told = Done(job="work", nominal=ran.nominal, verdict=Verdict.RAN, nonce="w", finished=stage.now)
-    step = claims.record_unguarded(stage.keys, ran, 1, 0, told)
+    step = claims.record_without_claim(stage.keys, ran, 1, 0, told)
     stage.client.txn(step.compare, step.success, step.failure)
     return told
 

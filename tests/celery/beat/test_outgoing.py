@@ -13,7 +13,7 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from jobguard.celery.beat.scheduler import Scheduler
-from jobguard.celery.beat.send.outgoing import why_unguarded
+from jobguard.celery.beat.send.outgoing import why_broadcast
 from jobguard.celery.beat.send.sending import Message, Sent
 from jobguard.celery.kept_scheduler.kept_jobs import _apply_entry
 from jobguard.runs.records.header import HEADER, read_header
@@ -103,7 +103,7 @@ def test_so_is_the_broadcast_of_a_kept_scheduler(app: Celery, sent: Any) -> None
     scheduler = celery.beat.Scheduler(app)
     source: Any = SimpleNamespace(scheduler=scheduler, app=app, name="theirs")
     seen = _apply_entry(source, scheduler.schedule["work"], Message(record(), Mock(), {"job": "work"}, ""))
-    assert (seen.has_left, seen.broadcast) == (True, why_unguarded(app, "all", None))
+    assert (seen.has_left, seen.broadcast) == (True, why_broadcast(app, "all", None))
     assert [each[HEADER] for each in sent] == [None]
 
 
@@ -132,7 +132,7 @@ def test_a_run_stays_guarded_unless_several_workers_get_its_message(
     app: Celery, broker: str, queues: list[Queue], is_broadcast: bool
 ) -> None:
     app.conf.update(broker_url=f"{broker}://127.0.0.1", task_queues=queues)  # nothing connects to it
-    assert bool(why_unguarded(app, "all", queues[:1])) is is_broadcast
+    assert bool(why_broadcast(app, "all", queues[:1])) is is_broadcast
 
 
 def test_a_message_carries_our_header_though_its_task_replaces_the_headers(app: Celery) -> None:

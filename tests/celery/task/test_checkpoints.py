@@ -22,7 +22,7 @@ from jobguard.celery.task.call_limit_option import read_option
 from jobguard.celery.task.delivery import Delivery, notes_of
 from jobguard.celery.task.guard import TaskGuard
 from jobguard.celery.task.shared_files import WorkerLease
-from jobguard.celery.task.without_store import UnguardedRun
+from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError, LockLost, OutcomeUnknown, Unavailable
@@ -376,7 +376,9 @@ def test_without_the_store_a_first_attempt_works_and_a_later_one_does_not_start_
 
     def run_unguarded(n: int) -> None:
         delivery = Delivery.read(worker.task, worker.task.request, header(bench.namespace, occurrence, n))
-        UnguardedRun(worker.process, delivery, "down").call(lambda: count_to_three(steps, jobguard.current()))
+        RunWithoutStore(worker.process, delivery, "down").call(
+            lambda: count_to_three(steps, jobguard.current())
+        )
 
     run_unguarded(1)
     with pytest.raises(Unavailable, match="runs without the store, which has its last checkpoint"):

@@ -20,7 +20,7 @@ from jobguard.celery.task import body_end, claiming, resend
 from jobguard.celery.task.delivery import Delivery
 from jobguard.celery.task.message_fate import Action, Callers, Death, MessageFacts, NotRun, decide
 from jobguard.celery.task.shared_files import WorkerLease
-from jobguard.celery.task.without_store import UnguardedRun
+from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.celery.worker.request import guarded_request
 from jobguard.errors import Unavailable
 from jobguard.jobs.policy import policy_of
@@ -249,7 +249,7 @@ class Worker:
             raise Reject("not now", requeue=True)
 
         process = self.process(Unavailable("no leader"))
-        run = UnguardedRun(process, self.delivery(), "no leader")
+        run = RunWithoutStore(process, self.delivery(), "no leader")
         self.answers_celery(lambda: body_end.run(process, body, run.record))
 
     def dies(

@@ -32,7 +32,7 @@ from jobguard.celery.task.guard import ClaimedRun, TaskGuard, after_delivery
 from jobguard.celery.task.message_fate import Action, Death, NotRun
 from jobguard.celery.task.shared_files import ENVIRONMENT, WorkerLease
 from jobguard.celery.task.stopping import StoppableBody
-from jobguard.celery.task.without_store import UnguardedRun
+from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.celery.worker import remote_control
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.wrap_tasks import wrap_tasks
@@ -306,7 +306,7 @@ def test_a_run_that_may_start_without_the_store_waits_only_if_no_other_has(
     ours = {**PLANNED, "without_store": without_store}
     request = delivered(ours)
     request.retries = retries
-    assert isinstance(claiming.claim(process, Delivery.read(task, request, ours)), UnguardedRun)
+    assert isinstance(claiming.claim(process, Delivery.read(task, request, ours)), RunWithoutStore)
     assert waited == [waits_s]
 
 
@@ -416,7 +416,7 @@ def test_the_retry_of_an_old_worker_says_that_no_beat_sends_it_also_in_a_body_wi
     request = delivered(PLANNED)
     unguarded = claiming.claim(process, Delivery.read(task, request, PLANNED))
     assert getattr(request, HEADER).get("own_call"), "a retry copies this header"
-    assert isinstance(unguarded, UnguardedRun)
+    assert isinstance(unguarded, RunWithoutStore)
     assert unguarded._delivery.header.own_call
 
 
@@ -499,7 +499,7 @@ def test_a_body_may_hand_back_a_message_that_no_beat_can_send(
         if has_store:
             run = ClaimedRun.start(process, claimed, delivery, "b")
         else:
-            run = UnguardedRun(process, delivery, "it is away")
+            run = RunWithoutStore(process, delivery, "it is away")
         with pytest.raises(Reject):
             body_end.run(process, partial(run.call, rejects), run.record)
 

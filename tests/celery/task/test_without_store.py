@@ -20,7 +20,7 @@ from jobguard.celery.task.claiming import Claim
 from jobguard.celery.task.delivery import NAME, Delivery, Notes, notes_of
 from jobguard.celery.task.pool_process import PoolProcess
 from jobguard.celery.task.shared_files import WorkerDirectory, WorkerLease
-from jobguard.celery.task.without_store import UnguardedRun
+from jobguard.celery.task.without_store import RunWithoutStore
 from jobguard.errors import Unavailable
 from jobguard.jobs.policy import policy_of
 from jobguard.runs import claims
@@ -111,7 +111,7 @@ def test_a_run_that_needs_its_turn_or_whose_process_was_suspended_is_left_unclai
         delivery = Delivery.read(task, request, ours)
         return claiming._without_store(process, delivery, Unavailable("it is away"))
 
-    assert isinstance(without_store(), UnguardedRun)
+    assert isinstance(without_store(), RunWithoutStore)
     asked.answers = True  # so it was this process that was suspended
     with pytest.raises(Ignore, match="left unclaimed"):
         without_store()
@@ -172,7 +172,7 @@ def test_a_skipped_retry_ends_the_run_if_the_one_before_ran_unguarded(
 
 
 def run_unguarded(process: PoolProcess, delivery: Delivery, body: Callable[[], Any]) -> None:
-    run = UnguardedRun(process, delivery, "it is away")
+    run = RunWithoutStore(process, delivery, "it is away")
     body_end.run(process, partial(run.call, body), run.record)
 
 
@@ -219,7 +219,7 @@ def test_a_body_that_ran_unguarded_has_a_verdict_unless_another_message_follows(
 ) -> None:
     """Otherwise a beat sends the run again. If it is a retry that no beat can send, its job waits a day."""
     left: list[Done] = []
-    monkeypatch.setattr(claims, "record_unguarded", lambda *given, **_: given[-1])
+    monkeypatch.setattr(claims, "record_without_claim", lambda *given, **_: given[-1])
     process: Any = SimpleNamespace(
         keys=Keys("default"),
         pid=1,

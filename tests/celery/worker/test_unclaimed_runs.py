@@ -18,7 +18,7 @@ from jobguard.celery.worker import unclaimed_runs
 from jobguard.celery.worker.main_process import MainProcess
 from jobguard.celery.worker.request import guarded_request
 from jobguard.celery.worker.worker_entry import advertisement
-from jobguard.doctor.celery_app import unguarded_tasks
+from jobguard.doctor.celery_app import escaping_tasks
 from jobguard.runs import claims
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.encoding import decode
@@ -152,8 +152,8 @@ def test_such_a_body_whose_process_dies_is_not_started_again(main: MainProcess, 
 
 def test_the_doctor_names_such_tasks() -> None:
     known = advertisement("w1@test", "prefork", 1)
-    assert not list(unguarded_tasks({"w1@test": known}))
-    (finding,) = unguarded_tasks({"w1@test": msgspec.structs.replace(known, escaping=("t",))})
+    assert not list(escaping_tasks({"w1@test": known}))
+    (finding,) = escaping_tasks({"w1@test": msgspec.structs.replace(known, escaping=("t",))})
     assert finding.text.startswith("t ran past the guard on w1@test: ")
 
 

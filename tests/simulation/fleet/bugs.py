@@ -206,7 +206,7 @@ _BUGS = [
         "A retry with other arguments runs without the store, and ends by Ignore. Its job waits for a day.",
         "83c6ccb Leave no retry to a beat that cannot send it",
         "jobguard.celery.task.without_store",
-        "UnguardedRun.record",
+        "RunWithoutStore.record",
         r"""
 -        elif ended.step is ClaimStep.FINISH:
 +        elif ended.step is ClaimStep.FINISH and end.how.name != "IGNORED":

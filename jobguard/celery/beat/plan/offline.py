@@ -1,4 +1,4 @@
-"""Send the jobs that may run unguarded, while a beat that led has lost the store."""
+"""Send the jobs that may run without the store, while a beat that led has lost it."""
 
 from collections.abc import Callable
 from datetime import datetime

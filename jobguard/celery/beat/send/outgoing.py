@@ -80,7 +80,7 @@ class Outgoing:
         if self._is_run(sender, headers):
             # All workers get a broadcast under one task id, and only one could claim the run. So it leaves as
             # an ordinary call. Its run ends as `unclaimed`, so that no beat sends it again.
-            broadcast = why_unguarded(self._app, how.get("exchange"), how.get("declare"))
+            broadcast = why_broadcast(self._app, how.get("exchange"), how.get("declare"))
             headers[HEADER] = None if broadcast else self._header | {"task_id": headers["id"]}
             send_locks.sign(self._app.tasks.get(sender), how["body"], headers)
             self.seen = replace(
@@ -96,7 +96,7 @@ class Outgoing:
             self.seen = replace(self.seen, other_task=self.seen.other_task or sender)
 
 
-def why_unguarded(app: Any, exchange: Any, declare: Sequence[Any] | None) -> str:
+def why_broadcast(app: Any, exchange: Any, declare: Sequence[Any] | None) -> str:
     """Return the reason for the verdict if a message is a broadcast, or else "".
 
     `exchange` and `declare` are those of the signal `before_task_publish`.

@@ -74,8 +74,8 @@ class Publisher:
         self._secret = secrets.token_bytes(32)  # from which all copies of a message get the same `result_key`
         self._sending: _Sending | None = None
         self._broker_failed = False  # at the last message
-        # Runs that had unguarded messages, with the reason for a broadcast. The store may not know of them.
-        self._sent_unguarded: dict[Occurrence, str] = {}
+        # Runs with messages that no worker can claim, and the reason for a broadcast. The store may lag.
+        self._sent_unclaimable: dict[Occurrence, str] = {}
 
     def broker_error(self) -> str:
         """Return why a new connection does not reach the broker, if so. Any thread may call this."""
@@ -108,7 +108,7 @@ class Publisher:
         scheduler, record, job = self._scheduler, message.record, message.job
         if message.refusal:
             return SendResult(Sent.FORBIDDEN, message.refusal)
-        if before := self._sent_unguarded.get(record.occurrence):
+        if before := self._sent_unclaimable.get(record.occurrence):
             return SendResult(Sent.UNCLAIMABLE, before, ground=Ground.BROADCAST)
         if entry is None:
             assert job.stored is not None, "a job has an entry or a stored definition"
@@ -123,9 +123,9 @@ class Publisher:
             self._sending = None
         result = sending.result
         if result.sent is Sent.UNCLAIMABLE or (result.has_left and sending.calls > 1):
-            self._sent_unguarded[record.occurrence] = result.why
-            if len(self._sent_unguarded) > _REMEMBERED_MAX:
-                del self._sent_unguarded[next(iter(self._sent_unguarded))]
+            self._sent_unclaimable[record.occurrence] = result.why
+            if len(self._sent_unclaimable) > _REMEMBERED_MAX:
+                del self._sent_unclaimable[next(iter(self._sent_unclaimable))]
         return result
 
     def apply(self, entry: Any, apply_async: Callable[..., Any]) -> Any:
