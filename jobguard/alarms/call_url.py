@@ -17,7 +17,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 import urllib3
 from urllib3.exceptions import HTTPError
 
-TIMEOUT_S = 10.0
+CALL_TIMEOUT_S = 10.0
 
 
 class NotTaken(Exception):
@@ -35,7 +35,10 @@ def call(url: str, method: str = "GET", body: bytes | None = None, headers: Mapp
     """Send a request. Raises NotTaken unless the answer is a success."""
     named = {"User-Agent": f"jobguard/{version('jobguard')}", **_login(url), **headers}
     try:
-        with libraries_silenced(), urllib3.PoolManager(num_pools=1, timeout=TIMEOUT_S, retries=False) as pool:
+        with (
+            libraries_silenced(),
+            urllib3.PoolManager(num_pools=1, timeout=CALL_TIMEOUT_S, retries=False) as pool,
+        ):
             answer = pool.request(
                 method, url, body=body, headers=named, redirect=False, preload_content=False
             )

@@ -39,7 +39,7 @@ logger = logging.getLogger("jobguard.alarms")
 
 BEAT, WEB = "beat", "web"
 
-LOOK_S = 5.0
+ALARM_ROUND_S = 5.0
 SETTLED_S = 15.0
 """After an outage, all jobs are late until the new leading beat has planned them. So first wait for that."""
 OUTAGE_S = 30.0
@@ -84,9 +84,9 @@ class Sender:
         self._has_reported_outage = False
         self._closed = False
         self._thread = BackgroundWork("sender")
-        self._thread.every(LOOK_S, lambda: self.round() if may_send() else self._resign())
+        self._thread.every(ALARM_ROUND_S, lambda: self.round() if may_send() else self._resign())
         self._outboxes = [
-            BackgroundWork(f"outbox-{outbox.name}").every(LOOK_S, partial(outbox.round, self.fence))
+            BackgroundWork(f"outbox-{outbox.name}").every(ALARM_ROUND_S, partial(outbox.round, self.fence))
             for outbox in channel.outboxes
         ]
 

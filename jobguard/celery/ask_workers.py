@@ -20,7 +20,7 @@ from kombu.transport import virtual
 
 from jobguard.inputs.masking import error_text
 
-ANSWER_S = 1.0
+WORKER_ANSWER_S = 1.0
 """How long to wait for answers. A worker answers in that time unless its main process is busy."""
 
 GUARDED = "jobguard_guarded"
@@ -181,7 +181,7 @@ def ask(app: Celery, command: str, nodes: Sequence[str] | None = None, **argumen
         arguments=arguments,
         destination=nodes,
         reply=True,
-        timeout=ANSWER_S,
+        timeout=WORKER_ANSWER_S,
         limit=len(nodes) if nodes else None,
     )
     by_node = {node: answer for each in answers or () for node, answer in each.items()}

@@ -36,7 +36,7 @@ from jobguard.system.threads import BackgroundWork
 
 logger = get_logger("jobguard.beat")
 
-LOOK_S = 5.0
+LEADER_CHECK_S = 5.0
 _FIRST_LOOK_S = 2.0
 """The first message waits so long for the first look. Otherwise a beat that its supervisor starts again and
 again would send one each time."""
@@ -85,7 +85,7 @@ class StockBeat:
 
     def start(self) -> None:
         self._scheduler.tick = self.tick
-        BackgroundWork("stock-beat").every(LOOK_S, self._look, first_s=0.0).start()
+        BackgroundWork("stock-beat").every(LEADER_CHECK_S, self._look, first_s=0.0).start()
         self._looked.wait(_FIRST_LOOK_S)
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
@@ -99,7 +99,7 @@ class StockBeat:
             pause = self._tick(*args, **kwargs)
         finally:
             before_task_publish.disconnect(_mark)
-        return min(pause, LOOK_S) if pause else pause
+        return min(pause, LEADER_CHECK_S) if pause else pause
 
     def _end_if_replaced(self, leading: LeadingSchedule) -> None:
         try:

@@ -26,7 +26,7 @@ from jobguard.inputs.urls import is_database, is_loopback
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times
 from jobguard.observe.facts.alarms import alarms
-from jobguard.observe.facts.cluster import ANSWER_S
+from jobguard.observe.facts.cluster import MEMBER_ANSWER_S
 from jobguard.observe.facts.locks import leading_beat
 from jobguard.observe.health.store_health import etcd_room_commands, store_concerns
 from jobguard.observe.problems import DATA_LOST, RENEW, STORE, STORE_FIRST
@@ -211,7 +211,7 @@ def _open_ports(client: Client, members: Sequence[observe.Member]) -> tuple[set[
 
 
 def _needs_a_user(client: Client) -> bool:
-    with client.at(client.urls, timeout=ANSWER_S) as stranger:
+    with client.at(client.urls, timeout=MEMBER_ANSWER_S) as stranger:
         for node in stranger.endpoints.nodes:
             node.login = None
         try:

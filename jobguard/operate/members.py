@@ -20,7 +20,7 @@ from jobguard.inputs.urls import is_loopback
 
 R = TypeVar("R", bound=wire.Response)
 
-ANSWER_S = 15.0
+MEMBER_CHANGE_S = 15.0
 """The store never takes longer, and its answer is worth more than OutcomeUnknown."""
 
 LIST = "`jobguard cluster member list`"
@@ -139,7 +139,7 @@ def transfer_leadership(client: Client, heir: wire.Member) -> None:
 
 
 def _change(client: Client, path: str, request: wire.Message, kind: type[R]) -> R:
-    deadline = time.monotonic() + max(client.timeout, ANSWER_S)
+    deadline = time.monotonic() + max(client.timeout, MEMBER_CHANGE_S)
     try:
         answer = client.endpoints.ask(
             path, wire.encode(request), repeatable=False, deadline=deadline, node_timeout=client.timeout

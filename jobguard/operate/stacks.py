@@ -19,7 +19,7 @@ from jobguard.runs.records.worker import Worker
 from jobguard.runs.transaction_parts import see
 from jobguard.watch import Watch
 
-ANSWER_S = 5.0
+STACK_ANSWER_S = 5.0
 _LEASE_S = 60.0
 
 _NOT_RUNNING = "This run is not running now, so it has no stack."
@@ -51,7 +51,7 @@ class Stack(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def stack(client: Client, run_id: str) -> Stack:
-    """Return the stack of a run's body, within `ANSWER_S` seconds. Raises NotFound for an unknown run."""
+    """Return the stack of a run's body, within `STACK_ANSWER_S`. Raises NotFound for an unknown run."""
     run = observe.run(client, run_id)
     nonce, why_none = _whom_to_ask(client, run)
     answer = _ask(client, nonce) if nonce else None
@@ -66,8 +66,8 @@ def stack(client: Client, run_id: str) -> Stack:
         )
     elif nonce:
         why_none = (
-            f"{run.where} did not answer within {ANSWER_S:g} s. The process may be dead, frozen, cut off "
-            f"from the store, or in C code that holds the GIL."
+            f"{run.where} did not answer within {STACK_ANSWER_S:g} s. The process may be dead, frozen, "
+            f"cut off from the store, or in C code that holds the GIL."
         )
         if run.trigger == "host":
             why_none += " An async function never answers, nor does an older jobguard."
@@ -100,7 +100,7 @@ def _ask(client: Client, nonce: str) -> StackAnswer | None:
     try:
         asked = client.put(keys.stack_request(id), encode(StackRequest(nonce=nonce)), lease)
         with Watch(client, keys.stack_answer(id), prefix=False, start_revision=asked.revision) as watch:
-            batch = watch.poll(ANSWER_S)
+            batch = watch.poll(STACK_ANSWER_S)
     finally:
         with suppress(JobguardError):  # then the lease expires
             client.revoke(lease)

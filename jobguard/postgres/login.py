@@ -23,7 +23,7 @@ from jobguard.etcd.http import NotConnected
 from jobguard.postgres.link import Link, Parameters, ready
 from jobguard.system.forks import no_fork
 
-TIMEOUT_S = 10.0
+LOGIN_TIMEOUT_S = 10.0
 """How long a login may take if `connect_timeout` is not set."""
 NEXT_ADDRESS_S = 1.0
 _REACH_S = 2.0  # TCP repeats its first packet ever more slowly, so a new login finds a returning host sooner
@@ -47,7 +47,7 @@ class Login:
         """`on_close` is called if the login fails, is closed, or is dropped before `hand_over`."""
         self._on_close = finalize(self, on_close)
         self._parameters = parameters
-        self._timeout_s = connect_timeout(parameters) or TIMEOUT_S
+        self._timeout_s = connect_timeout(parameters) or LOGIN_TIMEOUT_S
         self._untried: deque[Parameters] = deque()
         self._began: dict[Link, float] = {}  # the addresses that are being tried
         self._reasons: list[str] = []

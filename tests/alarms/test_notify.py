@@ -118,7 +118,7 @@ def test_a_broken_service_gets_its_messages_later_and_its_url_stays_secret(
 def test_a_service_that_hangs_delays_no_other(
     desk: Desk, service: Receiver, mail: Mailbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender, "LOOK_S", 0.05)
+    monkeypatch.setattr(sender, "ALARM_ROUND_S", 0.05)
     desk.add("digest")
     desk.fail("digest")
     service.free = threading.Semaphore(0)

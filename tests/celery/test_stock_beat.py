@@ -13,7 +13,7 @@ from celery import Celery, signals
 import jobguard
 from jobguard.celery.beat.namespace import NamespaceOwner
 from jobguard.celery.scheduler_tables import entries_of, shared_entries
-from jobguard.celery.stock_beat import LOOK_S, LeadingSchedule, StockBeat, leading_schedule
+from jobguard.celery.stock_beat import LEADER_CHECK_S, LeadingSchedule, StockBeat, leading_schedule
 from jobguard.client import Client
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.schedule import Identity
@@ -62,7 +62,7 @@ def test_a_beat_with_an_entry_of_its_own_runs_on_and_says_so_once(
     app: Celery, caplog: pytest.LogCaptureFixture
 ) -> None:
     beat = watched(app, "digest")
-    assert 0 < beat.tick() <= LOOK_S
+    assert 0 < beat.tick() <= LEADER_CHECK_S
     beat._leading = LeadingSchedule("h1 pid 7", {"digest": "news.digest"})
     beat.tick()
     (said,) = caplog.messages

@@ -35,7 +35,7 @@ def logins(monkeypatch: pytest.MonkeyPatch) -> list[object]:
 def test_a_login_that_outlasts_several_requests_is_finished(
     url: str, logins: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(login, "TIMEOUT_S", HOUR_S)
+    monkeypatch.setattr(login, "LOGIN_TIMEOUT_S", HOUR_S)
     with proxied(url) as wire, Client(wire.url, timeout=60) as client:
         wire.freeze()
         for _ in range(3):
@@ -88,7 +88,7 @@ def test_a_login_that_no_request_continues_is_closed(monkeypatch: pytest.MonkeyP
 def test_a_silent_address_does_not_hide_the_next_one(
     server: Postgres, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(login, "TIMEOUT_S", HOUR_S)
+    monkeypatch.setattr(login, "LOGIN_TIMEOUT_S", HOUR_S)
     monkeypatch.setattr(login, "NEXT_ADDRESS_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         hosts = f"127.0.0.1:{silent.getsockname()[1]},localhost:{server.port}"

@@ -33,7 +33,7 @@ LEADER, FOLLOWER, GONE = member("s1", "leader"), member("s2", "follower"), membe
 
 def test_the_thread_that_asks_a_hanging_member_ends_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """A process waits for its threads before it ends. So a command went on for a minute after its answer."""
-    monkeypatch.setattr("jobguard.observe.facts.cluster.ANSWER_S", 0.2)
+    monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 0.2)
     before = set(threading.enumerate())
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         url = f"http://127.0.0.1:{deaf.getsockname()[1]}"

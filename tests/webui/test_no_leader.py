@@ -51,7 +51,7 @@ def marked(answer: Response) -> Response:
 
 
 def test_two_of_three_nodes_die_and_come_back(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobguard.observe.facts.cluster.ANSWER_S", 3.0)  # each look is repeated
+    monkeypatch.setattr("jobguard.observe.facts.cluster.MEMBER_ANSWER_S", 3.0)  # each look is repeated
     patient = Client(cluster.endpoints, timeout=30)
     app = create_app(patient.at(patient.urls, timeout=STORE_TIMEOUT_S), token=TOKEN)
     app.after_request(marked)

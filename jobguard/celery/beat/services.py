@@ -72,7 +72,7 @@ def services(app: Celery, settings: Settings, status: Callable[[], Status]) -> l
         elif status().role.action is Action.FOLLOW:
             log.look_for_late_jobs()
 
-    store_work = BackgroundWork("store").every(overdue_log.LOOK_S, look_around)
+    store_work = BackgroundWork("store").every(overdue_log.OVERDUE_CHECK_S, look_around)
     store_work.every(1.0, lambda: budget.keep(client))
     store_work.every(1.0, as_leader(lambda store: trimmer.round(store.fence, status().job_count)))
     alarms = senders(settings, BEAT, may_send=lambda: status().role.state != "stands back")
@@ -86,7 +86,7 @@ def services(app: Celery, settings: Settings, status: Callable[[], Status]) -> l
     ]
     if settings.heartbeat:
         calls = heartbeat.Heartbeat(settings.heartbeat, lambda: status().ticks_led, client)
-        found.append(BackgroundWork("heartbeat").every(heartbeat.LOOK_S, calls.look))
+        found.append(BackgroundWork("heartbeat").every(heartbeat.HEARTBEAT_CHECK_S, calls.look))
     return found
 
 

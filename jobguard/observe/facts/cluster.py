@@ -1,6 +1,6 @@
 """Ask the members of the store for their status, and find out who leads. This needs no leader.
 
-A member that does not answer within ANSWER_S counts as unreachable.
+A member that does not answer within MEMBER_ANSWER_S counts as unreachable.
 """
 
 import re
@@ -22,7 +22,7 @@ from jobguard.etcd.tls import expiries
 from jobguard.etcd.wire import BackupStatus, MemberListResponse, NodeReport, StatusResponse, decode
 from jobguard.etcd.wire import Member as WireMember
 
-ANSWER_S = 1.0
+MEMBER_ANSWER_S = 1.0
 _CLOCK_ERROR_S = 4.0  # two offsets may differ by less because answers have whole seconds, and take time
 
 _OURS = "3.5.1"
@@ -140,16 +140,16 @@ def _members(client: Client) -> Sequence[WireMember]:
     try:
         return client.members(linearizable=False)
     except WrongCluster:  # ask all the same, because the survey explains that
-        deadline = time.monotonic() + ANSWER_S
+        deadline = time.monotonic() + MEMBER_ANSWER_S
         answer = client.endpoints.ask(
-            MEMBERS, b"{}", repeatable=True, deadline=deadline, node_timeout=ANSWER_S
+            MEMBERS, b"{}", repeatable=True, deadline=deadline, node_timeout=MEMBER_ANSWER_S
         )
         return decode(answer.body, MemberListResponse).members
 
 
 def ask_all(client: Client, members: Sequence[WireMember]) -> tuple[list[Answer], dict[str, StatusResponse]]:
     """Return the status of each member, or why there is none; and by URL the status of other endpoints."""
-    client = client.at(client.urls, timeout=ANSWER_S)  # a process that ends waits for these threads
+    client = client.at(client.urls, timeout=MEMBER_ANSWER_S)  # a process that ends waits for these threads
     announced = [each.clientURLs[0] if each.clientURLs else "" for each in members]
     # A real etcd may announce an address that speaks only gRPC, which this client does not use. So ask the
     # client's own endpoints, too. Each answer names the member that it comes from.
@@ -158,7 +158,7 @@ def ask_all(client: Client, members: Sequence[WireMember]) -> tuple[list[Answer]
     try:
         asked = [pool.submit(client.status, url) if url else None for url in announced]
         others = [pool.submit(client.status, url) for url in ours]
-        wait([future for future in (*asked, *others) if future], timeout=ANSWER_S)
+        wait([future for future in (*asked, *others) if future], timeout=MEMBER_ANSWER_S)
         answers = list(map(answer_of, asked, members))
         heard = {
             url: other.result()
@@ -178,7 +178,7 @@ def answer_of(future: "Future[StatusResponse] | None", member: WireMember) -> An
     if future is None:
         return NoStatus("has not joined yet: it announces no address")
     if not future.done():
-        return NoStatus(f"did not answer within {ANSWER_S:g} s")
+        return NoStatus(f"did not answer within {MEMBER_ANSWER_S:g} s")
     try:
         answer = future.result()
     except NotPermitted as error:
@@ -218,7 +218,7 @@ def _of_one_cluster(
 
 def _quorum_answers(client: Client) -> bool:
     try:
-        client.at(client.urls, timeout=min(client.timeout, 3 * ANSWER_S)).get(client.key(""))
+        client.at(client.urls, timeout=min(client.timeout, 3 * MEMBER_ANSWER_S)).get(client.key(""))
     except JobguardError:
         return False
     return True
@@ -234,8 +234,8 @@ def _etcd_release(client: Client) -> str:
     The page /version needs no login, whereas some releases answer a status request only for the user root.
     """
     try:
-        version = decode(client.endpoints.page("/version", ANSWER_S).body, _Version).etcdserver
-        ours = version == _OURS and client.endpoints.page("/livez", ANSWER_S).status != 404
+        version = decode(client.endpoints.page("/version", MEMBER_ANSWER_S).body, _Version).etcdserver
+        ours = version == _OURS and client.endpoints.page("/livez", MEMBER_ANSWER_S).status != 404
     except (Unavailable, msgspec.DecodeError):
         return ""
     return "" if ours else version

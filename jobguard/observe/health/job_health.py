@@ -39,7 +39,7 @@ CRASHES = 3
 """A run with so many lost attempts is reported, even if each of them makes progress."""
 SKIPS, SKIPS_FOR = 3, timedelta(minutes=1)
 """A job is blocked if so many runs in a row were skipped, over at least so long a time."""
-NO_WORKER_S, BUSY_S = 90.0, 3600.0
+NO_WORKER_S, BUSY_WORKERS_S = 90.0, 3600.0
 """How long a run may wait if its job does not say: with no worker for its queue, and with busy ones."""
 QUIET = timedelta(minutes=1)
 """Subtasks that are due are mentioned if none of their run has reported for so long."""
@@ -326,14 +326,16 @@ def is_overdue(late: Late, about: About, find: FindRoute, due_next: datetime | N
     if about.alert_if_waiting:
         return late.waited_seconds > about.alert_if_waiting
     if late.allowed_seconds is not None:
-        is_due_soon = due_next is not None and (due_next - late.nominal_time).total_seconds() <= BUSY_S
+        is_due_soon = (
+            due_next is not None and (due_next - late.nominal_time).total_seconds() <= BUSY_WORKERS_S
+        )
         if late.waited_seconds <= late.allowed_seconds or not is_due_soon:
             return late.waited_seconds > late.allowed_seconds
     return late.waited_seconds > _patience_s(find(late.task, late.queue))
 
 
 def _patience_s(route: Route | None) -> float:
-    return BUSY_S if route is None or route.is_served else NO_WORKER_S
+    return BUSY_WORKERS_S if route is None or route.is_served else NO_WORKER_S
 
 
 def _late(job: JobHealth, late: Late, kind: Kind, find: FindRoute) -> JobHealth:
@@ -388,7 +390,9 @@ def _is_replaced(job: JobHealth, facts: JobFacts, now: datetime) -> bool:
     if job.running:
         return True
     has_newer = bool(facts.runs) or job.paused
-    is_due_soon = facts.due_next is not None and (facts.due_next - job.since).total_seconds() <= BUSY_S
+    is_due_soon = (
+        facts.due_next is not None and (facts.due_next - job.since).total_seconds() <= BUSY_WORKERS_S
+    )
     patience_s = job.about.alert_if_waiting or _patience_s(job.route)
     return (has_newer or is_due_soon) and (now - job.since).total_seconds() <= patience_s
 

@@ -17,7 +17,7 @@ from jobguard.etcd.client import STATUS
 from jobguard.etcd.clocks import offset_text
 from jobguard.etcd.wire import BackupStatus, KeyValue, decode
 from jobguard.inputs.urls import is_database
-from jobguard.observe.facts.cluster import ANSWER_S, EMPTY, Member, Survey, survey
+from jobguard.observe.facts.cluster import EMPTY, MEMBER_ANSWER_S, Member, Survey, survey
 from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.problems import KINDS, URGENT, Kind
 from jobguard.observe.wording import duration
@@ -141,7 +141,7 @@ def why_unreadable(client: Client) -> list[Concern]:
     if is_database(client.urls[0]):
         return []
     try:
-        with client.at(client.urls, timeout=3 * ANSWER_S) as asking:
+        with client.at(client.urls, timeout=3 * MEMBER_ANSWER_S) as asking:
             seen = cluster(asking)
     except JobguardError:
         return []

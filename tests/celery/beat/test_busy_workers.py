@@ -81,7 +81,7 @@ def list_solo_worker(bench: Bench, full: bool = False, **deliveries: Any) -> Non
 def test_a_message_waits_for_a_busy_solo_worker_and_is_never_taken_for_lost(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.celery.ask_workers.ANSWER_S", 0.1)
+    monkeypatch.setattr("jobguard.celery.ask_workers.WORKER_ANSWER_S", 0.1)
     monkeypatch.setattr("jobguard.celery.beat.recover.lost_messages._GAP_S", 0.0)
     monkeypatch.setattr("jobguard.celery.beat.recover.message_search.HELD_S", 0.0)
     record = run()

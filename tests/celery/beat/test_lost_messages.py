@@ -76,7 +76,9 @@ def test_a_guarded_worker_whose_lease_expired_still_counts_as_guarded(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After an outage of the store all leases have expired, and no message would ever be sent again."""
-    monkeypatch.setattr("jobguard.celery.ask_workers.ANSWER_S", 5.0)  # a silent worker might be an old one
+    monkeypatch.setattr(
+        "jobguard.celery.ask_workers.WORKER_ANSWER_S", 5.0
+    )  # a silent worker might be an old one
     fleet = LostMessages(app, bench.client, Keys("elsewhere"))
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     state = until(lambda: found if (found := answered(fleet)) is not Workers.NONE else None, "it answers")
@@ -120,7 +122,7 @@ def test_a_worker_that_has_yet_to_name_its_tasks_is_asked_again(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Its host stood still between two questions. No store lists the worker, because it had just started."""
-    monkeypatch.setattr("jobguard.celery.ask_workers.ANSWER_S", 5.0)
+    monkeypatch.setattr("jobguard.celery.ask_workers.WORKER_ANSWER_S", 5.0)
     fleet = LostMessages(app, bench.client, Keys("elsewhere"))
     bench.worker(app="tests.celery.beat_app", TEST_GUARD="1")
     until(lambda: "w1@test" in (app.control.inspect().ping() or {}), "it answers")
@@ -482,7 +484,7 @@ def test_a_lasting_refusal_means_that_there_is_no_remote_control(
     fleet = LostMessages(app, bench.client, bench.keys)
     assert answered(fleet) is answered(fleet) is Workers.UNKNOWN
     for module in (lost_messages, message_search):
-        monkeypatch.setattr(module, "LASTING_S", 0.0)
+        monkeypatch.setattr(module, "UNANSWERED_MAX_S", 0.0)
     monkeypatch.setattr(message_search, "HELD_S", 0.0)
     assert answered(fleet) is Workers.VANISHED
     assert [each.levelname for each in caplog.records if each.name == "jobguard.beat"] == ["WARNING"]

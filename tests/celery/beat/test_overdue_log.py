@@ -134,7 +134,7 @@ def test_a_standby_beat_reports_a_leader_that_does_nothing(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
-    monkeypatch.setattr("jobguard.celery.beat.report.overdue_log.LOOK_S", 0.05)
+    monkeypatch.setattr("jobguard.celery.beat.report.overdue_log.OVERDUE_CHECK_S", 0.05)
     since = datetime.now(UTC) - AGO
     stuck = StoredSchedule(job="work", task="t", text="", fingerprint="every 60000000 us", since=since)
     keys = Keys(bench.namespace)

@@ -173,7 +173,7 @@ def test_a_schedule_class_that_hangs_stops_only_its_job(
     tick()
     workdays.has_answered.clear()
     with monkeypatch.context() as patch:
-        patch.setattr(schedule_thread, "ANSWER_S", 0.01)
+        patch.setattr(schedule_thread, "IS_DUE_MAX_S", 0.01)
         assert jobs_that_run(stage, tick, 60) == ["work"]
     assert jobs_that_run(stage, tick, 90) == []  # the call still hangs, so the beat does not wait again
     (concern,) = concerns(stage)

@@ -59,7 +59,7 @@ def app(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celery]:
     )
     jobguard.install(app)
     task(app, "digest", acks_late=True)
-    monkeypatch.setattr("jobguard.celery.ask_workers.ANSWER_S", 0.1)  # most tests have no worker
+    monkeypatch.setattr("jobguard.celery.ask_workers.WORKER_ANSWER_S", 0.1)  # most tests have no worker
     yield app
     app.close()
 
@@ -406,7 +406,7 @@ def test_a_stock_beat_and_a_redbeat_beside_ours(bench: Bench, app: Celery) -> No
 
 
 def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("jobguard.celery.ask_workers.ANSWER_S", 1.0)
+    monkeypatch.setattr("jobguard.celery.ask_workers.WORKER_ANSWER_S", 1.0)
     bench.worker()
     made = schedules.Definition(task="nightyl", every_seconds=60)
     actor = schedules.Actor(by="ann", via="test", reason="to see it found")
@@ -435,7 +435,7 @@ def test_a_job_whose_task_no_worker_knows(bench: Bench, app: Celery, monkeypatch
 def test_a_worker_of_another_project_needs_no_guard_but_queues_of_its_own(
     bench: Bench, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("jobguard.celery.ask_workers.ANSWER_S", 1.0)
+    monkeypatch.setattr("jobguard.celery.ask_workers.WORKER_ANSWER_S", 1.0)
     bench.worker(app="tests.celery.beat_app")
     found = until(lambda: found if "queues" in (found := find(app, bench)) else None, "the worker answers")
     assert said(found, "workers") == ("warn", "no worker answers")

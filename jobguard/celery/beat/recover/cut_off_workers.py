@@ -15,7 +15,7 @@ from functools import partial
 from celery import Celery
 from celery.utils.log import get_logger
 
-from jobguard.celery.ask_workers import ANSWER_S, SPARED, ask
+from jobguard.celery.ask_workers import SPARED, WORKER_ANSWER_S, ask
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.probe import Probe
@@ -29,7 +29,7 @@ from jobguard.runs.records.run import Active
 
 logger = get_logger("jobguard.beat")
 
-_SILENCE_MAX_S = 2 * ANSWER_S  # for one question, because this beat itself may have been frozen
+_SILENCE_MAX_S = 2 * WORKER_ANSWER_S  # for one question, because this beat itself may have been frozen
 _IF_UNASKED = 0.1  # how much the time counts in which the broker took no question; every run needs a verdict
 
 

@@ -16,7 +16,7 @@ from celery import Celery
 
 from jobguard.celery.ask_workers import WorkerNode
 from jobguard.celery.beat.probe import Probe
-from jobguard.celery.beat.recover.message_search import LASTING_S, Findings, MessageSearch, Routes
+from jobguard.celery.beat.recover.message_search import UNANSWERED_MAX_S, Findings, MessageSearch, Routes
 from jobguard.celery.beat.schedule.job import Job
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
@@ -81,8 +81,8 @@ class LostMessages:
         """Return what is known of the workers that may have the message of the run's present attempt."""
         found, now = self._collect(), time.monotonic()
         unguarded = bool(self._may_run(found.unguarded, record, job))
-        is_overdue = self._unanswered_since is not None and now - self._unanswered_since >= LASTING_S
-        keeps_trying = self._probe.is_open() or now - found.at < LASTING_S
+        is_overdue = self._unanswered_since is not None and now - self._unanswered_since >= UNANSWERED_MAX_S
+        keeps_trying = self._probe.is_open() or now - found.at < UNANSWERED_MAX_S
         if is_overdue and keeps_trying:
             return Workers.MIXED if unguarded else Workers.NONE  # the run waits no longer for an answer
         unclear = bool(self._may_run(found.unclear, record, job))
@@ -104,7 +104,7 @@ class LostMessages:
         last, now = self._collect(), time.monotonic()
         if not _is_time_to_ask(last, now, has_messages=bool(due)):
             return
-        continues_failure = last.failed and now - last.at < LASTING_S
+        continues_failure = last.failed and now - last.at < UNANSWERED_MAX_S
         if not continues_failure:
             self._unanswered_since = now
         self._probe.ask(partial(self._search.run, dict(jobs), tuple(due), self._fence, last))

@@ -44,7 +44,7 @@ from jobguard.runs.transaction_parts import Fence
 logger = get_logger("jobguard.beat")
 
 _GONE_S = 30.0  # a worker that stopped answering within this time may have taken a message along
-LASTING_S = 30.0
+UNANSWERED_MAX_S = 30.0
 """If questions have failed for so long, runs no longer wait for an answer."""
 _TRAIL_S = 120.0  # for how long the beat remembers a message that it no longer looks for
 SQS_LAG_S = 60.0
@@ -190,7 +190,7 @@ class MessageSearch:
             if self._refused_since is None:
                 self._refused_since = time.monotonic()
                 logger.warning("jobguard: %s", self._without_remote_control(why))
-            if time.monotonic() - self._refused_since < LASTING_S:
+            if time.monotonic() - self._refused_since < UNANSWERED_MAX_S:
                 raise
             return [], False
         self._refused_since = None

@@ -16,7 +16,7 @@ from jobguard.runs.records.encoding import encode
 logger = get_logger("jobguard.beat")
 
 HEARTBEAT_S = 60.0
-LOOK_S = 1.0
+HEARTBEAT_CHECK_S = 1.0
 
 
 class Heartbeat:

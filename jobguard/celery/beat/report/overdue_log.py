@@ -9,7 +9,7 @@ from jobguard.observe.health.lateness import Lateness
 
 logger = get_logger("jobguard.beat")
 
-LOOK_S = 10.0
+OVERDUE_CHECK_S = 10.0
 _NAMED_MAX = 10
 
 

@@ -17,7 +17,7 @@ from jobguard.celery.scheduler_tables import close_django_connections
 
 T = TypeVar("T")
 
-ANSWER_S = 10.0
+IS_DUE_MAX_S = 10.0
 _IDLE_S = 0.1
 
 
@@ -42,10 +42,10 @@ class ScheduleThread:
         if self._overdue is None or self._overdue.done():
             future: Future[T] = Future()
             self._submit(partial(contextvars.copy_context().run, settle, future, function))
-            if wait([future], ANSWER_S).done:
+            if wait([future], IS_DUE_MAX_S).done:
                 return future.result()
             self._overdue = future
-        raise TimeoutError(f"{self._name}.is_due has not returned within {ANSWER_S:g} s")
+        raise TimeoutError(f"{self._name}.is_due has not returned within {IS_DUE_MAX_S:g} s")
 
     def _submit(self, call: Callable[[], None]) -> None:
         with self._lock:
