@@ -78,7 +78,6 @@ def test_the_manual_installs_nothing_from_pypi_under_our_name() -> None:
 
 
 IN_A_BURST = ("Celery's own beat", "redbeat", "Procrastinate, three servers", "Oban, three servers")
-IN_A_CRASH = ("jobguard", "plain Celery", "Celery with redbeat", "Procrastinate", "Oban")
 WITH_RERUNS = ('jobguard with `"on_lost": "rerun"`', "Procrastinate with a job that retries")
 
 
@@ -87,7 +86,6 @@ WITH_RERUNS = ('jobguard with `"on_lost": "rerun"`', "Procrastinate with a job t
     [
         ("to start them all", "## Many jobs", IN_A_BURST, 2),
         ("the scheduler is killed", "The scheduler dies", ["jobguard", "Procrastinate", "Oban"], 4),
-        ("a worker is killed", "The worker dies", IN_A_CRASH, 0),
         ("restarts them", "The worker dies", WITH_RERUNS, 4),
         ("an empty scheduled task", "## Celery tasks", ["jobguard, guarded"], 3),
         ("An ordinary task", "## Celery tasks", ["jobguard, did not opt in"], 3),

@@ -36,7 +36,7 @@ ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 # These pages' programs need processes of their own, or other libraries.
-WHOLE_PROGRAMS = ("ten-servers.md", "other-schedulers.md", "tutorial.md", "django-app.md")
+WHOLE_PROGRAMS = ("ten-servers.md", "other-schedulers.md", "tutorial.md", "containers.md")
 
 
 @contextlib.contextmanager

@@ -1,13 +1,15 @@
 """Take the pictures in docs/images from the running demo: `make screenshots`.
 
-Besides the demo's own jobs, an operator adds three, and alarms go to a local mail server. A worker is killed
-in the middle of a digest, and at the end one job fails. The pictures show what the web UI makes of that.
+Besides the demo's own jobs, an operator adds three, and alarms go to a local mail server. One job fails,
+and then a worker is killed in the middle of a digest. The pictures show what the web UI makes of that.
 Only this host's name is replaced.
 """
 
 import os
 import socket
+import sqlite3
 import tempfile
+from contextlib import closing
 from pathlib import Path
 
 from playwright.sync_api import Page
@@ -23,11 +25,11 @@ from tests.harness.mailbox import Mailbox, mailbox
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 OPERATOR = schedules.Actor(by="ops", via="cli", reason="new newsletters")
-FAILING = "trial-digest"
+FAILING = "weekly-digest"
 JOBS = {
     "morning-digest": schedules.Definition(task="send_digest", cron="0 7 * * *"),
     "monthly-digest": schedules.Definition(task="send_digest", cron="0 6 L * *"),
-    FAILING: schedules.Definition(task="send_digest", cron="0 9 * * MON", options={"time_limit": 1}),
+    FAILING: schedules.Definition(task="send_digest", cron="0 9 * * MON"),
 }
 RENAME_HOST = """host => {
     const name = new RegExp(`(?<![\\\\w.-])${host.replaceAll(".", "\\\\.")}(?![\\\\w-])`, "g");
@@ -53,6 +55,14 @@ def kill_a_worker(scenario: Scenario) -> Occurrence:
     return run
 
 
+def fail_a_job(scenario: Scenario, client: Client, mail: Mailbox) -> None:
+    """Let the database reject the job's second e-mail, and wait for the alarm."""
+    with closing(sqlite3.connect(scenario.system.folder / "outbox.sqlite", timeout=30)) as outbox:
+        outbox.execute(f"CREATE UNIQUE INDEX one ON emails (sender) WHERE occurrence LIKE '{FAILING}%'")
+    schedules.trigger(client, FAILING, actor=OPERATOR)
+    scenario.until(lambda: FAILING in "".join(mail.subjects) or None, f"the alarm about {FAILING}")
+
+
 def play(system: DemoSystem, client: Client, page: Page, mail: Mailbox) -> None:
     scenario = Scenario(system, client, print)
     page.goto("/sign-in")
@@ -64,17 +74,11 @@ def play(system: DemoSystem, client: Client, page: Page, mail: Mailbox) -> None:
     send_test(Settings.from_environment(), client, OPERATOR.by)
     for job, definition in JOBS.items():
         schedules.add(client, job, definition, actor=OPERATOR)
-    resumed = kill_a_worker(scenario)
-    capture(page, f"/runs/{observe.run_id(resumed)}", "run")
-
-    scenario.until(lambda: len(observe.workers(client).items) == 2 or None, "the worker to be back")
-    scenario.digest_after(resumed.nominal)
-    scenario.until(scenario.half_sent, f"the next {JOB} to be half sent")
-    capture(page, "/", "now")
-
-    schedules.trigger(client, FAILING, actor=OPERATOR)
-    scenario.until(lambda: FAILING in "".join(mail.subjects) or None, f"the alarm about {FAILING}")
+    scenario.until(scenario.half_sent, f"the first {JOB} to be half sent")
+    fail_a_job(scenario, client, mail)
     capture(page, "/", "failed")
+
+    capture(page, f"/runs/{observe.run_id(kill_a_worker(scenario))}", "run")
 
 
 def main() -> None:
