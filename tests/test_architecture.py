@@ -231,23 +231,34 @@ def test_folders_that_are_no_packages_stay_so() -> None:
         assert not (ROOT / folder / "__init__.py").exists()
 
 
-def test_the_map_names_every_folder() -> None:
-    text = (ROOT / "ARCHITECTURE.md").read_text()
-    _, map_, _ = text.partition("## Folders")[2].split("```", 2)
-    mapped: set[str] = set()
+def mapped_folders(page: str) -> Iterator[str]:
+    _, map_, _ = (ROOT / page).read_text().partition("## Folders")[2].split("```", 2)
     above: list[str] = []
     for indent, folder in re.findall(r"^( *)([\w/]+)/ {2,}", map_, re.MULTILINE):
         above[len(indent) // 2 :] = [folder]
-        mapped.add("/".join(above))
+        yield "/".join(above)
+
+
+def test_the_maps_name_every_folder() -> None:
+    mapped = {*mapped_folders("ARCHITECTURE.md"), *mapped_folders("store/README.md")}
     there = {path.parent for path in MODULES.values() if path.parent.name not in ("versions", "migrations")}
     assert mapped == {str(folder.relative_to(ROOT)) for folder in there}
 
 
-def test_every_file_that_the_architecture_names_exists() -> None:
-    named = re.findall(r"`((?:\w+/)+\w+)`", (ROOT / "ARCHITECTURE.md").read_text())
-    files = [str(path.with_suffix("")) for path in (*MODULES.values(), *ROOT.glob("tests/**/*.py"))]
+@pytest.mark.parametrize(
+    ("page", "packages"),
+    [
+        ("ARCHITECTURE.md", ("jobguard", "jobguard_webui")),
+        ("store/README.md", ("jobguard_store",)),
+        ("CONTRIBUTING.md", ()),
+    ],
+)
+def test_every_path_in_a_page_for_maintainers_exists(page: str, packages: tuple[str, ...]) -> None:
+    """A path begins at the root, or in one of the page's packages."""
+    named = re.findall(r"`(\w+/[\w/.]*|\w+\.py)`", (ROOT / page).read_text())
+    folders = [ROOT, *(SOURCES[each] for each in packages)]
     assert named
-    assert [name for name in named if not any(file.endswith(f"/{name}") for file in files)] == []
+    assert [name for name in named if not any((folder / name).exists() for folder in folders)] == []
 
 
 def test_the_top_of_the_package_has_only_public_modules() -> None:
