@@ -21,6 +21,7 @@ from jobguard.errors import ServerError
 from jobguard.etcd import wire
 from jobguard.etcd.http import AnswerLost, HttpAnswer, NotConnected
 from jobguard.postgres import installing
+from jobguard.postgres.crowd import Pace
 from jobguard.postgres.empty_store import empty_answer
 from jobguard.postgres.facts import SERVER_QUERY
 from jobguard.postgres.installing import SchemaStep
@@ -44,10 +45,18 @@ SELECT jobguard.upkeep(%(cluster)d, %(revision)d, %(witness)s, %(writes)s);
 COMMIT;
 BEGIN ISOLATION LEVEL %(isolation)s;
 SELECT FROM set_config('statement_timeout', '%(timeout_ms)d', true);
-SELECT set_config('jobguard.answer', jobguard.answer('%(kind)s', %(body)s, %(writes)s), false) IS NOT NULL;
-COMMIT;
+%(share)sSELECT set_config('jobguard.answer', jobguard.answer('%(kind)s', %(body)s, %(writes)s), false)
+IS NOT NULL;
+COMMIT;%(finish_sharing)s
 SHOW jobguard.answer;
 RESET jobguard.answer""".replace(b"\n", b" ")  # the server logs a refused request, and then needs one line
+
+# A write in a crowd commits without a flush, and then waits for a shared one. See sql/commits.sql.
+_SHARE = b"SET LOCAL jobguard.shares = 'on'; "
+_FINISH_SHARING = (
+    b" BEGIN ISOLATION LEVEL READ COMMITTED; SELECT FROM set_config('statement_timeout', '%d', true);"
+    b" SELECT FROM jobguard.finish_sharing(); COMMIT;"
+)
 
 # The server finishes this even if the caller stops waiting. Otherwise a large index would never be built.
 _INSTALL = b"""\
@@ -79,6 +88,7 @@ class _Envelope(wire.Response, frozen=True):
     """What the function `answer` adds to each answer. A refusal has only `code` and `message`."""
 
     now: float = 0.0
+    others: int = 0  # the writers that a write has met
     code: int = 0
     message: str = ""
 
@@ -96,6 +106,7 @@ class Database:
         self.pool = Pool()
         self.users: WeakSet[object] = WeakSet()
         self.seen = Seen()
+        self.pace = Pace()
         self._witness_until = 0.0
 
     def connect(self, parameters: Parameters, deadline: float) -> None:
@@ -110,6 +121,9 @@ class Database:
     def ask(self, parameters: Parameters, request: Request, deadline: float) -> HttpAnswer:
         """Raises ServerError if it is refused, NotConnected if nothing was done, or AnswerLost."""
         self._note_try()
+        is_paced = request.writes and request.kind != "keepalive"
+        if is_paced and (wait_s := self.pace.wait_s(time.monotonic(), deadline)):
+            time.sleep(wait_s)
         asked = time.monotonic()
         try:
             body = self._send_with_schema(parameters, request, deadline)
@@ -128,6 +142,8 @@ class Database:
             _missed_since[self._url] = math.inf
         if answer.code:
             raise ServerError(answer.code, answer.message)
+        if is_paced:
+            self.pace = self.pace.after(answer.others, sent=asked, now=time.monotonic())
         if answer.cluster_id != self.seen.cluster_id or answer.revision >= self.seen.revision:
             self.seen = Seen(answer.cluster_id, answer.revision, asked)
         self._witness_until = asked + WITNESS_PAUSE_S
@@ -184,7 +200,10 @@ class Database:
     def _send(self, parameters: Parameters, request: Request, deadline: float) -> bytes:
         with self.pool.borrowed(parameters, deadline, urgent=request.kind == "keepalive") as link:
             seen = self.seen
+            shares = request.writes and time.monotonic() < self.pace.shares_until
             values = {
+                b"share": _SHARE if shares else b"",
+                b"finish_sharing": _FINISH_SHARING % _ms_until(deadline) if shares else b"",
                 b"timeout_ms": _ms_until(deadline),
                 b"version": VERSION,
                 b"edition": EDITION,

@@ -32,17 +32,8 @@ $$;
 -- could have the restore cancelled as a deadlock. So a request takes them all first, and soon gives up.
 CREATE OR REPLACE FUNCTION jobguard.lock_tables() RETURNS void LANGUAGE plpgsql SET lock_timeout = '200ms' AS $$
 BEGIN
-    LOCK jobguard.store, jobguard.pulse, jobguard.doubt, jobguard.leases, jobguard.keys, jobguard.changes
-    IN ACCESS SHARE MODE;
-END $$;
-
--- Wait for the other writers. The commit is durable even where synchronous_commit is off.
-CREATE OR REPLACE FUNCTION jobguard.begin_writing() RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    PERFORM pg_advisory_xact_lock(jobguard.write_lock());
-    IF current_setting('synchronous_commit') = 'off' THEN
-        PERFORM set_config('synchronous_commit', 'on', true);
-    END IF;
+    LOCK jobguard.store, jobguard.pulse, jobguard.doubt, jobguard.leases, jobguard.keys, jobguard.changes,
+        jobguard.unflushed IN ACCESS SHARE MODE;
 END $$;
 
 CREATE OR REPLACE FUNCTION jobguard.revision() RETURNS bigint LANGUAGE plpgsql STABLE AS $$

@@ -1,8 +1,8 @@
 -- What clients call. For each request a client calls require_version, upkeep and answer, in one round trip.
 -- Requests and answers are the JSON of etcd's v3 API.
 --
--- Writers take turns on one transaction-level advisory lock, so revisions commit in order. Readers do not
--- wait for it. Nothing runs in the background: requests expire the leases and delete old changes.
+-- Writers take turns on one transaction-level advisory lock (commits.sql), so revisions commit in order. Readers
+-- do not wait for it. Nothing runs in the background: requests expire the leases and delete old changes.
 
 -- Notice a restart, expire leases and delete old changes, at most twice a second. The arguments are the
 -- latest that the client has seen, whether it has kept asking since, and whether its request will wait for
@@ -81,6 +81,8 @@ SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     lease_id bigint := jobguard.number(request, 'ID');
     latest   bigint;
+    reached  bigint;
+    others   bigint := 0;  -- the writers that this one has met
     answer   jsonb;
     code     text;
 BEGIN
@@ -88,7 +90,7 @@ BEGIN
     IF EXISTS (SELECT FROM jobguard.doubt) THEN
         RAISE 'after a failover or a copy, jobguard takes up to 25 seconds to learn whether writes were lost';
     ELSIF writes THEN
-        PERFORM jobguard.begin_writing();
+        others := jobguard.take_turn();
         IF NOT EXISTS (SELECT FROM jobguard.pulse WHERE boot = jobguard.boot()) THEN
             RAISE 'the tables of jobguard were replaced a moment ago';  -- since `upkeep` looked
         END IF;
@@ -115,11 +117,17 @@ BEGIN
             'first_revision', CASE WHEN former_id > 0 AND compacted = skipped_to THEN compacted ELSE 0 END,
             'neighbours', jobguard.neighbours()) FROM jobguard.store);
     END CASE;
+    reached := CASE WHEN writes THEN jobguard.revision() ELSE latest END;
+    others := greatest(others, jobguard.end_request(reached, reached > latest));
+    IF others > 0 THEN
+        answer := answer || jsonb_build_object('others', others);
+    END IF;
     RETURN answer || (
         SELECT jsonb_build_object('now', extract(epoch FROM clock_timestamp()), 'header', jsonb_build_object(
-            'cluster_id', cluster_id, 'member_id', 1, 'revision', jobguard.revision(), 'raft_term', term))
+            'cluster_id', cluster_id, 'member_id', 1, 'revision', reached, 'raft_term', term))
         FROM jobguard.store);
 EXCEPTION WHEN SQLSTATE 'JG001' THEN
     GET STACKED DIAGNOSTICS code = PG_EXCEPTION_DETAIL;
+    PERFORM jobguard.end_request(jobguard.revision(), false);  -- a refusal can reveal a write, too
     RETURN jsonb_build_object('code', code::integer, 'message', SQLERRM);
 END $$;

@@ -30,6 +30,11 @@ CREATE UNLOGGED TABLE IF NOT EXISTS jobguard.doubt (
     boot     text        NOT NULL
 );
 
+-- The revisions that can be seen, but may not be durable yet. See commits.sql.
+CREATE UNLOGGED TABLE IF NOT EXISTS jobguard.unflushed (
+    revision  bigint PRIMARY KEY
+);
+
 CREATE TABLE IF NOT EXISTS jobguard.leases (
     id       bigint      PRIMARY KEY,
     ttl_s    bigint      NOT NULL,  -- 0 once it has expired, while its keys are deleted in steps

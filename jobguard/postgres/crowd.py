@@ -1,0 +1,40 @@
+"""What a process does when it meets many other writers in the database.
+
+It shares its flushes with them, as `sql/commits.sql` describes. That costs a second transaction, so a process
+that writes alone does not.
+
+A writer that waits in the database occupies a connection, perhaps of a pooler that the application needs too.
+So if the line is long, each process pauses between its writes, until about `LINE` writers are left in it. No
+request is refused or repeated for that. A pause fades with time, so a process that seldom writes has none.
+"""
+
+from dataclasses import dataclass
+
+SHARE_FROM = 4
+"""With fewer other writers than this, sharing would cost more than it saves."""
+SHARE_S = 5.0
+LINE = 8
+"""PgBouncer's default pool has 20 connections."""
+PAUSE_MAX_S = 0.5
+_HALF_LIFE_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """How this process sends its next write. Times are on the monotonic clock."""
+
+    answered: float = 0.0  # the last write
+    pause_s: float = 0.0
+    shares_until: float = 0.0
+
+    def wait_s(self, now: float, deadline: float) -> float:
+        """Return how long to wait before a write. The write keeps at least half of its time."""
+        return max(min(self.answered + self.pause_s - now, (deadline - now) / 2), 0.0)
+
+    def after(self, others: int, *, sent: float, now: float) -> "Pace":
+        """Return the pace after a write that has met so many other writers."""
+        pause_s = self.pause_s * 0.5 ** (max(now - self.answered, 0.0) / _HALF_LIFE_S)
+        # Move the excess wait from the line to the pause, in small steps, because all others do so too.
+        pause_s += (now - sent) * (min(others / LINE, 2.0) - 1) / 2
+        shares_until = now + SHARE_S if others >= SHARE_FROM else self.shares_until
+        return Pace(now, min(max(pause_s, 0.0), PAUSE_MAX_S), shares_until)
