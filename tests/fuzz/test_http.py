@@ -162,6 +162,9 @@ def test_damaged_http_2_harms_nobody(victim: Victim, installed: bool, asked: byt
     with pytest.MonkeyPatch.context() as patch:
         if not installed:
             uninstall_grpcio(victim.inside, patch)
-        said, _ = victim.hear(*in_pieces(PREFACE + asked, cuts), first_s=START_S + ANSWER_S)
-    assert said[3:4] == SETTINGS[3:4]  # the type of the first frame
+        said, closed = victim.hear(*in_pieces(PREFACE + asked, cuts), first_s=START_S + ANSWER_S)
+        next_said, _ = victim.hear(PREFACE + SETTINGS, first_s=START_S + ANSWER_S)
+    # If the first frame is damaged, grpcio may hang up before it has sent its own settings.
+    assert said[3:4] == SETTINGS[3:4] or (installed and closed and not said)  # the type of the first frame
+    assert next_said[3:4] == SETTINGS[3:4]
     victim.is_well()
