@@ -26,7 +26,6 @@ from jobguard.celery.beat.send.publisher import Publisher, timed_options
 from jobguard.celery.beat.send.sending import Message, SendResult, Sent
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, copy_of
 from jobguard.celery.kept_scheduler.main_thread import MainThread
-from jobguard.celery.kept_scheduler.run_counter import RunCounter
 from jobguard.runs.keys import Occurrence
 from jobguard.runs.records.run import Open
 from jobguard.runs.records.schedule import digest_of
@@ -46,7 +45,7 @@ class KeptJobs(JobSource):
     def __init__(self, main: MainThread) -> None:
         self._main, self.name, self.loaded_at = main, main.source.name, boottime()
         self.reading = Reading()
-        self._counter = RunCounter(main)
+        self._counter = main.counter
         # The messages that the scheduler has not sent in time, by run, attempt and retry.
         self._slow: dict[tuple[Occurrence, int, int], tuple[Open, Future[_Answer]]] = {}
 
@@ -70,7 +69,8 @@ class KeptJobs(JobSource):
         return self._main.can_read()
 
     def begin_term(self) -> int:
-        number, self._counter = self._main.begin_term(_FIRST_READING_S), RunCounter(self._main)
+        number = self._main.begin_term(_FIRST_READING_S)
+        self._counter.begin_term()
         self.refresh()
         return number
 

@@ -16,7 +16,6 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import datetime
 from functools import partial
 from queue import Empty, SimpleQueue
 from threading import Thread
@@ -30,6 +29,7 @@ from jobguard.celery.beat.schedule.entries import Reading
 from jobguard.celery.beat.schedule.schedule_thread import settle
 from jobguard.celery.beat.scheduler import Scheduler
 from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler, overrides
+from jobguard.celery.kept_scheduler.run_counter import RunCounter
 from jobguard.celery.scheduler_tables import close_django_connections
 from jobguard.inputs.masking import error_text
 
@@ -42,8 +42,8 @@ _TICK_S = 5.0
 _READING_SHARE = 0.015
 """Of a core. Readings that no change has asked for are spaced so that they take no more."""
 _READING_PAUSE_MAX_S = 30.0
-_NOTING_S = 0.25  # at a time, because thousands of runs may wait to be counted
-_LAST_NOTING_S = 5.0  # Docker kills a process ten seconds after SIGTERM
+_COUNTING_S = 0.25  # at a time, because thousands of runs may wait to be counted
+_LAST_COUNTING_S = 5.0  # Docker kills a process ten seconds after SIGTERM
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +72,8 @@ class MainThread:
         self._calls: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._terms = itertools.count(1)  # of the loop
         self._term, self._leads = 0, False
-        self._unnoted: dict[str, list[datetime]] = {}
-        self._uncounted: set[tuple[str, datetime]] = set()  # the loop adds to it; each operation is atomic
-        self._note_at = self._round_at = self._tick_at = self._read_at = 0.0
+        self.counter = RunCounter(source, partial(self._calls.put, self._count_soon))
+        self._count_at = self._round_at = self._tick_at = self._read_at = 0.0
         self._sync_at = time.monotonic() + scheduler.sync_every
         self._errors: dict[str, str] = {}  # by activity, while it fails
         self._planner: Thread | None = None
@@ -88,7 +87,7 @@ class MainThread:
             was_closed, self._closed = self._closed, True
             planner.close()
             if was_closed:  # beat's first call is in its signal handler, which may have interrupted a query
-                self._try("update", self._note_last_runs)
+                self._try("update", partial(self.counter.count_all, _LAST_COUNTING_S))
             own_close()
 
         def tick(*_: Any, **__: Any) -> float:
@@ -135,13 +134,6 @@ class MainThread:
         test = self.call(partial(self._look, must_read=True))
         return bool(wait([test], LASTING_S).done) and test.result()
 
-    def note_sent(self, name: str, planned: datetime) -> None:
-        """Have this run counted when the beat stops, unless `note_run` comes first."""
-        self._uncounted.add((name, planned))
-
-    def note_run(self, name: str, planned: datetime) -> None:
-        self._calls.put(lambda: self._unnoted.setdefault(name, []).append(planned))
-
     def call(self, function: Callable[[], T]) -> Future[T]:
         """Have the main thread call `function`, unless the future is cancelled before."""
         future: Future[T] = Future()
@@ -151,13 +143,14 @@ class MainThread:
     # --- in the main thread ---
 
     def _serve_loop(self) -> None:
-        due = min(self._round_at, self._note_at) if self._unnoted else self._round_at
+        due = min(self._round_at, self._count_at)
         with suppress(Empty):
             self._calls.get(timeout=max(due - time.monotonic(), 0.0))()
             for _ in range(self._calls.qsize()):
                 self._calls.get_nowait()()
-        if self._unnoted and time.monotonic() >= self._note_at and not self._try("update", self._note_runs):
-            self._note_at = time.monotonic() + _ROUND_S
+        if time.monotonic() >= self._count_at:
+            self._count_at = time.monotonic() + _ROUND_S
+            self._try("update", self._count_runs)
         if time.monotonic() >= self._round_at:
             self._round()
             close_django_connections(keep_young=True)  # as django-celery-beat does between its looks
@@ -181,7 +174,6 @@ class MainThread:
 
     def _end_term(self) -> None:
         self._leads = False
-        self._uncounted.clear()  # the next leader counts them
 
     def _look(self, *, must_read: bool) -> bool:
         """Read the schedule if that is due, and publish how it went. Return whether all is well."""
@@ -208,26 +200,15 @@ class MainThread:
             self.reading, pause = reading, 0.0  # building the jobs took most of the time
         self._read_at = time.monotonic() + pause
 
-    def _note_runs(self) -> None:
-        until = time.monotonic() + _NOTING_S
-        while self._unnoted and time.monotonic() < until:
-            name = next(iter(self._unnoted))
-            self._unnoted[name] = self._unnoted.pop(name)  # to the end, so that a bad row holds up no other
-            self.source.note_runs(name, self._unnoted[name])
-            self._uncounted.difference_update([(name, planned) for planned in self._unnoted.pop(name)])
-        if not self.source.reads_table:
-            self._sync_at = self._read_at = self._round_at = 0.0  # an entry may have used up its runs
+    def _count_soon(self) -> None:
+        if "update" not in self._errors:
+            self._count_at = 0.0
 
-    def _note_last_runs(self) -> None:
-        """Count the runs that were sent, as the scheduler's own beat does when it stops.
-
-        That beat may be the next to start, and would send them again.
-        """
-        until = time.monotonic() + _LAST_NOTING_S
-        for name, planned in sorted(self._uncounted.copy()):
-            if time.monotonic() < until:
-                self._uncounted.discard((name, planned))
-                self.source.note_runs(name, [planned])
+    def _count_runs(self) -> None:
+        if self.counter.count_due(_COUNTING_S):
+            self._count_at = 0.0  # there may be more
+            if not self.source.reads_table:
+                self._sync_at = self._read_at = self._round_at = 0.0  # an entry may have used up its runs
 
     def _try(self, activity: str, function: Callable[[], object]) -> bool:
         """Call code of the scheduler, and return whether it succeeded. A lasting error is logged once."""

@@ -1,12 +1,13 @@
 """Count the runs in the rows of a project's own scheduler, as its own beat would."""
 
 import time
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from datetime import UTC, datetime
+from math import inf
 
 from jobguard.celery.beat.leader_store import LeaderStore
 from jobguard.celery.beat.schedule.definitions import Planned
-from jobguard.celery.kept_scheduler.main_thread import MainThread
+from jobguard.celery.kept_scheduler.any_scheduler import AnyScheduler
 from jobguard.etcd.txn import prefix_end
 from jobguard.etcd.wire import RangeRequest
 from jobguard.observe.reader import Reader, under
@@ -16,56 +17,104 @@ from jobguard.runs.records.run import Done, Open, Verdict
 
 _SCHEDULED = ("schedule", "catch-up")
 _HOLD_S = 180.0  # before a long run is counted; django-celery-beat itself waits so long at most
+# If a run were counted before the store has it, a new beat would assume that jobguard was switched off.
+_UNPLANNED = inf
 
 
 class RunCounter:
-    """Hands runs to the main thread for counting, during one term of leadership.
+    """Keeps the runs that were sent and are not yet counted, also after this beat has ceased to lead.
 
     A scheduler keeps a last run and a count for each job. Tasks often read their own row's `last_run_at`, to
     learn since when they have to work. django-celery-beat saves it minutes after the message, so they find
-    the run before. Here a run is counted when it has ended, or when the beat stops.
+    the run before. Here a run is counted when it has ended, after three minutes, or when the beat stops.
 
-    A row counts only runs that are later than its last one. So each new leader can safely hand in what its
-    predecessor may not have counted, but the runs of a job must be handed in in order.
+    A row counts only runs that are later than its last one. So two beats can safely count the same run, but
+    the runs of a job must be counted in order.
+
+    The loop adds runs, and the main thread counts them. They share no lock, because beat's signal handler
+    interrupts the main thread and waits for the loop. Each operation on the dictionary is atomic.
     """
 
-    def __init__(self, main: MainThread) -> None:
-        self._main = main
-        self._held: dict[Occurrence, float] = {}  # until when at the latest
+    def __init__(self, source: AnyScheduler, wake_main_thread: Callable[[], None]) -> None:
+        self._source, self._wake = source, wake_main_thread
+        self._due: dict[Occurrence, float] = {}  # when each run is to be counted, by the monotonic clock
+        self._failed_at: dict[str, float] = {}  # by job, so that a bad row holds up no other
         self._knows_earlier_runs = False
+
+    # --- for the loop ---
+
+    def begin_term(self) -> None:
+        """Prepare to ask the store what the other leaders have sent, and what was sent without it."""
+        self._knows_earlier_runs = False
+        for run, due in self._due.copy().items():
+            if due == _UNPLANNED:
+                del self._due[run]
 
     def sent(self, record: Open, *, without_store: bool = False) -> None:
         """Note that a run's message has left."""
         if (record.n, record.r, record.published) != (1, 0, 0) or record.trigger not in _SCHEDULED:
             return
-        # If a run were counted before it is planned, a new beat would assume that jobguard was switched off.
-        if not without_store:
-            self._main.note_sent(record.job, record.nominal)
-        if self._main.source.reads_table or without_store:
-            self._held.setdefault(record.occurrence, time.monotonic() + _HOLD_S)
+        if without_store:
+            self._due.setdefault(record.occurrence, _UNPLANNED)
+        elif self._source.reads_table:
+            self._due.setdefault(record.occurrence, time.monotonic() + _HOLD_S)
         else:  # no successor could make up for it, so it does not wait
-            self._main.note_run(record.job, record.nominal)
+            self._count_soon(record.occurrence)
 
     def round(
         self, store: LeaderStore, planned: Mapping[str, Planned], open_runs: Container[Occurrence]
     ) -> None:
-        """Hand in the runs that have ended. `open_runs` was read after the last message was sent."""
-        now, waiting = time.monotonic(), set()
-        if self._main.source.reads_table and not self._knows_earlier_runs:
-            # Earlier leaders may have sent runs that their rows lack.
-            earlier = [run for each in planned.values() for run in _uncounted(store, each)]
-            self._held, self._knows_earlier_runs = dict.fromkeys(earlier, now + _HOLD_S) | self._held, True
-        for run in sorted(self._held):
-            job = planned[run.job].job if run.job in planned else None
-            is_one_off = job is not None and job.row is not None and job.row.once
-            if run.job in waiting or (run in open_runs and now < self._held[run] and not is_one_off):
+        """Have the runs counted that have ended. `open_runs` was read after the last message was sent."""
+        now = time.monotonic()
+        if self._source.reads_table and not self._knows_earlier_runs:
+            for run in [run for each in planned.values() for run in _uncounted(store, each)]:
+                self._due.setdefault(run, now + _HOLD_S)
+            self._knows_earlier_runs = True
+        for run, due in self._due.copy().items():
+            row = planned[run.job].job.row if run.job in planned else None
+            if due > now and (run not in open_runs or (row is not None and row.once)):
+                self._count_soon(run)
+            elif due == _UNPLANNED:
+                self._due[run] = now + _HOLD_S
+
+    def _count_soon(self, run: Occurrence) -> None:
+        self._due[run] = 0.0
+        self._wake()
+
+    # --- in the main thread ---
+
+    def count_due(self, for_s: float) -> bool:
+        """Count runs whose time has come, for about so long. Return whether there were any."""
+        return self._count(time.monotonic(), for_s)
+
+    def count_all(self, for_s: float) -> None:
+        """Count the open runs too, as the scheduler's own beat does when it stops.
+
+        That beat may be the next to start, and would send them again.
+        """
+        self._count(time.monotonic() + _HOLD_S, for_s)
+
+    def _count(self, due_by: float, for_s: float) -> bool:
+        until, waiting = time.monotonic() + for_s, set()
+        ready: dict[str, list[Occurrence]] = {}
+        for run, due in sorted(self._due.copy().items()):
+            if due > due_by:
                 waiting.add(run.job)
-            else:
-                self._main.note_run(run.job, run.nominal)
-                del self._held[run]
+            elif run.job not in waiting:
+                ready.setdefault(run.job, []).append(run)
+        for job in sorted(ready, key=lambda job: self._failed_at.get(job, 0.0)):
+            self._failed_at[job] = time.monotonic()  # stays if the next line raises
+            self._source.note_runs(job, [run.nominal for run in ready[job]])
+            del self._failed_at[job]
+            for run in ready[job]:
+                del self._due[run]
+            if time.monotonic() >= until:
+                break
+        return bool(ready)
 
 
 def _uncounted(store: LeaderStore, planned: Planned) -> Iterator[Occurrence]:
+    """Yield the runs of a job that were sent, and that its row lacks."""
     job, client, keys = planned.job, store.client, store.keys
     if job.row is None or job.since is None:
         return

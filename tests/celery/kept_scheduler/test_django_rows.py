@@ -105,6 +105,27 @@ def test_a_beat_that_stops_counts_the_runs_that_have_not_ended(project: Make) ->
     assert (run.verdict, shop.django("row('nightly').get().total_run_count")) == (Verdict.RAN, 1)
 
 
+@pytest.mark.parametrize("stopping", ["the former leader", "its successor"])
+def test_after_a_takeover_either_beat_counts_an_open_run_when_it_stops(project: Make, stopping: str) -> None:
+    shop = project("with_django")
+    shop.django("add('nightly', every=86400, start_time=after(0))")
+    first = shop.leading_beat()
+    shop.beats.wait_for_messages(1)
+    until(lambda: all(each.published for each in shop.beats.opened().values()), "the store knows it was sent")
+    second = shop.beat()
+    until(lambda: observe.leaders(shop.client).items[0].standing_by, "the second beat stands by")
+    shop.client.revoke(int(observe.leaders(shop.client).items[0].lease_id, 16))
+    until(lambda: second.leads and observe.leaders(shop.client).items[0].standing_by, "they have swapped")
+    shop.django("add('once', at=after(0))")
+    until(lambda: not shop.django("row('once').get().enabled"), "the successor has begun to count")
+    assert shop.django("row('nightly').get().total_run_count") == 0
+
+    killed, stopped = (second, first) if stopping == "the former leader" else (first, second)
+    killed.kill()
+    stopped.stop()
+    assert shop.django("row('nightly').get().total_run_count") == 1
+
+
 def test_each_kind_of_row_gets_its_times_and_its_message(project: Make) -> None:
     shop = project("with_django")
     for row in (
