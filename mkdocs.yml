@@ -18,8 +18,9 @@ nav:
   - Get started:
       - docs/tutorial.md
       - docs/concepts.md
-      - docs/django-app.md
+      - docs/containers.md
       - docs/django.md
+      - docs/django-postgresql.md
       - docs/celery.md
       - docs/your-scheduler.md
       - examples/README.md
@@ -27,8 +28,6 @@ nav:
       - docs/choose-a-store.md
       - docs/postgresql.md
       - docs/postgresql-administrators.md
-      - docs/production.md
-      - docs/platforms.md
       - docs/alarms.md
       - docs/web-ui.md
       - docs/security.md
@@ -43,13 +42,16 @@ nav:
   - Keep it running:
       - docs/when-an-alarm-comes.md
       - docs/day-two.md
-      - docs/operations.md
       - docs/get-help.md
   - Without Celery:
       - docs/run.md
       - docs/other-schedulers.md
-      - docs/ten-servers.md
       - docs/locks.md
+  - Only with our own store or etcd:
+      - docs/production.md
+      - docs/platforms.md
+      - docs/operations.md
+      - docs/etcd-api.md
   - Reference:
       - docs/settings.md
       - docs/policy-reference.md
@@ -57,13 +59,9 @@ nav:
       - docs/runs.md
       - docs/api.md
       - docs/rest.md
-      - docs/etcd-api.md
-      - docs/messages.md
       - docs/limits.md
-      - docs/glossary.md
       - CHANGELOG.md
   - How it works:
-      - docs/why-a-store.md
       - docs/performance.md
       - benchmarks/RESULTS.md
       - ARCHITECTURE.md

@@ -143,7 +143,8 @@ def texts(module: Path) -> Iterator[str]:
 def test_each_explained_message_is_still_printed() -> None:
     modules = (each for source in ("jobguard", "store") for each in (ROOT / source).rglob("*.py"))
     printed = "\n".join(text for module in modules for text in texts(module)).lower()
-    beats_and_store, code = (DOCS / "messages.md").read_text().split("## Your code")
+    _, section = (DOCS / "get-help.md").read_text().split("\n## Messages\n")
+    beats_and_store, code = section.split("### Your code")
     messages = re.findall(r"^\| `([^`]+)` \|", beats_and_store, re.MULTILINE)
     assert len(messages) > 5
     assert [message for message in messages if message.lower() not in printed] == []

@@ -28,6 +28,7 @@ from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Verdict
 from jobguard.settings import Settings
 from jobguard.testing import fake_run
+from tests.client.test_ten_servers import PROGRAMS as TEN_SERVERS
 from tests.harness import forked
 from tests.harness.celery_command import CELERY
 from tests.harness.workers import Bench, until
@@ -36,7 +37,7 @@ ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 # These pages' programs need processes of their own, or other libraries.
-WHOLE_PROGRAMS = ("ten-servers.md", "other-schedulers.md", "tutorial.md", "containers.md")
+WHOLE_PROGRAMS = ("other-schedulers.md", "tutorial.md", "containers.md")
 
 
 @contextlib.contextmanager
@@ -149,6 +150,8 @@ def test_what_the_pages_show_in_python_runs(
         for block in blocks(page, "python"):
             # The tests of fencing, of subtasks, of the mounts and of `trigger --wait` run such code.
             if re.search(r"fencing\.(django|redis)|send_mail\.delay|create_app\(|wait_for\(", block):
+                continue
+            if block in TEN_SERVERS:  # which need processes of their own
                 continue
             exec(compile(block.replace("http://127.0.0.1:2379", bench.store.url), page, "exec"), scope)
             for name in (in_django := scope.pop("CELERY_JOBGUARD_JOBS", {})):

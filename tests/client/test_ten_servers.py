@@ -1,4 +1,4 @@
-"""The programs of docs/ten-servers.md, each started as a reader would start it, and checked by mypy."""
+"""The programs for ten servers in docs/locks.md, each started as a reader would, and checked by mypy."""
 
 import os
 import re
@@ -17,7 +17,7 @@ from jobguard.lock import holders
 from tests.harness.stores import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "ten-servers.md").read_text()
+PAGE = (ROOT / "docs" / "locks.md").read_text().partition("\n## Ten servers\n")[2].partition("\n## ")[0]
 PROGRAMS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 LEAD, ASK, CONNECT, REPORT, BACKUP = PROGRAMS
 

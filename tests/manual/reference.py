@@ -47,6 +47,7 @@ _CODE = re.compile(r"(`[^`]*`)")
 def page() -> str:
     modules = [import_module(name) for name in PUBLIC]
     seen: set[int] = set()
+    described: dict[object, str] = {}
     contents, sections = [], []
     for module in modules:
         found = {name: getattr(module, name) for name in module.__all__}
@@ -56,7 +57,7 @@ def page() -> str:
         contents.append(f"| `{module.__name__}` | {', '.join(links)} |")
         sections.append(f"## {module.__name__}")
         for name, each in new.items():
-            sections += [f"### {module.__name__}.{name}", *_entry(name, each)]
+            sections += [f"### {module.__name__}.{name}", *_entry(name, each, described)]
     table = "\n".join(["| module | names |", "|---|---|", *contents])
     return "\n\n".join([HEAD.rstrip(), table, *filter(None, sections)]) + "\n"
 
@@ -65,7 +66,8 @@ def _anchor(title: str) -> str:
     return title.lower().replace(".", "")
 
 
-def _entry(name: str, thing: Any) -> Iterator[str]:
+def _entry(name: str, thing: Any, described: dict[object, str]) -> Iterator[str]:
+    """Yield the paragraphs for one name. A member that is already `described` gets only a link."""
     if isinstance(thing, ModuleType):  # jobguard.client, which can be called
         thing = thing.shared
     if not inspect.isclass(thing):
@@ -80,7 +82,13 @@ def _entry(name: str, thing: Any) -> Iterator[str]:
     else:
         yield _code(_fields(name, thing) or _constructor(name, thing))
     yield _prose(thing)
-    for member, value in _members(thing):
+    members = _members(thing)
+    if shared := [described[each] for each in members if each in described]:
+        yield f"It also has {', '.join(f'[{each}](#{_anchor(each)})' for each in shared)}."
+    for member, value in members:
+        if (member, value) in described:
+            continue
+        described[member, value] = f"{name}.{member}"
         if isinstance(value, property | cached_property):
             function = value.fget if isinstance(value, property) else value.func
             returns = _definition(function).returns

@@ -26,7 +26,7 @@ from tests.webui.test_behind_nginx import MAIN
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLE = ROOT / "examples" / "django"
-_, TRY, PRODUCTION, WEB_UI, EVERY_DAY, _ = (ROOT / "docs" / "django.md").read_text().split("\n## ")
+_, TRY, PRODUCTION, WEB_UI, EVERY_DAY = (ROOT / "docs" / "django.md").read_text().split("\n## ")
 OWN_SERVICES = {"shop-worker": "celery -A shop worker -c 1", "shop-beat": "celery -A shop beat"}
 ADD_PEOPLE_AND_BREAK_THE_JOB = """
 from django.contrib.auth.models import User

@@ -1,4 +1,4 @@
-"""Follow docs/django.md and each recipe of the manual, under real systemd. `make systemd` runs this.
+"""Follow the guides for a server, and each recipe of the manual, under real systemd: `make systemd`.
 
 The commands are read from the pages. The name of this file keeps it out of the other targets.
 """
@@ -18,6 +18,7 @@ from tests.systemd.container import pristine_root
 from tests.systemd.server import Server, section
 
 pytestmark = pytest.mark.timeout(3600)
+OWN_STORE, POSTGRESQL, DAY_TWO = "operations.md", "django-postgresql.md", "day-two.md"
 
 
 def copy_of(root: Path, to: Path) -> Server:
@@ -58,24 +59,25 @@ def test_the_guide_and_the_recipes_on_our_own_store(server: Server) -> None:
     go_to_production(server)
     reboot_during_a_job(server)
     certificate = server.path("/etc/jobguard/node/node.pem").read_bytes()
-    server.follow(blocks(section("day-two.md", "Renew certificates"), "console")[0])
+    server.follow(blocks(section(OWN_STORE, "Renew certificates"), "console")[0])
     assert server.path("/etc/jobguard/node/node.pem").read_bytes() != certificate
     boot_with_a_certificate_that_the_node_cannot_read(server)
 
-    change_the_password(server, "Change a password without a gap")
+    change_the_password(server, OWN_STORE)
     server.check(
         "jobguard cluster status --username app --password-file /etc/jobguard/app/password",
         "authentication failed",
     )
 
-    server.recipe("Back up and restore")
+    server.recipe(OWN_STORE, "Back up every night")
     automatic = set(server.path("/var/lib/jobguard/backups").iterdir())
-    restore(server, blocks(section("day-two.md", "Restore"), "console"), "backup.jobguard")
+    restore(server, blocks(section(OWN_STORE, "Restore"), "console"), "backup.jobguard")
     assert set() < automatic <= set(server.path("/var/lib/jobguard/backups").iterdir())
 
     switch_off_and_on_again(server)
-    server.recipe("Switch off")
-    server.recipe("Remove jobguard")
+    server.recipe(DAY_TWO, "Switch off")
+    server.recipe(DAY_TWO, "Remove jobguard")
+    server.recipe(OWN_STORE, "Remove the store")
     assert_removed(server)
 
 
@@ -84,8 +86,8 @@ def test_an_upgrade_from_the_former_release_and_back(server: Server) -> None:
     go_to_production(server)
     server.run("jobguard schedules pause report --reason 'kept by both releases'")
     server.offer("/path/to/jobguard", "new")
-    for recipe, release in (("Upgrade and roll back", "new"), ("Roll back", "former")):
-        server.recipe(recipe)
+    for recipe, release in (("Upgrade", "new"), ("Roll back", "former")):
+        server.recipe(OWN_STORE, recipe)
         (wheel,) = server.path(f"/wheels/{release}").iterdir()
         version = wheel.name.split("-")[1]
         for command in ("jobguard cluster status", "/srv/proj/.venv/bin/jobguard --version"):
@@ -97,24 +99,24 @@ def test_an_upgrade_from_the_former_release_and_back(server: Server) -> None:
 def test_the_guide_and_the_recipes_on_postgresql(server: Server) -> None:
     go_to_production(server, postgresql=True)
     reboot_during_a_job(server)
-    server.recipe("Upgrade with PostgreSQL")
+    server.recipe(POSTGRESQL, "Upgrade")
     server.assert_healthy()
     server.run("rm /root/before-upgrade-*.dump")
-    change_the_password(server, "Change a password in PostgreSQL")
+    change_the_password(server, POSTGRESQL)
     server.check(
         "jobguard status --endpoints postgres://shop:PASSWORD@127.0.0.1/shop", "authentication failed"
     )
-    server.recipe("Certificates with PostgreSQL")
+    server.recipe(POSTGRESQL, "Renew the database's certificate")
 
-    back_up, *steps = blocks(section("day-two.md", "Back up and restore with PostgreSQL"), "console")
+    back_up, *steps = blocks(section(POSTGRESQL, "Back up and restore"), "console")
     server.follow(back_up)
     server.stand_ins["$DATABASE_URL"] = "$(grep -oE 'postgres://[^\"]+' /etc/jobguard/app/settings.toml)"
     restore(server, steps, "backup.dump")
 
     switch_off_and_on_again(server)
-    server.recipe("Switch off")
-    server.follow(blocks(section("day-two.md", "Remove jobguard"), "console")[0])
-    server.recipe("Remove it from PostgreSQL")
+    server.recipe(DAY_TWO, "Switch off")
+    server.recipe(DAY_TWO, "Remove jobguard")
+    server.recipe(POSTGRESQL, "Remove the store")
     assert "jobguard" not in server.run(r"sudo -u postgres psql shop -c '\dn'")
     assert_removed(server)
 
@@ -122,8 +124,8 @@ def test_the_guide_and_the_recipes_on_postgresql(server: Server) -> None:
 def test_a_move_from_postgresql_to_our_own_store_and_back(server: Server) -> None:
     go_to_production(server, postgresql=True)
     server.run("jobguard schedules pause report --reason 'kept by both stores'")
-    move(server, "From PostgreSQL to jobguard's own store", "jobguard-store.service")
-    move(server, "From jobguard's own store to PostgreSQL", "postgresql.service")
+    move(server, POSTGRESQL, "Move to jobguard's own store", "jobguard-store.service")
+    move(server, OWN_STORE, "Move to PostgreSQL", "postgresql.service")
     server.run("! systemctl is-active jobguard-store")
 
 
@@ -131,14 +133,14 @@ def test_a_move_from_postgresql_to_our_own_store_and_back(server: Server) -> Non
 
 
 def go_to_production(server: Server, *, postgresql: bool = False) -> None:
-    production = section("django.md", "2. Go to production")
     if postgresql:
         create = "CREATE ROLE shop LOGIN PASSWORD 'PASSWORD'; CREATE DATABASE shop OWNER shop"
         server.run(f'echo "{create}" | sudo -u postgres psql')
-        production = production.replace("After=jobguard-store", "After=postgresql")
+        production = section(POSTGRESQL, "Set it up")
         production = production.replace("[notify]", "[postgres,notify]")  # this project has no driver
-        server.follow(*blocks(section("django.md", "With PostgreSQL as the store"), "console"))
+        server.follow(blocks(production, "console")[0])
     else:
+        production = section("django.md", "2. Go to production")
         server.follow(blocks(production, "console")[0])
         server.run("mv /etc/jobguard/admin /root")  # where the recipes have it copied to
     server.append("/etc/jobguard/app/settings.toml", server.filled_in(*blocks(production, "toml")))
@@ -155,7 +157,7 @@ def go_to_production(server: Server, *, postgresql: bool = False) -> None:
     server.follow(*blocks(web_ui, "console"))
     ask = "import urllib.request as r; print('HTTP', r.urlopen('http://127.0.0.1:8001/readyz').status)"
     server.check(f'python3 -c "{ask}" 2>&1 | tail -n 1', "HTTP 200")
-    server.recipe("Before you start")
+    server.recipe("django.md", "Before you start")
     server.check("jobguard doctor", "pass  heartbeat", "pass  notify", "0 failed")
     server.assert_healthy()
 
@@ -172,7 +174,7 @@ def reboot_during_a_job(server: Server) -> None:
 
 
 def boot_with_a_certificate_that_the_node_cannot_read(server: Server) -> None:
-    recipe = section("day-two.md", "Renew certificates")
+    recipe = section(OWN_STORE, "Renew certificates")
     shown = recipe.partition("`status` says:\n\n```\n")[2].partition("```")[0].splitlines()
     assert shown
     server.run("chown root /etc/jobguard/node/node.pem")
@@ -188,8 +190,8 @@ def boot_with_a_certificate_that_the_node_cannot_read(server: Server) -> None:
     server.assert_healthy()
 
 
-def change_the_password(server: Server, recipe: str) -> None:
-    server.recipe(recipe)
+def change_the_password(server: Server, page: str) -> None:
+    server.recipe(page, "Change a password")
     server.assert_healthy()
     assert "authentication failed" not in server.attempt("journalctl --no-pager").stdout
 
@@ -204,19 +206,19 @@ def restore(server: Server, steps: list[str], placeholder: str) -> None:
     server.assert_healthy()
 
 
-def move(server: Server, heading: str, unit: str) -> None:
-    server.follow(*blocks(section("postgresql.md", heading), "console"))
+def move(server: Server, page: str, heading: str, unit: str) -> None:
+    server.recipe(page, heading)
     server.assert_healthy()
     assert unit in server.run("systemctl show shop-worker --property After")
     assert "kept by both stores" in server.run("jobguard schedules list -o json | grep kept")
 
 
 def switch_off_and_on_again(server: Server) -> None:
-    server.recipe("Switch off")
+    server.recipe(DAY_TWO, "Switch off")
     server.wait_for_a_run("invoices", by="celery")
     server.check("jobguard status", "No beat leads")
     assert not any("No beat leads" in subject for subject in server.subjects())
-    server.recipe("Switch on again")
+    server.recipe(DAY_TWO, "Switch on again")
     server.wait_for_a_run("invoices")
     server.assert_healthy()
 

@@ -133,8 +133,8 @@ class Server(Container):
             else:
                 assert shows(self.run(command), lines), lines
 
-    def recipe(self, heading: str) -> None:
-        self.follow(*blocks(section("day-two.md", heading), "console"))
+    def recipe(self, page: str, heading: str) -> None:
+        self.follow(*blocks(section(page, heading), "console"))
 
     def run(self, command: str) -> str:
         done = self._type(command)
