@@ -5,6 +5,7 @@ import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import celery
@@ -15,10 +16,10 @@ from jobguard.operate.audited import Actor
 from jobguard.runs.keys import Occurrence, task_id
 from jobguard.runs.records.encoding import decode
 from jobguard.runs.records.run import Done, Open, Verdict
-from tests.celery.beat.each_second import assert_every_second_once, runs_per_occurrence
+from tests.celery.beat.each_second import assert_every_second_once, planned, runs_per_occurrence
 from tests.harness.beats import BeatProcess, Beats, beats
 from tests.harness.clocks import HOUR_S
-from tests.harness.stores import etcd
+from tests.harness.stores import PLUGINS_KINDS, Kind, etcd, running
 from tests.harness.workers import PATIENCE_S, Bench, until
 
 TTL_S = 4
@@ -169,6 +170,25 @@ def test_without_the_store_nothing_is_published_and_with_it_again_it_goes_on(ben
         assert_every_second_once(stage)
         assert_no_message_twice(stage)
         assert_the_latest_is_caught_up(stage)
+
+
+@pytest.mark.parametrize("kind", PLUGINS_KINDS)
+def test_a_lone_beat_leads_again_after_the_store_was_killed(
+    kind: Kind, tmp_path: Path, redis_url: str
+) -> None:
+    """tests/simulation/fleet/test_delays.py shows that it does not wait for its own old lease to expire."""
+    with running(kind, tmp_path / "store") as cluster:
+        (node,) = cluster.nodes
+        with beats(Bench(tmp_path, node, redis_url)) as stage:
+            beat = stage.start(TEST_SCHEDULE={"work": 0.5}, TEST_TTL=TTL_S)
+            until(lambda: beat.leads, "it leads")
+            before = len(beat.log)
+            node.kill()
+            until(lambda: "is lost" in beat.log[before:], "its lease has ended")
+            node.start()
+            node.wait_until_ready()
+            back = datetime.now(UTC)
+            until(lambda: any(each > back for each in planned(stage)), "it plans again")
 
 
 def assert_the_latest_is_caught_up(stage: Beats) -> None:
