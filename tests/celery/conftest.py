@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import redis
 from celery import _state
+from celery.signals import before_task_publish
 
 from jobguard.celery.beat.election import BeatElection
 from jobguard.celery.task.shared_files import WorkerDirectory
@@ -128,6 +129,19 @@ def rounds_have_time(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def stage(client: Client, request: pytest.FixtureRequest) -> Stage:
     return Stage(client, Keys(request.node.nodeid))
+
+
+@pytest.fixture
+def sent() -> Iterator[list[dict[str, Any]]]:
+    """The headers of all messages that are published."""
+    found: list[dict[str, Any]] = []
+
+    def keep(headers: dict[str, Any], **_: Any) -> None:
+        found.append(headers)
+
+    before_task_publish.connect(keep)
+    yield found
+    before_task_publish.disconnect(keep)
 
 
 @pytest.fixture

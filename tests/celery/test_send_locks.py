@@ -11,7 +11,6 @@ import celery_singleton.backends
 import pytest
 from celery import Celery, Task
 from celery.app.task import Context
-from celery.signals import before_task_publish
 from celery_once import QueueOnce
 from celery_singleton import Singleton
 from redis import Redis
@@ -63,18 +62,6 @@ def locks(app: Celery, redis_url: str, monkeypatch: pytest.MonkeyPatch) -> Itera
 @pytest.fixture(params=OPTIONS)
 def task(app: Celery, locks: Redis, request: pytest.FixtureRequest) -> Any:
     return app.task(name="beats.work", shared=False, lazy=False, **OPTIONS[request.param])(sweep)
-
-
-@pytest.fixture
-def sent() -> Iterator[list[dict[str, Any]]]:
-    found: list[dict[str, Any]] = []
-
-    def keep(headers: dict[str, Any], **_: Any) -> None:
-        found.append(headers)
-
-    before_task_publish.connect(keep)
-    yield found
-    before_task_publish.disconnect(keep)
 
 
 def meet(task: Any, headers: dict[str, Any], event: NotRun) -> None:

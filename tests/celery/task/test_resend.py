@@ -64,19 +64,6 @@ def task() -> Iterator[Any]:
         yield task
 
 
-@pytest.fixture
-def sent() -> Iterator[list[dict[str, Any]]]:
-    """The headers of all messages that are published."""
-    found: list[dict[str, Any]] = []
-
-    def keep(headers: dict[str, Any], **_: Any) -> None:
-        found.append(headers)
-
-    before_task_publish.connect(keep)
-    yield found
-    before_task_publish.disconnect(keep)
-
-
 def delivered(ours: dict[str, Any], **more: Any) -> Context:
     """The request of the second try of page 7."""
     request = {"id": "1", "retries": 1, "args": (7,), "kwargs": {}, "delivery_info": {}, HEADER: ours}
