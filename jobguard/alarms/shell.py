@@ -19,7 +19,6 @@ from shlex import quote
 from jobguard.client import Client
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.config_dir import VARIABLE, absolute
-from jobguard.inputs.urls import is_database
 from jobguard.settings import Settings
 
 _FILES = ("cacert", "cert", "key", "password_file")
@@ -43,7 +42,7 @@ def own_shell(settings: Settings, client: Client) -> Shell:
     preset, urls, app = _preset(settings.config_dir), tuple(client.urls), celery_app(sys.argv)
     withheld = "JOBGUARD_PASSWORD" if settings.password not in (None, preset.password) else ""
     has_own_urls = urls != preset.endpoints
-    if has_own_urls and is_database(urls[0]) and (withheld or "?" in urls[0]):
+    if has_own_urls and client.endpoints.kind.has_options_in_url and (withheld or "?" in urls[0]):
         withheld = "JOBGUARD_ENDPOINTS"
     variables = dict(_variables(settings, preset, client.namespace))
     if has_own_urls and withheld != "JOBGUARD_ENDPOINTS":

@@ -20,8 +20,8 @@ import msgspec
 from jobguard.cli.options import NAME_THE_STORE, SETTING, SETTINGS, no_store_is_set, read_settings
 from jobguard.client import Client
 from jobguard.errors import NO_NODES, ConfigurationError, JobguardError, Unavailable
+from jobguard.etcd.store_kinds import kind_of
 from jobguard.inputs.harmful_text import escaped
-from jobguard.inputs.urls import is_database
 from jobguard.operate.audited import Actor, begin_request
 from jobguard.postgres.installing import only_reading
 from jobguard.settings import Settings
@@ -102,7 +102,7 @@ def command(
             try:
                 settings = read_settings(options)
                 not_set = no_store_is_set(options, settings)
-                if needs_nodes and is_database(settings.endpoints[0]):
+                if needs_nodes and not kind_of(settings.endpoints[0]).has_nodes:
                     raise ConfigurationError(NO_NODES)
                 writes = changes or "yes" in given
                 with Client.from_settings(settings) as client, nullcontext() if writes else only_reading():

@@ -9,7 +9,6 @@ from jobguard.cli.command import Invocation, command
 from jobguard.client import Client
 from jobguard.errors import JobguardError
 from jobguard.etcd.probe import probe_store
-from jobguard.inputs.urls import is_database
 from jobguard.system import beat_pulse
 from jobguard.system.beat_pulse import BeatState
 from jobguard.system.clock import boottime
@@ -55,7 +54,7 @@ def health(call: Invocation) -> None:
 
 def _health_of_local_beats(client: Client) -> Health:
     store_error = _why_no_store(client)
-    outage: BeatState = "no store" if is_database(client.urls[0]) else "no quorum"
+    outage: BeatState = "no quorum" if client.endpoints.kind.has_nodes else "no store"
     beats = [
         _beat_health(each, outage if store_error else None) for each in beat_pulse.beats(client.namespace)
     ]

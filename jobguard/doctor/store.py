@@ -22,7 +22,7 @@ from jobguard.etcd.clocks import AGREE_S, offset_text
 from jobguard.etcd.http import NotConnected
 from jobguard.etcd.space import read_space
 from jobguard.etcd.wire import Member
-from jobguard.inputs.urls import is_database, is_loopback
+from jobguard.inputs.urls import is_loopback
 from jobguard.jobs.preview import at_clock_changes
 from jobguard.jobs.times import CLOCK_LIMIT_S, Times
 from jobguard.observe.facts.alarms import alarms
@@ -68,7 +68,7 @@ NO_BEAT_NEEDED = passed("beats", "no beat leads, and none is needed: hosts start
 
 def check_store(client: Client) -> Iterator[Finding]:
     """Check the store from this host. If no endpoint answers, that is the only finding."""
-    if is_database(client.urls[0]):
+    if not client.endpoints.kind.has_nodes:
         is_usable = True
         for each in check_database(client, max(_TIMEOUT_S, client.timeout)):  # a login may be slow
             is_usable &= each.status != "fail"

@@ -41,8 +41,8 @@ from jobguard.errors import (
 from jobguard.etcd import wire
 from jobguard.etcd.http import AnswerLost, Connection, Endpoint, HttpAnswer, NotConnected
 from jobguard.etcd.login import Login, asks_for_new_token, is_denied
+from jobguard.etcd.store_kinds import StoreKind, kind_of
 from jobguard.etcd.tls import Certificates
-from jobguard.inputs.urls import is_database
 from jobguard.postgres.endpoint import DatabaseEndpoint
 from jobguard.postgres.refusals import StillLoggingIn
 
@@ -60,7 +60,7 @@ Address = Endpoint | DatabaseEndpoint
 
 def parse_address(url: str, scheme: str = "http") -> Address:
     """Parse the URL of a node, or of a database. Raises ConfigurationError."""
-    return DatabaseEndpoint.parse(url) if is_database(url) else Endpoint.parse(url, scheme)
+    return Endpoint.parse(url, scheme) if kind_of(url).has_nodes else DatabaseEndpoint.parse(url)
 
 
 class Transport(Protocol):
@@ -186,6 +186,10 @@ class Endpoints:
         self.login = login
         self.nodes = tuple(Node(each, certificates, login) for each in endpoints)
         self._preferred = 0
+
+    @property
+    def kind(self) -> StoreKind:
+        return kind_of(self.nodes[0].endpoint.url)
 
     def after_fork(self) -> "Endpoints":
         """Return the same nodes for a forked child, with connections of its own."""

@@ -3,7 +3,6 @@
 from jobguard.errors import OutcomeUnknown, Unavailable
 from jobguard.etcd.client import EtcdClient
 from jobguard.etcd.txn import delete_op, get_op
-from jobguard.inputs.urls import is_database
 
 
 def probe_store(client: EtcdClient, timeout_s: float | None = None) -> None:
@@ -11,7 +10,7 @@ def probe_store(client: EtcdClient, timeout_s: float | None = None) -> None:
     key = client.key("nothing")
     # Nodes need a quorum even for a read. But a database serves reads while a commit waits for an absent
     # standby. A transaction that might write waits behind that commit, although `failure` is never chosen.
-    never = (delete_op(key),) if is_database(client.urls[0]) else ()
+    never = (delete_op(key),) if client.endpoints.kind.may_read_while_stuck else ()
     try:
         client.txn(success=(get_op(key),), failure=never, timeout=timeout_s)
     except OutcomeUnknown as error:

@@ -17,7 +17,6 @@ from jobguard import Client
 from jobguard.alarms.sender import Sender
 from jobguard.errors import ConfigurationError
 from jobguard.inputs import config_dir
-from jobguard.inputs.urls import is_database
 from jobguard.inputs.variables import misspelt_variable, variable
 from jobguard.jobs.time_zones import zone_name
 from jobguard.settings import Settings
@@ -171,7 +170,7 @@ def _values_for_every_page() -> dict[str, Any]:
     return {
         "version": VERSION,
         "namespace": store().client.namespace,
-        "store_title": "Database" if is_database(store().client.urls[0]) else "Cluster",
+        "store_title": store().client.endpoints.kind.title,
         "stale_because": stale_because(),
         "visitor": visitor,
         "edit_url": site_user.edit_url if (site_user := auth.site_user()) else None,

@@ -12,7 +12,6 @@ from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import HTTPException
 
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
-from jobguard.inputs.urls import is_database
 from jobguard.observe import NotFound, to_json
 from jobguard.operate import error_codes
 from jobguard.operate.audited import begin_request
@@ -44,13 +43,13 @@ def _library_error(first: JobguardError) -> ResponseReturnValue:
     if changes and kind.status >= 500 and request.endpoint not in OPEN:
         return _unsent_form(kind, str(error), unknown=isinstance(error, OutcomeUnknown))
     if not changes and isinstance(error, Unavailable | OutcomeUnknown):
-        addresses = store().client.urls
+        client = store().client
         return render_template(
             "outage.html",
             status=kind.status,
             detail=sentence(str(error)),
-            addresses=addresses,
-            is_database=is_database(addresses[0]),
+            addresses=client.urls,
+            store_kind=client.endpoints.kind,
         ), kind.status
     return _page(kind.status, kind.title, str(error), kind.next_step)
 

@@ -18,7 +18,7 @@ from werkzeug.wrappers import Response
 
 from jobguard import Client, observe
 from jobguard.errors import JobguardError, OutcomeUnknown, Unavailable
-from jobguard.inputs.urls import DATABASE_SCHEME, is_database
+from jobguard.inputs.urls import DATABASE_SCHEME
 from jobguard.observe.health.check import HealthCheck
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.lateness import Late, Lateness
@@ -48,7 +48,7 @@ def store() -> Store:
 def read(reading: Callable[..., T], *args: Any, **how: Any) -> T:
     """Call a function of jobguard.observe, with `stale=True` if the store has no leader."""
     known = store()
-    if is_database(known.client.urls[0]):  # it answers with current data, or not at all
+    if not known.client.endpoints.kind.has_nodes:  # it answers with current data, or not at all
         return reading(known.client, *args, **how)
     if time.monotonic() - known.failed_at > NO_LEADER_REMEMBERED_S:
         try:

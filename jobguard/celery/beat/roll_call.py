@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from jobguard.celery.failover import read_failover
 from jobguard.client import Client
 from jobguard.etcd.txn import put_op
-from jobguard.inputs.urls import is_database
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.encoding import encode, readable
 from jobguard.runs.records.failover import Coverage
@@ -30,7 +29,7 @@ class RollCall:
     def past(self) -> Past | None:
         """Return what the next term may assume about the former cluster; None while workers are missing."""
         client, keys = self.client, Keys(self.client.namespace)
-        if not is_database(client.urls[0]):
+        if not client.endpoints.kind.may_lose_writes:
             return Past()
         if (failover := read_failover(client)) is None:
             return Past(cluster_name(client.cluster_id()))

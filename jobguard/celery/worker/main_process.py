@@ -29,7 +29,6 @@ from jobguard.celery.worker.subtasks import REPORT_S, SubtaskReports
 from jobguard.celery.worker.unclaimed_runs import UnclaimedRuns
 from jobguard.celery.worker.worker_entry import WorkerEntry
 from jobguard.errors import JobguardError
-from jobguard.inputs.urls import is_database
 from jobguard.locking.lock_queue import Contender
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.worker import Worker
@@ -48,7 +47,7 @@ class MainProcess:
         self._regained_on = 0  # the lease that has the claims of all spared bodies
         self.outbox, self.unclaimed_runs = WorkerOutbox(shared), UnclaimedRuns(shared)
         self.entry = WorkerEntry(shared, worker, self.unclaimed_runs)
-        self.replay = ClaimReplay(shared) if is_database(shared.client.urls[0]) else None
+        self.replay = ClaimReplay(shared) if shared.client.endpoints.kind.may_lose_writes else None
         self.keeper = LeaseKeeper(shared, self.entry, self.replay, has_remote_control=bool(worker.answers))
         self.lock_lease = LockLeaseKeeper(shared)
         self.reaper = Reaper(shared, self.outbox, self.unclaimed_runs)

@@ -16,7 +16,6 @@ from jobguard.errors import JobguardError
 from jobguard.etcd.http import NotConnected
 from jobguard.etcd.txn import delete_op, put_op
 from jobguard.inputs.masking import kept_text
-from jobguard.inputs.urls import is_database
 from jobguard.postgres.endpoint import DatabaseEndpoint
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.worker import RefusedLogin
@@ -44,7 +43,7 @@ class PoolLogins:
     def check(self) -> float | None:
         """Try a login if that is in doubt. Return the seconds until the next call, if one is needed."""
         shared = self._shared
-        if not is_database(shared.settings.endpoints[0]):
+        if not shared.client.endpoints.kind.may_refuse_new_logins:
             return None
         self._is_in_doubt |= shared.directory.take_no_answer()
         if not (self._is_in_doubt and shared.lease.id):

@@ -16,7 +16,6 @@ from jobguard.errors import JobguardError
 from jobguard.etcd.client import STATUS
 from jobguard.etcd.clocks import offset_text
 from jobguard.etcd.wire import BackupStatus, KeyValue, decode
-from jobguard.inputs.urls import is_database
 from jobguard.observe.facts.cluster import EMPTY, MEMBER_ANSWER_S, Member, Survey, survey
 from jobguard.observe.health.concern import Concern, digest, system_concern
 from jobguard.observe.problems import KINDS, URGENT, Kind
@@ -89,7 +88,7 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
 
 def cluster(client: Client) -> Cluster:
     """Ask all members of the store, and judge their answers. Raises Unavailable if none answers."""
-    if is_database(client.urls[0]):
+    if not client.endpoints.kind.has_nodes:
         return _database(client)
     found = survey(client)
     members, strays = found.members, found.strays
@@ -138,7 +137,7 @@ def _database(client: Client) -> Cluster:
 
 def why_unreadable(client: Client) -> list[Concern]:
     """Ask the nodes that still answer why a read has failed. The list is empty if they do not know."""
-    if is_database(client.urls[0]):
+    if not client.endpoints.kind.has_nodes:
         return []
     try:
         with client.at(client.urls, timeout=3 * MEMBER_ANSWER_S) as asking:
