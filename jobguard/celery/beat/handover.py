@@ -20,7 +20,7 @@ import msgspec
 
 from jobguard.celery.beat.election import beat_name
 from jobguard.celery.beat.probe import Probe
-from jobguard.celery.beat.role import LASTING_S, Action, Condition, Fault, Role
+from jobguard.celery.beat.role import FAULT_AFTER_S, Action, Condition, Fault, Role
 from jobguard.client import Client
 from jobguard.etcd.txn import compare_mod, delete_op, get_op, put_op
 from jobguard.runs.keys import Keys
@@ -135,7 +135,7 @@ class Handover:
             return None
 
     def _start_test(self, request: Seen[Unfit] | None, *, is_standby: bool) -> None:
-        if self._testing.open_s() >= LASTING_S:
+        if self._testing.open_s() >= FAULT_AFTER_S:
             self._test = _SelfTest(request, "it does not answer")
         self._testing.ask(partial(self._run_test, request, is_standby=is_standby))
 

@@ -20,7 +20,7 @@ from jobguard.jobs.times import CLOCK_LIMIT_S
 from jobguard.runs.records.schedule import Obstacle
 from jobguard.system.beat_pulse import STALLED_S, BeatState
 
-LASTING_S = 10.0
+FAULT_AFTER_S = 10.0
 """A setback becomes a fault after so long. A single broken connection is no news."""
 
 
@@ -49,7 +49,7 @@ class Setback:
 
     @property
     def is_lasting(self) -> bool:
-        return bool(self.error) and self.lasted_s >= LASTING_S
+        return bool(self.error) and self.lasted_s >= FAULT_AFTER_S
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,7 +140,7 @@ def _clock_text(offset_s: float) -> str:
 def _fault(beat: Condition) -> Fault | None:
     if beat.broker_error:
         return Fault(Obstacle.BROKER, beat.broker_error)
-    if beat.scheduler_silent_s >= LASTING_S:
+    if beat.scheduler_silent_s >= FAULT_AFTER_S:
         return Fault(Obstacle.SCHEDULER, _SILENT, is_testable=not beat.scheduler_is_sending)
     if beat.reading.is_lasting:
         return Fault(Obstacle.SCHEDULER, beat.reading.error)

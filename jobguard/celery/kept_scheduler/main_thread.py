@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 import celery.beat
 from celery.utils.log import get_logger
 
-from jobguard.celery.beat.role import LASTING_S, Setback
+from jobguard.celery.beat.role import FAULT_AFTER_S, Setback
 from jobguard.celery.beat.schedule.entries import Reading
 from jobguard.celery.beat.schedule.schedule_thread import settle
 from jobguard.celery.beat.scheduler import Scheduler
@@ -129,10 +129,10 @@ class MainThread:
 
     def can_read(self) -> bool:
         """Ask for a reading, and wait to see whether it succeeds."""
-        if self.vitals.silent_s() >= LASTING_S:
+        if self.vitals.silent_s() >= FAULT_AFTER_S:
             return False
         test = self.call(partial(self._look, must_read=True))
-        return bool(wait([test], LASTING_S).done) and test.result()
+        return bool(wait([test], FAULT_AFTER_S).done) and test.result()
 
     def call(self, function: Callable[[], T]) -> Future[T]:
         """Have the main thread call `function`, unless the future is cancelled before."""

@@ -50,7 +50,7 @@ def is_shown(report: ClashReport) -> bool:
 def test_status_and_one_alarm_say_so_until_it_is_over(
     report: ClashReport, alarms: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(clash, "LASTING_S", 0.0)
+    monkeypatch.setattr(clash, "FAULT_AFTER_S", 0.0)
     look(report, OBJECTION)
     look(report, OBJECTION)
     assert is_shown(report)
@@ -63,7 +63,7 @@ def test_status_and_one_alarm_say_so_until_it_is_over(
 def test_a_passing_objection_is_no_news(
     report: ClashReport, alarms: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(clash, "LASTING_S", 3600.0)
+    monkeypatch.setattr(clash, "FAULT_AFTER_S", 3600.0)
     look(report, OBJECTION)
     assert not is_shown(report)
     look(report, "")
@@ -78,7 +78,7 @@ def test_a_command_that_may_have_run_in_the_other_environment_is_no_success(
         line = ["run", *store, "--once", "backup", "--cron", "* * * * *", "--zone", "UTC"]
         return CliRunner().invoke(main, [*line, "--", "touch", str(tmp_path / environment)])
 
-    monkeypatch.setattr(clash, "LASTING_S", 0.0)
+    monkeypatch.setattr(clash, "FAULT_AFTER_S", 0.0)
     due = datetime.now(UTC).replace(second=0, microsecond=0)
     monkeypatch.setattr(host_times, "planned_time", lambda *_: due)  # also if the next minute begins
     monkeypatch.setattr(host_times, "fits", lambda *_: True)

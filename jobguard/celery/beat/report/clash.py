@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from jobguard.alarms.sender import Channel
 from jobguard.celery.beat.election import beat_name
-from jobguard.celery.beat.role import LASTING_S
+from jobguard.celery.beat.role import FAULT_AFTER_S
 from jobguard.client import Client
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.clash import Clash
@@ -32,7 +32,7 @@ class ClashReport:
         now, client = time.monotonic(), self.client
         self._since = None if not objection else now if self._since is None else self._since
         # A busy worker may fail to answer once, and then seems to be on another broker.
-        is_lasting = self._since is not None and now - self._since >= LASTING_S
+        is_lasting = self._since is not None and now - self._since >= FAULT_AFTER_S
         if is_lasting != self._is_reported:
             self._is_reported = is_lasting
             for channel in self.channels:
