@@ -15,7 +15,11 @@ from tests.harness.stores import Node
 
 @pytest.mark.parametrize(
     ("scheduler", "seed"),
-    [("django", 1), pytest.param("narrowing", 2, marks=pytest.mark.long), ("sqlalchemy", 4)],
+    [
+        ("django", 1),
+        pytest.param("narrowing", 2, marks=pytest.mark.long),
+        pytest.param("sqlalchemy", 4, marks=pytest.mark.long),
+    ],
 )
 def test_seeded_rows_are_sent_when_the_stock_beat_sends_them(
     store: Node, tmp_path: Path, scheduler: str, seed: int
