@@ -6,13 +6,12 @@ report. Each notes in `Named` what it has named, so that the others leave that o
 Invariant: every setback is named within a day, unless an alarm about it is open, whose end then names it.
 """
 
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, time, timedelta, tzinfo
+from datetime import UTC, datetime, time, timedelta
+from statistics import mode
 
-from jobguard.jobs.time_zones import zone_called
+from jobguard.jobs.time_zones import zone_or_utc
 from jobguard.observe.health.concern import Concern
 from jobguard.observe.health.job_health import JobHealth
 from jobguard.observe.health.undone import is_news
@@ -59,18 +58,10 @@ class Report:
 
 
 def last_due(at: time, jobs: Jobs, now: datetime) -> datetime:
-    """Return when the daily report was last due."""
-    local = now.astimezone(usual_zone(jobs.values()))
+    """Return when the daily report was last due, in the zone that most jobs have."""
+    local = now.astimezone(zone_or_utc(mode([each.zone for each in jobs.values()] or ["UTC"])))
     today = datetime.combine(local.date(), at, local.tzinfo)
     return (today if today <= now else today - timedelta(days=1)).astimezone(UTC)
-
-
-def usual_zone(jobs: Iterable[JobHealth]) -> tzinfo:
-    """Return the zone that most jobs have, which is the application's."""
-    for name, _ in Counter(each.zone for each in jobs).most_common(1):
-        with suppress(ValueError):  # this host lacks it
-            return zone_called(name)
-    return UTC
 
 
 def daily(named: Named, concerns: Sequence[Concern], jobs: Jobs, alarms: Iterable[Alarm]) -> Report:

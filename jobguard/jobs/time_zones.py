@@ -4,6 +4,7 @@ import re
 from collections.abc import Mapping
 from datetime import UTC, timedelta, timezone, tzinfo
 from difflib import get_close_matches
+from functools import lru_cache
 from zoneinfo import ZoneInfo, available_timezones
 
 _OFFSET = re.compile(r"UTC([+-])(\d\d):(\d\d)(?::(\d\d))?")
@@ -55,3 +56,12 @@ def _meant(name: str, known: Mapping[str, str]) -> str:
     }
     close = get_close_matches(name.rpartition("/")[2], cities, n=1, cutoff=0.8)
     return cities[close[0]] if close and len(name) > len("CEST") else cities.get(name, "")
+
+
+@lru_cache(maxsize=256)
+def zone_or_utc(name: str) -> tzinfo:
+    """Return the zone of a stored job, or UTC if this host does not know it."""
+    try:
+        return zone_called(name)
+    except ValueError:  # the beat's host has a newer time zone database
+        return UTC

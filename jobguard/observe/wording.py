@@ -1,12 +1,11 @@
 """Put values into text: durations, times, lists of names, and the sentence that explains a run."""
 
 from collections.abc import Iterable
-from datetime import UTC, datetime, tzinfo
-from functools import lru_cache
+from datetime import datetime
 
 import msgspec
 
-from jobguard.jobs.time_zones import zone_called
+from jobguard.jobs.time_zones import zone_or_utc
 from jobguard.runs.records.run import Active, Done, Ground, Open, Retries, Verdict
 from jobguard.runs.records.schedule import Outage
 from jobguard.runs.recovery import with_send_error
@@ -43,17 +42,9 @@ def duration(seconds: float | None) -> str:
 
 def clock(moment: datetime, zone: str = "UTC", *, with_date: bool = False) -> str:
     """Format a time in a job's `zone`, with its date unless that is today."""
-    local = moment.astimezone(_known_here(zone))
+    local = moment.astimezone(zone_or_utc(zone))
     is_today = local.date() == datetime.now(local.tzinfo).date()
     return f"{local:%H:%M:%S %Z}" if is_today and not with_date else f"{local:%Y-%m-%d %H:%M:%S %Z}"
-
-
-@lru_cache(maxsize=256)
-def _known_here(zone: str) -> tzinfo:
-    try:
-        return zone_called(zone)
-    except ValueError:  # the beat's host has a newer time zone database
-        return UTC
 
 
 def sentence(text: str) -> str:
