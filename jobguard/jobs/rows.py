@@ -64,7 +64,10 @@ def settle(said: Times, row: Row, stored: Times | None, now: datetime, past: Pas
         times = replace(times, offset=stored.offset)
     elif isinstance(times, Every):
         times = _in_phase(times, phase)
-        if is_new and not row.once and next(times.after(after), seen) < seen - _EDIT_DELAY:
+        is_shortened = isinstance(stored, Every) and times.period < stored.period
+        # The row may not have counted the last planned run yet.
+        last = after if is_new else max(after, past.planned_until or after)
+        if (is_new or is_shortened) and not row.once and next(times.after(last), seen) < seen - _EDIT_DELAY:
             # It is overdue. As with Celery's own beat, it runs at once, and counts from then.
             times, after = _in_phase(times, _rounded_up(seen)), seen - _INSTANT
     if row.once:

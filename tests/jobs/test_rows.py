@@ -41,6 +41,19 @@ def test_another_period_counts_from_the_last_run() -> None:
     assert runs(settle(longer, Row(last_run=at("11:17")), stored, NOW, Past()))[0] == at("16:17")
 
 
+def test_a_shortened_interval_that_is_overdue_runs_at_once() -> None:
+    """Otherwise the edit would make this gap longer than the old interval."""
+    stored, shorter = new(HOURLY, last_run=at("11:05")).times, Every(timedelta(minutes=50))
+    settled = settle(shorter, Row(last_run=at("11:05")), stored, NOW, Past(planned_until=at("11:05")))
+    assert runs(settled) == [at("12:00:01"), at("12:50:01")]
+
+
+def test_a_run_that_its_row_has_not_counted_yet_does_not_make_it_overdue() -> None:
+    stored, shorter = new(HOURLY, last_run=at("11:59")).times, Every(timedelta(minutes=50))
+    settled = settle(shorter, Row(last_run=at("10:59")), stored, NOW, Past(planned_until=at("11:59")))
+    assert runs(settled)[0] == at("12:39")
+
+
 def test_an_interval_is_first_due_at_its_start() -> None:
     settled = new(HOURLY, changed=at("11:00"), start=at("15:20:01", day=2))
     assert runs(settled) == [at("15:20:01", day=2), at("16:20:01", day=2)]
