@@ -33,7 +33,7 @@ FAILED = "etcdserver: authentication failed, invalid user ID or password"
 
 @dataclass
 class Guarded:
-    """A store with authentication on, and the user `app` that docs/security.md describes for a Celery app."""
+    """A store with authentication on, and the user `app` that docs/production.md describes for an app."""
 
     cluster: Cluster
     gateway: Gateway
