@@ -413,7 +413,7 @@ def former_namespace(client: "EtcdClient", namespace: str) -> str:
         prefix = f"{namespaced_key(name)}/".encode()
         try:  # a beat writes the identity; a single worker with another value leaves keys, too
             return bool(client.get(prefix + b"identity")), bool(
-                client.range(prefix, prefix_end(prefix), limit=1).kvs
+                client.range(prefix, prefix_end(prefix), limit=1, uncounted=True).kvs
             )
         except NotPermitted:
             return False, False

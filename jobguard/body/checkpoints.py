@@ -129,7 +129,7 @@ def last_success(client: EtcdClient, keys: Keys, run: Occurrence) -> datetime | 
     end = keys.done(Occurrence(run.job, before.replace(microsecond=0))) + b"\0"
     prefix, limit = keys.prefix("done", run.job), _PAGE_FIRST
     found: list[datetime] = []
-    while page := client.range(prefix, end, limit=limit, sort_order="DESCEND").kvs:
+    while page := client.range(prefix, end, limit=limit, sort_order="DESCEND", uncounted=True).kvs:
         verdicts = readable(page, Done)
         found += (done.nominal for done in verdicts if done.verdict is Verdict.RAN and done.nominal < before)
         end = page[-1].key

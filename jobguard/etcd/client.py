@@ -24,6 +24,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import NamedTuple, Self, TypeVar
 
 import msgspec
@@ -222,8 +223,12 @@ class EtcdClient:
         count_only: bool = False,
         sort_target: wire.SortTarget = "KEY",
         sort_order: wire.SortOrder = "NONE",
+        uncounted: bool = False,
     ) -> wire.RangeResponse:
-        """Read a range of keys, with the options of etcd's API. Raises Compacted if `revision` is gone."""
+        """Read a range of keys, with the options of etcd's API. Raises Compacted if `revision` is gone.
+
+        With `uncounted`, the answer's `count` may be 0. PostgreSQL then reads no key beyond the `limit`.
+        """
         request = wire.RangeRequest(
             key=to_bytes(key),
             range_end=to_bytes(range_end),
@@ -234,6 +239,7 @@ class EtcdClient:
             count_only=count_only,
             sort_target=sort_target,
             sort_order=sort_order,
+            uncounted=uncounted,
         )
         return self._call("/v3/kv/range", request, wire.RangeResponse, repeatable=True)
 
@@ -246,15 +252,13 @@ class EtcdClient:
                 continue  # the revision was compacted between two pages: begin again at the current one
 
     def _pages(self, prefix: bytes, keys_only: bool) -> wire.RangeResponse:
-        end = prefix_end(prefix)
-        page = first = self.range(prefix or b"\0", end, limit=PAGE, keys_only=keys_only)
+        read = partial(self.range, range_end=prefix_end(prefix), limit=PAGE, keys_only=keys_only)
+        page = first = read(prefix or b"\0", uncounted=True)
         found = list(first.kvs)
         while page.more:
-            page = self.range(
-                found[-1].key + b"\0", end, limit=PAGE, keys_only=keys_only, revision=first.revision
-            )
+            page = read(found[-1].key + b"\0", revision=first.revision, uncounted=True)
             found += page.kvs
-        return msgspec.structs.replace(first, kvs=tuple(found), more=False)
+        return msgspec.structs.replace(first, kvs=tuple(found), more=False, count=int64(len(found)))
 
     def put(self, key: str | bytes, value: str | bytes, lease: int = 0) -> wire.PutResponse:
         """Write a key unconditionally. It is sent only once, so a lost answer means OutcomeUnknown."""

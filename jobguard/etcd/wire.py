@@ -138,6 +138,8 @@ class RangeRequest(Message, frozen=True):
     max_mod_revision: Int64 = ZERO
     min_create_revision: Int64 = ZERO
     max_create_revision: Int64 = ZERO
+    # Our addition, which only PostgreSQL obeys: it leaves out `count`, for which it reads the whole range.
+    uncounted: bool = False
 
 
 class RangeResponse(Response, frozen=True):

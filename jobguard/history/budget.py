@@ -76,7 +76,7 @@ def _weigh_jobs(client: EtcdClient) -> list[JobHistory]:
 def _weigh_audit(client: EtcdClient) -> tuple[int, float]:
     """Return the number of audit entries, and their bytes."""
     prefix = Keys(client.namespace).prefix("audit")
-    oldest = client.range(prefix, prefix_end(prefix), limit=_SAMPLE).kvs
+    oldest = client.range(prefix, prefix_end(prefix), limit=_SAMPLE, uncounted=True).kvs
     count, sample = _with_newest(client, prefix, oldest)
     return count, count * _mean_weight(sample)
 
@@ -84,7 +84,7 @@ def _weigh_audit(client: EtcdClient) -> tuple[int, float]:
 def _by_job(client: EtcdClient, prefix: bytes) -> Iterator[tuple[str, int, Sequence[KeyValue]]]:
     """Yield each job below `prefix`, with the number of its keys and some of them."""
     start, limit = prefix, _SAMPLE
-    while (page := client.range(start, prefix_end(prefix), limit=limit)).kvs:
+    while (page := client.range(start, prefix_end(prefix), limit=limit, uncounted=True)).kvs:
         jobs: dict[bytes, list[KeyValue]] = defaultdict(list)
         for kv in page.kvs:
             jobs[kv.key[len(prefix) :].partition(b"/")[0]].append(kv)
@@ -224,7 +224,7 @@ class Shrink:
         prefix = self._keys.prefix("done", job)
         start, unread = prefix, count - spared
         while unread > 0:
-            page = self.client.range(start, prefix_end(prefix), limit=min(unread, TOGETHER))
+            page = self.client.range(start, prefix_end(prefix), limit=min(unread, TOGETHER), uncounted=True)
             part = [
                 (done.occurrence, kv.mod_revision > need.summarised)
                 for kv in page.kvs
@@ -353,6 +353,8 @@ class Budget:
 def _needs_weighing(client: EtcdClient, space: Space, use: HistoryUse) -> bool:
     if abs(use.at - use.weighed_at) >= max(_WEIGH_EVERY, use.jobs * _WEIGH_EVERY_FOR_JOB):
         return True
+    if is_database(client.urls[0]):  # it has no quota that could be reached meanwhile, and counts slowly
+        return False
     expected = _verdicts(client).count * use.verdict_bytes
     return expected > _allowed(space, use, expected)
 
@@ -368,8 +370,12 @@ def _verdicts(client: EtcdClient) -> RangeResponse:
 
 
 def _assumed_space(client: EtcdClient) -> Space:
-    """Stand in for hidden metrics: assume the default quota, and that only this history takes space."""
-    return Space(min(_verdicts(client).count * _HEAVY_RUN, DEFAULT_QUOTA // 2), DEFAULT_QUOTA)
+    """Stand in for missing metrics: assume the default quota, and that only this history takes space."""
+    # A database knows the size of all keys without reading any.
+    used = (
+        client.status().dbSizeInUse if is_database(client.urls[0]) else _verdicts(client).count * _HEAVY_RUN
+    )
+    return Space(min(used, DEFAULT_QUOTA // 2), DEFAULT_QUOTA)
 
 
 # --- after a run that a host has started, since perhaps no beat trims ---------------------------------------

@@ -75,7 +75,7 @@ def _last_verdict(client: EtcdClient, job: str, moment: datetime) -> Done | None
     if cursor is None or cursor.nominal < moment:
         return None
     prefix = keys.prefix("done", job)
-    latest = client.range(prefix, prefix_end(prefix), limit=_LATEST, sort_order="DESCEND").kvs
+    latest = client.range(prefix, prefix_end(prefix), limit=_LATEST, sort_order="DESCEND", uncounted=True).kvs
     return max(readable(latest, Done), key=lambda done: done.finished, default=None)
 
 
@@ -97,6 +97,6 @@ def has_ended(job: OnceJob) -> bool:
 
 def stored_schedules(client: EtcdClient, prefix: bytes, kind: type[S]) -> Iterator[Seen[S]]:
     start = prefix
-    while page := client.range(start, prefix_end(prefix), limit=_PAGE).kvs:
+    while page := client.range(start, prefix_end(prefix), limit=_PAGE, uncounted=True).kvs:
         yield from (Seen(record, kv.mod_revision) for kv in page for record in readable([kv], kind))
         start = page[-1].key + b"\0"

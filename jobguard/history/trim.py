@@ -49,8 +49,10 @@ class HistoryLimits:
         return cls(settings.history_count, timedelta(days=settings.history_days), settings.audit_count)
 
 
-def first_keys(client: EtcdClient, prefix: bytes, limit: int = _STEP) -> RangeResponse:
-    return client.range(prefix, prefix_end(prefix), limit=limit, keys_only=True)
+def first_keys(
+    client: EtcdClient, prefix: bytes, limit: int = _STEP, *, counted: bool = False
+) -> RangeResponse:
+    return client.range(prefix, prefix_end(prefix), limit=limit, keys_only=True, uncounted=not counted)
 
 
 def delete_runs(
@@ -82,7 +84,7 @@ def _delete_unneeded(
 
 def trim_on_host(client: EtcdClient, job: str) -> None:
     """Keep a job's verdicts within the default count, unless there is a beat, which may keep more."""
-    oldest = first_keys(client, Keys(client.namespace).prefix("done", job))
+    oldest = first_keys(client, Keys(client.namespace).prefix("done", job), counted=True)
     if oldest.count >= HistoryLimits().count + _STEP and not has_beat(client):
         catch_up(client)
         _delete_unneeded(client, job, oldest.kvs, oldest.count)
@@ -95,6 +97,7 @@ class Trimmer:
     client: EtcdClient
     limits: HistoryLimits = HistoryLimits()
     _resume_at: dict[str, bytes] = field(default_factory=dict)  # by part of the namespace, the next key
+    _audit_at: float = 0.0  # seldom, because each look counts all entries
     _others_at: float = 0.0
     _one_offs_at: float = 0.0
 
@@ -108,10 +111,12 @@ class Trimmer:
         keeps pace with any number of workers.
         """
         has_deleted = self._trim_verdicts(fence)
-        if time.monotonic() >= self._others_at:
+        if time.monotonic() >= self._audit_at:
             has_deleted |= self._trim_audit(fence)
+        if time.monotonic() >= self._others_at:
             self._trim_completed_calls(fence)
             self._trim_orphans(fence)
+            self._others_at = time.monotonic() + _ROUND_S
         if time.monotonic() >= self._one_offs_at:
             now = self.client.store_time()
             remove_finished(self.client, now, REMEMBERED, self.limits.age)
@@ -124,7 +129,7 @@ class Trimmer:
         """Return the next keys of a part of the namespace. After the last page, the first one follows."""
         prefix = self._keys.prefix(part)
         start = self._resume_at.get(part) or prefix
-        page = self.client.range(start, prefix_end(prefix), limit=limit, keys_only=True).kvs
+        page = self.client.range(start, prefix_end(prefix), limit=limit, keys_only=True, uncounted=True).kvs
         self._resume_at[part] = page[-1].key + b"\0" if len(page) == limit else b""
         return page
 
@@ -153,14 +158,14 @@ class Trimmer:
         return done is not None and done.finished < self.client.store_time() - self.limits.age
 
     def _trim_audit(self, fence: Fence) -> bool:
-        oldest = first_keys(self.client, self._keys.prefix("audit"))
+        oldest = first_keys(self.client, self._keys.prefix("audit"), counted=True)
         gone = [kv.key for kv in oldest.kvs]
         if oldest.count < self.limits.audits + _STEP:
             past = self._keys.audit(self.client.store_time() - self.limits.age, "")
             gone = [key for key in gone if key < past]
         if gone:
             trimming.forget(fence, gone).send(self.client)
-        self._others_at = 0.0 if len(gone) == _STEP else time.monotonic() + _ROUND_S
+        self._audit_at = 0.0 if len(gone) == _STEP else time.monotonic() + _ALL_S
         return bool(gone)
 
     def _trim_orphans(self, fence: Fence) -> None:

@@ -27,7 +27,8 @@ KeyValues = tuple[KeyValue, ...]
 class ConsistentRead:
     """The keys that several ranges had at one revision, in the order of the request.
 
-    `counts` says how many keys each range has, also those that the request has filtered out.
+    `counts` says how many keys each range has, also those that the request has filtered out. It says nothing
+    about a range that was asked for as `uncounted`.
     """
 
     ranges: tuple[KeyValues, ...]
@@ -101,11 +102,17 @@ def under(prefix: bytes, **options: Any) -> RangeRequest:
 
 def last_written(prefix: bytes, limit: int, **options: Any) -> RangeRequest:
     """Ask for the keys under a prefix that were written last, the newest first."""
-    return under(prefix, limit=int64(limit), sort_target="MOD", sort_order="DESCEND", **options)
+    return under(
+        prefix, limit=int64(limit), sort_target="MOD", sort_order="DESCEND", uncounted=True, **options
+    )
 
 
 def last_keys(prefix: bytes, limit: int, *, start: bytes = b"", end: bytes = b"") -> RangeRequest:
     """Ask for the highest keys under a prefix, the highest first. `start` and `end` narrow the range."""
     return RangeRequest(
-        key=start or prefix, range_end=end or prefix_end(prefix), limit=int64(limit), sort_order="DESCEND"
+        key=start or prefix,
+        range_end=end or prefix_end(prefix),
+        limit=int64(limit),
+        sort_order="DESCEND",
+        uncounted=True,
     )

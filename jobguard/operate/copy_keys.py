@@ -120,7 +120,7 @@ def _parts(source: Client, prefix: str) -> Iterator[list[KeyValue]]:
     start, end, revision, more = to_bytes(prefix) or b"\0", prefix_end(prefix), 0, True
     while more:
         try:
-            page = source.range(start, end, limit=TOGETHER, revision=revision)
+            page = source.range(start, end, limit=TOGETHER, revision=revision, uncounted=True)
         except Unavailable as error:
             raise SourceUnavailable(str(error)) from error
         except NotPermitted as error:

@@ -217,6 +217,7 @@ def ended_after(keys: Keys, revision: int, *, limit: int, newest: bool = False) 
         sort_target="MOD",
         sort_order="DESCEND" if newest else "ASCEND",
         min_mod_revision=int64(revision + 1),
+        uncounted=True,
     )
 
 

@@ -317,7 +317,7 @@ def runs_beside(client: Client, id: str, *, stale: bool = False) -> tuple[Run | 
     reader, run = Reader(client, stale), occurrence_of(id)
     # Read several, because keys are not quite in the order of their times: "00Z" follows "00.000001Z".
     prefix, own = reader.keys.prefix("done", run.job), reader.keys.done(run)
-    later = RangeRequest(key=own + b"\0", range_end=prefix_end(prefix), limit=int64(_NEAR))
+    later = RangeRequest(key=own + b"\0", range_end=prefix_end(prefix), limit=int64(_NEAR), uncounted=True)
     before, after = reader.read(last_keys(prefix, _NEAR, end=own), later).ranges
     near = with_subtasks(reader, list(ended_runs((*before, *after))))
     near.sort(key=lambda each: each.nominal_time)

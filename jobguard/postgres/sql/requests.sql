@@ -112,6 +112,7 @@ BEGIN
         WHEN 'list' THEN answer := '{}';  -- of members, of which a database has none
         WHEN 'status' THEN answer := (SELECT jsonb_build_object(
             'version', split_part(current_setting('server_version'), ' ', 1), 'leader', 1,
+            'dbSizeInUse', pg_total_relation_size('jobguard.keys'),
             'former_id', coalesce(former_id, 0), 'began', extract(epoch FROM began),
             'kept_revision', skipped_from,  -- until the next restart or compaction
             'first_revision', CASE WHEN former_id > 0 AND compacted = skipped_to THEN compacted ELSE 0 END,

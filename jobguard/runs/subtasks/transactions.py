@@ -78,7 +78,7 @@ def look(keys: Keys, run: Occurrence, now: datetime, *, may_fail: bool = False) 
 def _before(keys: Keys, run: Occurrence) -> RequestOp:
     prefix = keys.prefix("done", run.job)
     every = RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=int64(_LATEST))
-    return RequestOp(request_range=replace(every, sort_target="KEY", sort_order="DESCEND"))
+    return RequestOp(request_range=replace(every, sort_target="KEY", sort_order="DESCEND", uncounted=True))
 
 
 def store(

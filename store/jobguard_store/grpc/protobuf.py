@@ -24,7 +24,7 @@ _MASK = (1 << 64) - 1
 _NESTED_MAX = 100  # as in protobuf's own decoders
 
 _NUMBERS_AFTER_GAPS = {(wire.Compare, "range_end"): 64, (wire.WatchResponse, "events"): 11}
-_ONLY_IN_JSON = ("jobguard", "jobguard_node", "backups")  # our additions to etcd's status
+_ONLY_IN_JSON = ("jobguard", "jobguard_node", "backups", "uncounted")  # our additions to etcd's messages
 # Fields whose type in JSON does not say that they are enums.
 _ENUMS: dict[tuple[type[wire.Message], str], Any] = {(wire.AlarmMember, "alarm"): wire.AlarmType}
 
