@@ -4,8 +4,8 @@ Verdicts are stored under done/<job>/<planned time>, and there are two ways to p
 
 - `ByEnd` sorts them by the revision that wrote them, and by key if several share it. This order never
   changes, so no run is left out between two pages.
-- `ByPlannedTime` reads a window of time, which is one range of keys for each job. So the history outside of
-  the window costs nothing.
+- `ByPlannedTime` reads a window of time, which is one range of keys for each job. So its cost depends on the
+  number of jobs, and not on the length of their history.
 
 A filtered page reads a bounded number of verdicts. If it is not full by then, its cursor resumes there.
 """
@@ -14,27 +14,24 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-import msgspec
-
 from jobguard.client import Client
-from jobguard.etcd.wire import KeyValue, RangeRequest, int64
+from jobguard.etcd.txn import segment
+from jobguard.etcd.wire import KeyValue
 from jobguard.observe.ids import opaque, transparent
 from jobguard.observe.paging import BadCursor
-from jobguard.observe.reader import ConsistentRead, KeyValues, Reader, last_written
+from jobguard.observe.reader import KeyValues, Reader, last_keys, last_written
 from jobguard.runs.keys import moment, stamp
 from jobguard.runs.records.encoding import readable
 from jobguard.runs.records.run import Done
 
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)
-_PARTS = 4  # readings for one page
-READ_MAX = 5000  # verdicts in one reading of a window, with a filter
-_SCANNED_MAX = 500  # the same without a window
-_TOGETHER = 100  # ranges in one transaction; etcd allows 128
+_SCANNED_MAX = 500  # verdicts in one reading, with a filter
+_PARTS = 4  # such readings for one page
+READ_MAX = 20_000  # verdicts for one page of a window, with a filter
+_TOGETHER = 128  # ranges in one transaction, as many as etcd allows
 _SECOND = timedelta(seconds=1)
 _INSTANT = timedelta(microseconds=1)
-_ALL, _COUNT = RangeRequest(), RangeRequest(count_only=True)
-_LAST = RangeRequest(sort_order="DESCEND", limit=int64(1))
 
 IsWanted = Callable[[Done], bool]
 Position = tuple[int, bytes]  # where a page by end has ended: the revision and the key of its last verdict
@@ -127,7 +124,11 @@ def _cursor_at(position: Position) -> str:
 
 @dataclass
 class ByPlannedTime:
-    """Reads the verdicts of some jobs whose runs were due from `since` on and before `until`."""
+    """Reads the verdicts of some jobs whose runs were due from `since` on and before `until`.
+
+    It merges the jobs' histories. First it reads a few of the latest verdicts of each job, and then more of
+    those jobs that could have another one for the page.
+    """
 
     reader: Reader
     jobs: Sequence[str]
@@ -139,82 +140,65 @@ class ByPlannedTime:
         self, limit: int, cursor: str | None, is_wanted: IsWanted | None
     ) -> tuple[list[Done], str | None]:
         """Return up to `limit` runs after `cursor`, and the cursor of the next page."""
-        position = _read_cursor(cursor)
         found: list[Done] = []
+        size = max(limit + 1, _SCANNED_MAX) if is_wanted else limit + 1
+        for scanned, done in enumerate(self._latest_first(_read_cursor(cursor), size), 1):
+            if is_wanted is None or is_wanted(done):
+                if len(found) == limit:
+                    return found, _write_cursor(found[-1])
+                found.append(done)
+            if is_wanted and scanned >= READ_MAX:
+                return found, _write_cursor(done)
+        return found, None
+
+    def _latest_first(self, position: tuple[datetime, str] | None, size: int) -> Iterator[Done]:
+        """Yield the verdicts that follow `position`. Read only as far as the next `size` of them require."""
         end = min(self.until, position[0] + _INSTANT) if position else self.until
-        for _ in range(_PARTS):
-            start = self._start_of_part(end, READ_MAX if is_wanted else 4 * limit)
-            last = start <= self.since
-            part = [*self._due(start, end), *(self._missed_across() if last else ())]
-            part.sort(key=lambda done: done.job)
-            part.sort(key=lambda done: done.nominal, reverse=True)
-            found += [done for done in filter(is_wanted, part) if not position or _follows(done, position)]
-            if len(found) > limit or (len(found) == limit and not last):
-                return found[:limit], _write_cursor(found[limit - 1].nominal, found[limit - 1].job)
-            if last:
-                return found, None
-            end = start
-        return found, _write_cursor(end - _INSTANT)
-
-    def _start_of_part(self, end: datetime, size: int) -> datetime:
-        """Return the beginning of the last part before `end` in which at most `size` runs were due.
-
-        The part is empty only if no run was due since `since`. It has more runs if a single second has them.
-        """
-        start, empty = _second(self.since), _second(end) + _SECOND  # nothing was due from `empty` on
-        count, share = self._count(start, end), 0.5
-        while count > size and empty - start > _SECOND:
-            middle = _second(empty - max((empty - start) * min(size / count, share), _SECOND))
-            if later := self._count(middle, end):
-                start, count = middle, later
+        unread = dict.fromkeys(self.jobs, _key_end(end - _INSTANT + _SECOND))
+        waiting: list[Done] = []
+        while unread or waiting:
+            edge = _key_end(waiting[size - 1].nominal) if len(waiting) >= size else b""
+            if behind := [job for job, before in unread.items() if before > edge]:
+                more = self._read_on(behind, unread, size)
+                waiting += (done for done in more if not position or _follows(done, position))
+                waiting.sort(key=lambda done: (LATEST - done.nominal, done.job))
             else:
-                empty = middle
-        return start
+                yield from waiting[:size]
+                del waiting[:size]
 
-    def _count(self, start: datetime, end: datetime) -> int:
-        return sum(sum(answer.counts) for answer in self._ask(start, end, _COUNT))
+    def _read_on(self, jobs: Sequence[str], unread: dict[str, bytes], size: int) -> Iterator[Done]:
+        """Yield the next verdicts of `jobs`, about `size` in all.
 
-    def _due(self, start: datetime, end: datetime) -> Iterator[Done]:
-        for answer in self._ask(start, end, _ALL):
-            yield from (done for done in _decoded(answer) if max(start, self.since) <= done.nominal < end)
-
-    def _missed_across(self) -> Iterator[Done]:
-        """Yield records of many missed runs, of which the first was due before the window."""
-        for answer in self._ask(EARLIEST, self.since, _LAST):
-            yield from (
-                done for done in _decoded(answer) if done.until and done.nominal < self.since <= done.until
-            )
-
-    def _ask(self, start: datetime, end: datetime, request: RangeRequest) -> Iterator[ConsistentRead]:
-        """Send `request` for each job, with the keys from the second of `start` to the one before `end`."""
-        if end <= start:
-            return
-        keys = self.reader.keys
-        # Without the Z, a time comes before all others of its second.
-        first, last = (stamp(_second(each)).removesuffix("Z") for each in (start, end - _INSTANT + _SECOND))
-        for position in range(0, len(self.jobs), _TOGETHER):
-            asked = [
-                msgspec.structs.replace(
-                    request, key=keys.key("done", job, first), range_end=keys.key("done", job, last)
-                )
-                for job in self.jobs[position : position + _TOGETHER]
-            ]
+        `unread` has the end of the last key that was read of each job, as long as it may have more.
+        """
+        # With two, a run that was due at the same time as all others is known to be its job's only one.
+        limit, first = 2 + size // len(jobs), _key_end(self.since)
+        for at in range(0, len(jobs), _TOGETHER):
+            prefixes = {job: self.reader.keys.prefix("done", job) for job in jobs[at : at + _TOGETHER]}
+            asked = (last_keys(prefix, limit, end=prefix + unread[job]) for job, prefix in prefixes.items())
             answer = self.reader.read(*asked)
             self.revision = self.revision or answer.revision
-            yield answer
+            for (job, prefix), kvs in zip(prefixes.items(), answer.ranges, strict=True):
+                if len(kvs) == limit and (before := kvs[-1].key.removeprefix(prefix)) > first:
+                    unread[job] = before
+                else:
+                    del unread[job]
+                yield from filter(self._is_within, readable(kvs, Done))
+
+    def _is_within(self, done: Done) -> bool:
+        """A record of many missed runs also counts if only its first ones were due before the window."""
+        return done.nominal < self.until and self.since <= (done.until or done.nominal)
+
+
+def _key_end(time: datetime) -> bytes:
+    """Return what follows the job in a key that comes before all verdicts of this second."""
+    # Within a second, keys are not in the order of their times: "00Z" follows "00.000001Z".
+    return segment(stamp(time.replace(microsecond=0)).removesuffix("Z")).encode()
 
 
 def in_reach(time: datetime) -> datetime:
     """Return the time, or the nearest one that every time zone can express."""
     return min(max(time, EARLIEST), LATEST)
-
-
-def _second(time: datetime) -> datetime:
-    return time.replace(microsecond=0)
-
-
-def _decoded(answer: ConsistentRead) -> Iterator[Done]:
-    return (done for kvs in answer.ranges for done in readable(kvs, Done))
 
 
 def _read_cursor(cursor: str | None) -> tuple[datetime, str] | None:
@@ -228,8 +212,8 @@ def _read_cursor(cursor: str | None) -> tuple[datetime, str] | None:
         raise BadCursor from None
 
 
-def _write_cursor(due: datetime, job: str = "") -> str:
-    return opaque(f"due {stamp(due)} {job}")
+def _write_cursor(last: Done) -> str:
+    return opaque(f"due {stamp(last.nominal)} {last.job}")
 
 
 def _follows(done: Done, position: tuple[datetime, str]) -> bool:
