@@ -1,6 +1,6 @@
 """What a store in PostgreSQL costs, and how it compares with Procrastinate on the same kind of server.
 
-make database                             the race, the race with a delay, and the idle database: ten minutes
+make database                             all parts except `size`: about a quarter of an hour
 make database ARGS="--only idle"          one part
 make database ARGS="--only size"          an hour of 20 runs a second, which fails if the tables keep growing
 """
@@ -15,12 +15,13 @@ from functools import partial
 import psycopg
 
 from benchmarks import burst
+from benchmarks.history import history
 from benchmarks.report import cell, section, table
 from benchmarks.session import Session, new_session
 from benchmarks.systems import JobguardOnPostgresql, Procrastinate, System, available
 from benchmarks.turns import take_turns
 
-PARTS = "race", "delay", "idle", "size"
+PARTS = "race", "delay", "idle", "history", "size"
 OURS = System(burst.ON_POSTGRESQL, JobguardOnPostgresql, nodes=1)
 THEIRS = System(burst.ONE_SERVER, Procrastinate, nodes=1)
 DELAY_S = 0.002
@@ -125,6 +126,7 @@ def main() -> None:
             "race": lambda: race(session, options.jobs, options.rounds),
             "delay": lambda: race(session, options.jobs, options.rounds, DELAY_S),
             "idle": lambda: idle(session, 60 * (options.minutes or 1)),
+            "history": lambda: history(session, options.rounds),
             "size": lambda: size(session, options.minutes or 60),
         }
         for name in options.only or PARTS[:-1]:
