@@ -139,6 +139,8 @@ def team(tmp_path: Path) -> Iterator[Team]:
         team.run(f"export PATH={venv.bin}:$PATH REDIS_URL={broker.url} PORT={port} TMPDIR={tmp_path}")
         team.run(f"python manage.py migrate -v0 && python manage.py shell -c {shlex.quote(FILL)}")
         yield team
+        # honcho must end its own processes, because they have left the shell's session.
+        shell.run("kill $(jobs -p); wait")
 
 
 @pytest.mark.long
