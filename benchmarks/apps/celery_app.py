@@ -20,6 +20,7 @@ from benchmarks.apps.scenario import Scenario
 scenario = Scenario.of_this_process()
 app = Celery("benchmark", broker=f"{scenario.server}/0")
 app.conf.broker_connection_retry_on_startup = True
+app.conf.task_default_queue = scenario.queue
 app.conf.timezone = timezone(scenario.shift)
 if scenario.results:
     app.conf.result_backend = f"{scenario.server}/1"

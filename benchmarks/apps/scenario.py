@@ -30,6 +30,7 @@ class Scenario:
     server: str  # the URL of Redis or PostgreSQL
     store: Sequence[str] = ()
     scheduler: str = ""  # Celery's `beat_scheduler`, if it is not the default
+    queue: str = "celery"  # Celery's `task_default_queue`
     reruns: bool = False  # whether the system is asked to repeat a dead worker's runs
     results: bool = False  # whether Celery has a result backend
     due: int = 0  # a Unix time

@@ -237,8 +237,8 @@ class PgBouncer(Node):
 
 
 @contextmanager
-def pgbouncer(target: Postgres, database: str) -> Iterator[PgBouncer]:
-    """Run PgBouncer in transaction mode, with two connections to the server. Its `url` is the database's."""
+def pgbouncer(target: Postgres, database: str, size: int = 2) -> Iterator[PgBouncer]:
+    """Run PgBouncer in transaction mode, with `size` server connections. Its `url` is the database's."""
     with workplace(debian.PGBOUNCER) as (program, data, how):
         (port,) = free_ports(1)
         (data / "users").write_text('"app" ""\n')
@@ -246,7 +246,8 @@ def pgbouncer(target: Postgres, database: str) -> Iterator[PgBouncer]:
             f"[databases]\n{database} = host=127.0.0.1 port={target.port}\n"
             f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
             f"auth_type = trust\nauth_file = {data / 'users'}\nserver_login_retry = 1\n"
-            "pool_mode = transaction\ndefault_pool_size = 2\nserver_round_robin = 1\n"
+            f"pool_mode = transaction\ndefault_pool_size = {size}\nserver_round_robin = 1\n"
+            "max_client_conn = 500\n"
         )
         for name in ("users", "ini"):
             (data / name).chmod(0o644)  # it may run as another user, and the umask may be a node's
