@@ -39,7 +39,7 @@ from jobguard.runs.records.run import Done, Verdict
 from jobguard.runs.records.schedule import Cursor
 from tests.celery.ledger_outbox import JOBS, STEPS, Effect, all_effects, metadata
 from tests.celery.ledger_plants import PLANTS
-from tests.harness import forked, postgres, postgres_faults
+from tests.harness import forked, postgres, postgres_faults, releases
 from tests.harness.celery_command import CELERY
 from tests.harness.ports import free_ports
 from tests.harness.progress_lines import Minutes
@@ -59,6 +59,7 @@ class Report:
     seed: int
     seconds: float
     store: str
+    release: str | None = None
     faults: Counter[str] = field(default_factory=Counter)
     verdicts: Counter[str] = field(default_factory=Counter)
     attempts: int = 0
@@ -71,6 +72,7 @@ class Report:
     def __str__(self) -> str:
         faults = ", ".join(f"{count} × {name}" for name, count in sorted(self.faults.items()))
         verdicts = ", ".join(f"{count} {name}" for name, count in sorted(self.verdicts.items()))
+        release = f" --release={self.release}" if self.release else ""
         return "\n".join(
             [
                 f"seed         {self.seed}",
@@ -83,7 +85,7 @@ class Report:
                 f"violations   {len(self.violations)}",
                 *(f"  {violation}" for violation in self.violations[:20]),
                 f"again        make chaos-celery SECONDS={self.seconds:.0f} "
-                f'ARGS="--seed={self.seed} --store={self.store}"',
+                f'ARGS="--seed={self.seed} --store={self.store}{release}"',
             ]
         )
 
@@ -331,6 +333,7 @@ def run(
     plant: str | None = None,
     *,
     kind: str = "jobguard",
+    release: str | None = None,
     faults_min: int = 0,
     copies_min: int = 0,
 ) -> Report:
@@ -338,8 +341,9 @@ def run(
 
     On a slow host the trouble goes on until there were as many faults, and copies of messages.
     `plant`: a bug from ledger_plants that the cast shall have, and the judgement find.
+    `release`: the build that the second host runs.
     """
-    report = Report(seed, seconds, kind)
+    report = Report(seed, seconds, kind, release)
     dice = random.Random(seed)
     broker = Broker(folder / "broker")
     with ExitStack() as stack:
@@ -351,7 +355,8 @@ def run(
         broker.start()
         stack.callback(broker.stop)
         environment = {**_environment(folder, store, broker), "TEST_PLANT": plant or ""}
-        hosts = [_host(f"h{number}", folder, environment) for number in (1, 2)]
+        second = environment | releases.variables(release) if release else environment
+        hosts = [_host("h1", folder, environment), _host("h2", folder, second)]
         for host in hosts:
             for actor in host.actors:
                 stack.callback(actor.kill)
@@ -541,13 +546,16 @@ def wrong_starts(starts: Sequence[dict[str, Any]]) -> list[str]:
 @click.option("--plant", type=click.Choice(sorted(PLANTS)), help="A bug that it must find.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Where logs, stores, journal and outbox stay.")
 @click.option("--store", type=click.Choice(CHAOS_STORES), default="jobguard", show_default=True)
-def main(seconds: float, seed: int | None, plant: str | None, keep: Path | None, store: str) -> None:
+@click.option("--release", type=click.Choice(releases.SINCE_0_4), help="The build of one of the hosts.")
+def main(
+    seconds: float, seed: int | None, plant: str | None, keep: Path | None, store: str, release: str | None
+) -> None:
     """Beats and workers of two hosts in trouble; exits with 1 if an effect happened twice or never."""
     chosen = random.randrange(1 << 32) if seed is None else seed
     print(f"seed         {chosen}", flush=True)
     folder = keep or Path(tempfile.mkdtemp(prefix="jobguard-ledger-"))
     folder.mkdir(parents=True, exist_ok=True)
-    report = run(seconds, chosen, folder, plant, kind=store)
+    report = run(seconds, chosen, folder, plant, kind=store, release=release)
     print(report)
     if report.violations:
         print(f"logs, stores  {folder}: what happened to a key is in its history")

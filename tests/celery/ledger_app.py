@@ -9,6 +9,7 @@ import random
 import time
 from datetime import timedelta
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,10 @@ from tests.celery.ledger_plants import PLANTS
 Loop.pace = ResendPace(again_s=(4, 4, 8, 15, 30))  # a slow host drowns in copies that come faster
 recovery._RERUN_S = (0, 1, 2)
 recovery.RETRY_GRACE = timedelta(seconds=4)
+if find_spec("jobguard.postgres.crowd"):  # 0.4.0 has none
+    from jobguard.postgres import crowd
+
+    crowd.SHARE_FROM = 1  # or these few processes would hardly ever share a flush
 
 app = Celery("ledger", broker=os.environ["TEST_BROKER"])
 app.conf.update(

@@ -36,6 +36,11 @@ def build(commit: str) -> Path:
     return folder
 
 
+def variables(commit: str) -> dict[str, str]:
+    """Return the variables with which a process imports that release, and the tests of this build."""
+    return {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{build(commit)}:{ROOT}"}
+
+
 def export(commit: str, archive: Path) -> None:
     """Write the commit's source into a tar file that pip can build. Raises MissingHistory."""
     if shutil.which("git") is None:

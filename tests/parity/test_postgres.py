@@ -5,7 +5,7 @@ Only requests that our client can make are drawn, and the answers are compared a
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
@@ -19,10 +19,12 @@ from jobguard import Client
 from jobguard.errors import ServerError
 from jobguard.etcd import wire
 from jobguard.etcd.space import compact
+from jobguard.postgres.endpoint import DatabaseEndpoint
 from tests.harness import postgres
 from tests.harness.certificates import Authority
 from tests.harness.gateway import Gateway
 from tests.harness.postgres import DRIVERS, Postgres, pgbouncer
+from tests.harness.released_channels import of_release
 from tests.harness.stores import Cluster, Kind
 from tests.parity import requests
 from tests.parity.agreement import check
@@ -107,15 +109,36 @@ def each_driver(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("jobguard.postgres.drivers.installed", cache(DRIVERS[request.param]))
 
 
-@pytest.mark.parametrize("examples", [6, pytest.param(100, marks=pytest.mark.long)])
-def test_postgresql_answers_as_etcd_does(
-    oracle: Gateway, stores: Callable[[Kind], Cluster], examples: int
-) -> None:
+@pytest.fixture
+def url(stores: Callable[[Kind], Cluster]) -> Iterator[str]:
     (server,) = stores("postgres").nodes
     assert isinstance(server, Postgres)
     database = server.new_database()
     with pgbouncer(server, database) if server.pooler else nullcontext() as pooler:
-        compare(pooler.url if pooler else server.url_of(database), oracle, examples)
+        yield pooler.url if pooler else server.url_of(database)
+
+
+@pytest.mark.parametrize("examples", [6, pytest.param(100, marks=pytest.mark.long)])
+def test_postgresql_answers_as_etcd_does(oracle: Gateway, url: str, examples: int) -> None:
+    compare(url, oracle, examples)
+
+
+@pytest.mark.long
+def test_it_does_so_in_a_crowd(oracle: Gateway, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobguard.postgres.crowd.SHARE_FROM", 0)
+    compare(url, oracle, 30)
+
+
+@pytest.mark.parametrize("each_driver", ["psycopg3"], indirect=True)  # that process has its own
+@pytest.mark.parametrize("examples", [3, pytest.param(100, marks=pytest.mark.long)])
+def test_it_does_so_for_a_process_of_0_4_on_this_schema(
+    oracle: Gateway, url: str, examples: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Client(url, timeout=60) as upgraded:
+        upgraded.put("schema", "")
+    with of_release("c577a33b") as dial:
+        monkeypatch.setattr(DatabaseEndpoint, "dial", lambda self, _, deadline: dial(self.url, deadline))
+        compare(url, oracle, examples)
 
 
 def test_it_does_so_over_tls_and_also_with_values_that_fill_many_records(

@@ -29,6 +29,7 @@ from tests.harness.gateway import Gateway
 from tests.harness.linearizable import Operation, Put, Read, Stuck, Swap, check
 from tests.harness.links import Links
 from tests.harness.progress_lines import Minutes
+from tests.harness.releases import SINCE_0_4
 from tests.harness.stores import CHAOS_STORES, Cluster, Node, eventually, make
 from tests.processes.changes import Operator, data_dir, flag
 from tests.processes.fillable import filled, make_fillable
@@ -430,16 +431,19 @@ def different_hashes(cluster: Cluster, revision: int) -> list[str]:
 @click.option("--seconds", default=60.0, show_default=True, help="How long to make trouble.")
 @click.option("--seed", type=int, help="Repeat the faults of an earlier run.  [default: a new one]")
 @click.option("--store", type=click.Choice(CHAOS_STORES), default="jobguard", show_default=True)
-def main(seconds: float, seed: int | None, store: str) -> None:
+@click.option("--release", type=click.Choice(SINCE_0_4), help="Of some of a database's clients.")
+def main(seconds: float, seed: int | None, store: str, release: str | None) -> None:
     """Trouble a cluster of three nodes or a database under load, and judge what its clients were told."""
     from tests.processes import chaos_postgres  # which needs this module
 
+    if release and store == "jobguard":
+        raise click.UsageError("--release needs --store=postgres or --store=pgbouncer")
     seed = random.SystemRandom().randrange(1 << 32) if seed is None else seed
     click.echo(f"seed {seed}, {seconds:.0f} s")
     if store == "jobguard":
         report = run(seconds, seed)
     else:
-        report = chaos_postgres.run(seconds, seed, pooled=store == "pgbouncer")
+        report = chaos_postgres.run(seconds, seed, pooled=store == "pgbouncer", release=release)
     click.echo(report)
     raise SystemExit(bool(report.violations))
 

@@ -1,6 +1,7 @@
 """The load and the judge of `chaos`, on a store in PostgreSQL.
 
 A standby that lagged loses writes, so no history with it is linearizable. The ledger has that fault.
+These few clients share their flushes as soon as one has waited, because a crash must also hit such writes.
 """
 
 import json
@@ -9,11 +10,14 @@ import tempfile
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from jobguard import Client as StoreClient
 from jobguard.etcd.http import AnswerLost, NotConnected
+from jobguard.postgres import crowd
 from jobguard.postgres.channel import Channel
 from tests.harness import postgres, postgres_faults
 from tests.harness.api_requests import RANGE, range_
@@ -21,21 +25,22 @@ from tests.harness.gateway import Answer, Gateway
 from tests.harness.linearizable import Read
 from tests.harness.postgres import Postgres
 from tests.harness.progress_lines import Minutes
+from tests.harness.released_channels import Dial, of_release, of_this_build
 from tests.harness.stores import eventually
 from tests.processes import chaos
 from tests.processes.chaos import CALM_S, CLIENTS, WATCHERS, Report
-from tests.processes.load import KEYS, Client, Record, Watcher, span
+from tests.processes.load import KEYS, Client, Connect, Record, Watcher, span
 
 
 class DatabaseGateway(Gateway):
     """Sends each request once, as the product does. A request that it calls unsent must have no effect."""
 
-    def __init__(self, url: str, timeout_s: float) -> None:
-        self.url, self._timeout_s = url, timeout_s
+    def __init__(self, url: str, timeout_s: float, dial: Dial = of_this_build) -> None:
+        self.url, self._timeout_s, self._dial = url, timeout_s, dial
         self._channel: Channel | None = None
 
     def _open(self) -> Channel:
-        self._channel = self._channel or Channel(self.url, lambda: None, time.monotonic() + self._timeout_s)
+        self._channel = self._channel or self._dial(self.url, time.monotonic() + self._timeout_s)
         return self._channel
 
     def send(
@@ -68,18 +73,27 @@ class DatabaseGateway(Gateway):
             self._channel.close()
 
 
-def run(seconds: float, seed: int, *, pooled: bool) -> Report:
-    """Cause faults for `seconds`, and until each kind has happened. Then judge what the clients got."""
+def run(seconds: float, seed: int, *, pooled: bool, release: str | None = None) -> Report:
+    """Cause faults for `seconds`, and until each kind has happened. Then judge what the clients got.
+
+    With a `release`, every third client and watcher is a process of that build.
+    """
+
+    def gateway(number: int) -> Connect:
+        dial = stack.enter_context(of_release(release)) if release and number % 3 == 1 else of_this_build
+        return partial(DatabaseGateway, dial=dial)
+
     report, record = Report(seed, seconds), Record()
     with ExitStack() as stack:
+        stack.enter_context(patch.object(crowd, "SHARE_FROM", 1))
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="jobguard-chaos-")))
         server = stack.enter_context(postgres.server(folder, pooled=pooled))
         store = stack.enter_context(StoreClient(server.url, timeout=CALM_S))
         lease, cluster = store.grant(10 * 86400).id, store.cluster_id()
         # With a URL of its own, each has its own connections and its own memory of revisions.
         urls = [[f"{server.url}?application_name={number}"] for number in range(CLIENTS + WATCHERS)]
-        clients = [Client(n, urls.pop(), record, seed, DatabaseGateway) for n in range(CLIENTS)]
-        watchers = [Watcher(n, urls.pop(), record, 2, DatabaseGateway) for n in range(WATCHERS)]
+        clients = [Client(n, urls.pop(), record, seed, gateway(n)) for n in range(CLIENTS)]
+        watchers = [Watcher(n, urls.pop(), record, 2, gateway(n)) for n in range(WATCHERS)]
         for thread in (*clients, *watchers):
             thread.start()
             stack.callback(thread.join, CALM_S)

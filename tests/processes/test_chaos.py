@@ -30,7 +30,7 @@ def test_what_clients_were_told_holds_through_a_minute_of_faults() -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.long
 def test_what_clients_got_holds_through_each_fault_of_postgresql_and_pgbouncer() -> None:
-    report = chaos_postgres.run(seconds=0, seed=1, pooled=True)
+    report = chaos_postgres.run(seconds=0, seed=1, pooled=True, release="c577a33b")
     assert report.violations == [], str(report)
     assert len(report.faults) == 6
     assert report.outcomes["ok"] > 400
