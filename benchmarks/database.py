@@ -14,7 +14,7 @@ from functools import partial
 
 import psycopg
 
-from benchmarks import burst
+from benchmarks import burst, idle
 from benchmarks.history import history
 from benchmarks.report import cell, section, table
 from benchmarks.session import Session, new_session
@@ -25,7 +25,6 @@ PARTS = "race", "delay", "idle", "history", "size"
 OURS = System(burst.ON_POSTGRESQL, JobguardOnPostgresql, nodes=1)
 THEIRS = System(burst.ONE_SERVER, Procrastinate, nodes=1)
 DELAY_S = 0.002
-SETTLED_S = 30.0  # until watches ask seldom
 RUNS_PER_S = 20
 LEVEL = 1.1  # the factor by which the tables may grow in the last quarter
 _SIZE = """SELECT sum(pg_total_relation_size(oid)) FROM pg_class
@@ -62,24 +61,6 @@ def race(session: Session, jobs: int, rounds: int, delay_s: float = 0.0) -> str:
         *left_out,
         table(heads, rows),
         "The ratios are jobguard ÷ Procrastinate, and the larger burst ÷ the smaller one.",
-    )
-
-
-def idle(session: Session, seconds: float) -> str:
-    with ExitStack() as stack:
-        deployment = JobguardOnPostgresql(OURS, session, stack)
-        deployment.configure(jobs=10, due=int(time.time()) + 3600)
-        for _ in range(2):
-            deployment.start_scheduler()
-            deployment.start_worker(2)
-        deployment.wait(deployment.is_ready, "its processes")
-        time.sleep(SETTLED_S)
-        before = deployment.cpu_s()["store"]
-        time.sleep(seconds)
-        share = (deployment.cpu_s()["store"] - before) / seconds
-        deployment.check_processes()
-    return section(
-        "An idle database", f"With two beats and two workers it takes {100 * share:.2f} % of a core."
     )
 
 
@@ -125,7 +106,7 @@ def main() -> None:
         parts = {
             "race": lambda: race(session, options.jobs, options.rounds),
             "delay": lambda: race(session, options.jobs, options.rounds, DELAY_S),
-            "idle": lambda: idle(session, 60 * (options.minutes or 1)),
+            "idle": lambda: idle.measure(session, 60 * (options.minutes or 1)),
             "history": lambda: history(session, options.rounds),
             "size": lambda: size(session, options.minutes or 60),
         }

@@ -14,7 +14,7 @@ class Network:
     """Clients connect to `url`. Each answer that follows a client's data counts as a round trip."""
 
     def __init__(self, target: str, delay_s: float) -> None:
-        self.round_trips = 0
+        self.round_trips = self.answered_bytes = 0
         self._delay_s, self._port = delay_s, urlsplit(target).port or 0
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = target.replace(f":{self._port}", f":{self._listener.getsockname()[1]}")
@@ -54,6 +54,7 @@ class Network:
         elif sender in self._asked:
             self._asked.remove(sender)
             self.round_trips += 1
+        self.answered_bytes += 0 if from_client else len(data)
         self._on_the_way.append((time.monotonic() + self._delay_s / 2, receiver, data))
 
 

@@ -25,7 +25,8 @@ from jobguard.errors import Compacted, JobguardError, NotHolder
 from jobguard.etcd.txn import compare_absent, put_op
 from jobguard.locking.lock_queue import Contender
 from jobguard.observe.facts.locks import contender
-from jobguard.observe.views.overview import FirstPage, Overview
+from jobguard.observe.views.overview import Overview, ProblemsOnly
+from jobguard.postgres.repeats import one_look
 from jobguard.runs.keys import Keys, cluster_name
 from jobguard.runs.records.alarm import Emptied
 from jobguard.runs.records.encoding import encode, readable
@@ -75,7 +76,7 @@ class Sender:
         self.channel = channel
         self._client, self._role = client, role
         self._election = client.election(channel.election, ttl)
-        self._page = FirstPage(client)
+        self._page = ProblemsOnly(client)
         self._fence: Fence | None = None
         self._term: tuple[object, float] = (None, 0.0)  # of this sender and the leading beat, and its start
         self._is_standby = False  # its last campaign has found another process in the election
@@ -113,7 +114,8 @@ class Sender:
         try:
             self._emptied.check()  # there may be no beat to notice it
             if self._is_elected(timeout):
-                self._write_news()
+                with one_look():
+                    self._write_news()
         except NotHolder:
             self._resign()
         except JobguardError as error:

@@ -485,7 +485,8 @@ class EtcdClient:
             except ServerError as error:
                 if not (others and error.text == _NO_SPACE and self._leave_full_disk(deadline)):
                     raise
-        self._clock.last_date = (answer.date, asked, boottime())
+        if answer.date:  # an answer from memory has none
+            self._clock.last_date = (answer.date, asked, boottime())
         try:
             return wire.decode(answer.body, kind)
         except msgspec.DecodeError as error:

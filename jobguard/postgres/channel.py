@@ -3,14 +3,19 @@
 A channel has no connection of its own. It borrows one for each request. A watch asks for new changes again
 and again: soon after a change, then four times a second, and once a second if nothing has happened for long.
 That needs no connection for LISTEN, and works through a pooler.
+
+The watches of a process share their polls. Any answer shows that the store has not changed at all. If it has,
+one watch asks for the others too, and only those whose keys have changed ask for themselves.
 """
 
 import time
 from collections.abc import Callable
+from itertools import islice
 from random import SystemRandom
 from threading import Event
+from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import asdict, replace
 
 from jobguard.errors import ServerError
 from jobguard.etcd import wire
@@ -19,6 +24,7 @@ from jobguard.postgres.database import shared_database
 from jobguard.postgres.facts import SERVER_PATH
 from jobguard.postgres.link import parameters_of
 from jobguard.postgres.requests import checked
+from jobguard.system.struct_types import build_decoders
 
 POLL_FIRST_S = 0.01
 POLL_AGAIN_S = 0.05  # after a change, so that a burst comes in batches
@@ -26,6 +32,27 @@ POLL_SOON_S = 0.25
 POLL_MAX_S = 1.0
 _PATIENCE = 1 / 20  # the part of its time without a change by which a watch may be late
 _POLL_TIMEOUT_S = 2.0
+_OTHERS_MAX = 100
+_NO_NEWS = wire.result_line(b"{}")  # without a message, a watch would check whether the database is up
+
+
+class _Poll(wire.WatchCreateRequest, frozen=True):
+    others: tuple[wire.WatchCreateRequest, ...] = ()
+
+
+class _Polled(wire.WatchResponse, frozen=True):
+    unchanged: frozenset[int] = frozenset()  # places in `others`
+
+
+class _Report(NamedTuple):
+    """What the poll of another watch has found out about this one."""
+
+    watched: wire.WatchCreateRequest
+    at: float
+    progress: wire.WatchResponse | None  # None if its keys have changed
+
+
+build_decoders(_Polled)
 
 
 def next_pause_s(last_s: float, quiet_s: float) -> float:
@@ -45,6 +72,7 @@ class Channel:
         self._interrupted = Event()
         self._watched = wire.WatchCreateRequest()
         self._polled_at, self._pause_s, self._changed_at = 0.0, 0.0, time.monotonic()
+        self._report: _Report | None = None  # other threads set this, and nothing else
         self._pace = SystemRandom().uniform(0.8, 1.0)  # so that one watch asks, and the others wake after it
         self.reusable = True
         self._database.users.add(self)
@@ -86,40 +114,61 @@ class Channel:
 
         A message without events says that nothing has changed up to its revision.
         """
-        while True:
-            due = self._polled_at + self._pause_s * self._pace
+        due = self._polled_at + self._pause_s * self._pace
+        try:
+            self._database.waiting_watches.add(self)
             if self._interrupted.wait(max(min(due, deadline) - time.monotonic(), 0.0)):
                 return None
-            if due > max(deadline, time.monotonic()):
-                raise TimeoutError("timed out")
-            self._pause_s = next_pause_s(self._pause_s, time.monotonic() - self._changed_at)
-            seen = self._database.seen
-            if (
-                seen.at <= self._polled_at
-                or seen.revision >= self._watched.start_revision
-                or not self._polled_at
-            ):
-                return self._poll()
+        finally:
+            self._database.waiting_watches.discard(self)
+        if due > max(deadline, time.monotonic()):
+            raise TimeoutError("timed out")
+        self._pause_s = next_pause_s(self._pause_s, time.monotonic() - self._changed_at)
+        seen, report = self._database.seen, self._report
+        if self._polled_at and seen.at > self._polled_at and seen.revision < self._watched.start_revision:
             self._polled_at = seen.at  # another request of this process has found nothing new since
+            return _NO_NEWS
+        if report and report.at > self._polled_at and report.watched is self._watched and report.progress:
+            self._polled_at = report.at
+            self._advance(report.progress.revision)
+            return wire.stream_line(report.progress)
+        return self._poll()
 
     def _poll(self) -> bytes:
+        asked, seen = time.monotonic(), self._database.seen
+        behind = (
+            each for each in tuple(self._database.waiting_watches) if each._needs_report(seen.revision, asked)
+        )
+        others = [(each, each._watched) for each in islice(behind, _OTHERS_MAX)]
+        request = _Poll(**asdict(self._watched), others=tuple(watched for _, watched in others))
         try:
-            answer = self.exchange(
-                b"/v3/watch " + wire.encode(self._watched), time.monotonic() + _POLL_TIMEOUT_S
-            )
+            answer = self.exchange(b"/v3/watch " + wire.encode(request), asked + _POLL_TIMEOUT_S)
         except NotConnected as error:
             raise AnswerLost(str(error).removeprefix(f"{self._url}: ")) from None
         self._polled_at = time.monotonic()
         if answer.status != 200:
             code, text = wire.read_error(answer.body)
             return wire.error_line(wire.StreamError(code=code, message=text))
-        message = wire.decode(answer.body, wire.WatchResponse)
+        message = wire.decode(answer.body, _Polled)
+        progress = wire.WatchResponse(header=message.header)
+        for number, (other, watched) in enumerate(others):
+            other._report = _Report(watched, asked, progress if number in message.unchanged else None)
         reached = message.revision
         if message.events and (last := message.events[-1].kv):
             reached, self._pause_s, self._changed_at = last.mod_revision, POLL_AGAIN_S, self._polled_at
-        start = wire.int64(max(reached + 1, self._watched.start_revision))
-        self._watched = msgspec.structs.replace(self._watched, start_revision=start)
+        self._advance(reached)
         return wire.result_line(answer.body)
+
+    def _needs_report(self, revision: int, now: float) -> bool:
+        """Whether this watch would have to poll, although another watch of its process is about to."""
+        report = self._report
+        if report and report.at > self._polled_at and now < report.at + self._pause_s / 2:
+            return False
+        return self._watched.start_revision <= revision
+
+    def _advance(self, reached: int) -> None:
+        start = wire.int64(max(reached + 1, self._watched.start_revision))
+        self._watched = replace(self._watched, start_revision=start)
 
     def interrupt(self) -> None:
         """Make a `chunk` in another thread end."""

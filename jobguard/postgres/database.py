@@ -12,7 +12,7 @@ import os
 import time
 from email.utils import formatdate
 from functools import partial
-from typing import NamedTuple, assert_never
+from typing import Any, NamedTuple, assert_never
 from weakref import WeakSet
 
 import msgspec
@@ -28,6 +28,7 @@ from jobguard.postgres.installing import SchemaStep
 from jobguard.postgres.link import Failed, Parameters
 from jobguard.postgres.neighbours import NEIGHBOURS_QUERY, Neighbours
 from jobguard.postgres.pool import Pool
+from jobguard.postgres.repeats import POLL, KnownAnswers, Position
 from jobguard.postgres.requests import Request
 from jobguard.postgres.schema import EDITION, INSTALLED_QUERY, VERSION, Installed, schema_sql
 
@@ -105,7 +106,9 @@ class Database:
         self._doubts_schema = False
         self.pool = Pool()
         self.users: WeakSet[object] = WeakSet()
+        self.waiting_watches: set[Any] = set()  # the channels that are between two polls
         self.seen = Seen()
+        self._known = KnownAnswers(Position(), 0.0)
         self.pace = Pace()
         self._witness_until = 0.0
 
@@ -120,6 +123,9 @@ class Database:
 
     def ask(self, parameters: Parameters, request: Request, deadline: float) -> HttpAnswer:
         """Raises ServerError if it is refused, NotConnected if nothing was done, or AnswerLost."""
+        known = self._known
+        if body := known.without_poll(request):
+            return HttpAnswer(200, b"", body)
         self._note_try()
         is_paced = request.writes and request.kind != "keepalive"
         if is_paced and (wait_s := self.pace.wait_s(time.monotonic(), deadline)):
@@ -146,6 +152,10 @@ class Database:
             self.pace = self.pace.after(answer.others, sent=asked, now=time.monotonic())
         if answer.cluster_id != self.seen.cluster_id or answer.revision >= self.seen.revision:
             self.seen = Seen(answer.cluster_id, answer.revision, asked)
+        position = Position(answer.cluster_id, answer.revision, answer.term)
+        known.note(request, body, position, asked)
+        if position.follows(self._known.position):
+            self._known = KnownAnswers(position, asked)
         self._witness_until = asked + WITNESS_PAUSE_S
         return HttpAnswer(200, formatdate(answer.now, usegmt=True).encode(), body)
 
@@ -215,6 +225,10 @@ class Database:
                 b"kind": request.kind.encode(),
                 b"body": link.literal(request.body),
             }
+            known = self._known
+            arguments = known.poll_arguments(request)
+            if arguments and (confirmation := link.run(POLL % (values | {b"known": arguments}), deadline)):
+                return known.after_poll(request, confirmation)
             return link.run(_REQUEST % values, deadline)
 
     def _gone_s(self, found: Installed) -> float | None:

@@ -25,7 +25,10 @@ WRITE_LOCK = int.from_bytes(b"jobguard")
 """The number of the advisory lock on which writers take turns."""
 
 # The files in sql/ that install.sql runs, in this order, as a part of its block of PL/pgSQL.
-_PARTS = "tables", "basics", "commits", "ranges", "transactions", "leases", "changes", "restarts", "requests"
+_PARTS = (
+    "tables", "basics", "commits", "ranges", "transactions", "leases", "changes", "restarts", "requests",
+    "polls",
+)  # fmt: skip
 
 APPLY = 'jobguard cluster sql | psql "$DATABASE_URL"'
 

@@ -1,10 +1,12 @@
 """A proxy between client and store that can lose answers, freeze, or cut connections."""
 
+import math
 import re
 import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest import mock
 from urllib.parse import urlsplit
 
 
@@ -124,6 +126,8 @@ def _break(each: socket.socket) -> None:
 def proxied(target: str) -> Iterator[Proxy]:
     proxy = Proxy(target)
     try:
-        yield proxy
+        # A poll does not show which request it stands for, so this process sends none meanwhile.
+        with mock.patch("jobguard.postgres.repeats.STILL_S", math.inf):
+            yield proxy
     finally:
         proxy.close()

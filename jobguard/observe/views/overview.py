@@ -18,7 +18,7 @@ from jobguard.etcd.wire import KeyValue
 from jobguard.jobs.times import times_of, upcoming
 from jobguard.observe.facts.alarms import Alarms, alarms
 from jobguard.observe.facts.beats import other_beats, schedulers
-from jobguard.observe.facts.locks import Leader, Lock, election_leaders, held_locks, with_leases
+from jobguard.observe.facts.locks import H, Leader, Lock, election_leaders, held_locks, with_leases
 from jobguard.observe.facts.rejected_deliveries import Refusal, latest_refusals, read_refusals
 from jobguard.observe.facts.runs import Run, ended_runs, with_subtasks
 from jobguard.observe.health.absent_jobs import absent_jobs, nothing_runs
@@ -190,10 +190,6 @@ class FirstPage:
         concerns = self._concerns(
             reader, store, leaders, report, outages, delivery, logins, has_workers=workers > 0
         )
-        past = self._past.get(
-            lambda: _last_hours(reader, concerns, report, now),
-            about=(stale, [each.jobs for each in concerns]),
-        )
         up_next, frequent_left_out = _next(self._health.jobs, health, now)
         return Overview(
             headline=headline(concerns, len(health), nothing_runs(health)),
@@ -208,20 +204,29 @@ class FirstPage:
             paused=sum(each.paused for each in health),
             running_now=sum(run.is_at_work for run in runs),
             workers=workers,
-            leaders=with_leases(reader, leaders),
+            leaders=self._with_leases(reader, leaders),
             running=_longest(runs),
             next=up_next,
             frequent_left_out=frequent_left_out,
             rejected=read_refusals(refused)[:SHOWN],
-            locks=with_leases(reader, [each for each in locks if each.kind == "lock"][:SHOWN]),
+            locks=self._with_leases(reader, [each for each in locks if each.kind == "lock"][:SHOWN]),
             cluster=store,
-            past=past,
+            past=self._last_hours(reader, concerns, report, now),
             alarms=delivery,
             may_restart=report.hold.excuses(self._client.store_time()),
             at=now,
             revision=report.revision,
             stale=stale,
         )
+
+    def _with_leases(self, reader: Reader, held: list[H]) -> list[H]:
+        return with_leases(reader, held)
+
+    def _last_hours(
+        self, reader: Reader, concerns: Sequence[Concern], report: HealthReport, now: datetime
+    ) -> LastHours:
+        about = reader.stale, [each.jobs for each in concerns]
+        return self._past.get(lambda: _last_hours(reader, concerns, report, now), about)
 
     def _concerns(
         self,
@@ -256,6 +261,18 @@ class FirstPage:
             may_restart=report.hold.excuses(now),
         )
         return with_acknowledgements(reader, found, report.items)
+
+
+class ProblemsOnly(FirstPage):
+    """The first page for alarms, which need neither the time left on leases nor the last hours."""
+
+    def _with_leases(self, reader: Reader, held: list[H]) -> list[H]:
+        return held
+
+    def _last_hours(
+        self, reader: Reader, concerns: Sequence[Concern], report: HealthReport, now: datetime
+    ) -> LastHours:
+        return LastHours(start=now, now=now, lanes=[], changes=[])
 
 
 def overview(client: Client, *, stale: bool = False) -> Overview:

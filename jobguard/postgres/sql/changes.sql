@@ -1,6 +1,7 @@
 -- Read the recent changes for a watch, and delete the old changes.
 
 -- The changes of a range from a revision on: about a thousand at most, and never a part of a revision.
+-- `others` are more watches of the same process. `unchanged` lists those that have no change, counting from 0.
 CREATE OR REPLACE FUNCTION jobguard.changes_since(request jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     low    bytea  := jobguard.bytes(request, 'key');
@@ -8,14 +9,23 @@ DECLARE
     start  bigint := jobguard.number(request, 'start_revision');
     oldest bigint := (SELECT compacted FROM jobguard.store);
     stop   bigint;
+    shared jsonb  := '{}';
 BEGIN
     IF start < oldest THEN
         RETURN jsonb_build_object('canceled', true, 'compact_revision', oldest);
     END IF;
+    IF request ? 'others' THEN
+        shared := jsonb_build_object('unchanged', ARRAY(
+            SELECT number - 1 FROM jsonb_array_elements(request -> 'others') WITH ORDINALITY others (watch, number)
+            WHERE jobguard.number(watch, 'start_revision') >= oldest AND (
+                SELECT revision FROM jobguard.changes WHERE revision >= jobguard.number(watch, 'start_revision')
+                    AND key >= (SELECT jobguard.bytes(watch, 'key')) AND key < (SELECT jobguard.range_end(watch))
+                ORDER BY revision LIMIT 1) IS NULL));
+    END IF;
     stop := (SELECT max(revision) FROM (
         SELECT revision FROM jobguard.changes WHERE revision >= start AND key >= low AND key < high
         ORDER BY revision LIMIT 1000) batch);
-    RETURN jsonb_build_object('events', ARRAY(
+    RETURN shared || jsonb_build_object('events', ARRAY(
         SELECT CASE WHEN (after).key IS NULL
             THEN jsonb_build_object(
                 'type', 'DELETE',

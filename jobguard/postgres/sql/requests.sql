@@ -28,6 +28,8 @@ BEGIN
     IF silence_s IS NOT NULL AND NOT jobguard.has_lost(seen_cluster, seen_revision) THEN
         IF silence_s < 0.5 THEN
             RETURN;
+        ELSIF NOT jobguard.needs_upkeep(silence_s) THEN
+            RETURN;
         ELSIF NOT writes AND NOT pg_try_advisory_xact_lock(jobguard.write_lock()) THEN
             RETURN;
         END IF;
@@ -53,8 +55,11 @@ BEGIN
     ELSE
         -- After a long silence the database may have been unreachable, so holders could not renew. Or all
         -- clients were gone. So a lease gets more time only once, or rare requests would keep it forever.
+        -- Reads leave the pulse alone until a renewal is overdue (`needs_upkeep`), and the next read may come
+        -- a second later. Until then, an old pulse is no sign of a silence.
         UPDATE jobguard.leases SET expires = clock_timestamp() + ttl_s * interval '1 s', excused = true
-        WHERE silence_s > ttl_s / 2.0 AND ttl_s > 0 AND NOT excused;
+        WHERE silence_s > ttl_s / 2.0 AND ttl_s > 0 AND NOT excused
+            AND expires < looked + greatest(0.6 * ttl_s - 1.2, ttl_s / 6.0) * interval '1 s';
         IF FOUND THEN
             UPDATE jobguard.store SET term = term + 1;
         END IF;

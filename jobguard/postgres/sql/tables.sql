@@ -17,7 +17,7 @@ IF (SELECT relreplident FROM pg_class WHERE oid = 'jobguard.store'::regclass) <>
     ALTER TABLE jobguard.store REPLICA IDENTITY FULL;  -- a publication of all tables would forbid updates
 END IF;
 
--- One row that says when the last request was served. A crash or a failover empties it.
+-- One row that says when a request was last served, to two seconds. A crash or a failover empties it.
 CREATE UNLOGGED TABLE IF NOT EXISTS jobguard.pulse (
     at    timestamptz NOT NULL,
     boot  text        NOT NULL
@@ -41,6 +41,13 @@ CREATE TABLE IF NOT EXISTS jobguard.leases (
     expires  timestamptz NOT NULL,
     excused  boolean     NOT NULL DEFAULT false  -- it got more time after a silence, with no renewal since
 );
+
+-- No plan needs statistics of these two tables, and ANALYZE would take a transaction id each minute.
+IF (SELECT count(reloptions) FROM pg_class WHERE oid IN ('jobguard.pulse'::regclass, 'jobguard.leases'::regclass)) < 2
+THEN
+    ALTER TABLE jobguard.pulse SET (autovacuum_analyze_threshold = 2000000000, vacuum_truncate = false);
+    ALTER TABLE jobguard.leases SET (autovacuum_analyze_threshold = 2000000000, vacuum_truncate = false);
+END IF;
 
 CREATE TABLE IF NOT EXISTS jobguard.keys (
     key              bytea  PRIMARY KEY,

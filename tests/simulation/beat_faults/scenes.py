@@ -1,5 +1,6 @@
 """What happens to the beats in each scene, and what must follow from it."""
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from unittest import mock
@@ -258,6 +259,25 @@ def two_stores_behind_the_endpoints_need_a_restart(stage: Stage) -> None:
     expect_health(stage, a="two stores", b="leader")
 
 
+def an_idle_minute(stage: Stage) -> None:
+    """In PostgreSQL each renewal takes a transaction id, and a read that was made before is a small poll."""
+    daily = {f"job {n}": {"task": "work", "schedule": crontab(minute=n, hour=12)} for n in range(25)}
+    stage.start("a", beat_schedule=daily, jobguard_heartbeat=None)
+    with mock.patch.object(stage.store, "handle", wraps=stage.store.handle) as handle:
+        stage.wait(90)
+        earlier, writes = {each.args for each in handle.call_args_list}, stage.store.transactions
+        handle.reset_mock()
+        stage.wait(60)
+    requests = [each.args for each in handle.call_args_list]
+    paths = Counter(path.rpartition("/")[2] for path, _ in requests)
+    expect(stage.store.transactions - writes, 0)
+    expect({each for each in requests if each not in earlier}, set())
+    assert paths["keepalive"] <= 69, paths
+    assert paths["timetolive"] <= 12, paths
+    assert paths["range"] + paths["txn"] <= 320, paths
+    expect(stage.problems(), {})
+
+
 SCENES: dict[str, Callable[[Stage], None]] = {
     **{name: partial(case, *each) for name, each in CASES.items()},
     **{
@@ -277,6 +297,7 @@ SCENES: dict[str, Callable[[Stage], None]] = {
             a_request_for_a_successor_from_newer_code_stops_nothing,
             a_follower_forgets_an_outage,
             two_stores_behind_the_endpoints_need_a_restart,
+            an_idle_minute,
         )
     },
 }

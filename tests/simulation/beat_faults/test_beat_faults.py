@@ -56,3 +56,7 @@ def test_a_beat_needs_one_store_and_its_time() -> None:
         "a_follower_forgets_an_outage",
         "two_stores_behind_the_endpoints_need_a_restart",
     )
+
+
+def test_an_idle_beat_and_worker_write_nothing_and_ask_little() -> None:
+    play("an_idle_minute")

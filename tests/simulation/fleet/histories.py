@@ -109,7 +109,7 @@ def _count_rejection(result: object) -> None:
         _rejections[result.reason] += 1
 
 
-def _count_step(step: recovery.Step) -> None:
+def _count_step(step: recovery.RecoveryStep) -> None:
     match step:
         case recovery.Publish(first):
             _recovery["publish" if first else "send again"] += 1
