@@ -12,7 +12,8 @@ from jobguard.errors import Unavailable
 from jobguard.etcd.txn import put_op
 from jobguard.observe import records_by_job
 from jobguard.observe.health.check import HealthCheck, job_health
-from jobguard.observe.health.job_health import JobHealth, is_slower
+from jobguard.observe.health.job_health import JobHealth
+from jobguard.observe.health.lesser_problems import is_slower
 from jobguard.operate.audited import Actor
 from jobguard.runs.job_summary import JobSummary, Pace, Summarised, add, summed_up
 from jobguard.runs.keys import Keys, Occurrence

@@ -19,7 +19,8 @@ from jobguard.observe.facts.subtasks import repeat_warning
 from jobguard.observe.facts.workers import Route
 from jobguard.observe.health.check import LooseEnds
 from jobguard.observe.health.concern import Concern, digest, system_concern
-from jobguard.observe.health.job_health import JobHealth, failing_often, need_beat
+from jobguard.observe.health.job_health import JobHealth, need_beat
+from jobguard.observe.health.lesser_problems import failing_often
 from jobguard.observe.health.store_health import Cluster, store_concerns
 from jobguard.observe.health.undone import undone_runs
 from jobguard.observe.problems import ABSENT, BEATS, RESTORE_FIRST, STORE_FIRST, WORST, Kind

@@ -1,4 +1,4 @@
-"""Read the facts about all jobs at one revision, and let `job_health` judge each job.
+"""Read the facts about all jobs at one revision, and let `judge` decide on each job.
 
 Pages and alarms do this every few seconds, with up to 100,000 jobs. So a reading asks only for the records
 that have changed, and a job at rest is judged again only if its facts have changed.
@@ -21,16 +21,11 @@ from jobguard.observe.facts.audit import schedule_changes
 from jobguard.observe.facts.runs import Run, open_ranges, open_runs
 from jobguard.observe.facts.schedules import no_such_job
 from jobguard.observe.facts.workers import route
-from jobguard.observe.health.job_health import (
-    BadEnd,
-    FindRoute,
-    JobFacts,
-    JobHealth,
-    bad_end,
-    is_overdue,
-    judge,
-)
+from jobguard.observe.health.ended_run_problems import bad_end
+from jobguard.observe.health.job_health import BadEnd, FindRoute, JobFacts, JobHealth
+from jobguard.observe.health.judge import judge
 from jobguard.observe.health.lateness import Late, PlannedJobs, late_runs
+from jobguard.observe.health.open_run_problems import is_overdue
 from jobguard.observe.paging import Page
 from jobguard.observe.problems import Kind
 from jobguard.observe.reader import ConsistentRead, KeyValues, Reader

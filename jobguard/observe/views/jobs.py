@@ -13,7 +13,7 @@ from jobguard.errors import ConfigurationError
 from jobguard.jobs.preview import Fire
 from jobguard.observe.facts.runs import Run, ended_runs, open_ranges, open_runs, unended, with_subtasks
 from jobguard.observe.facts.schedules import Schedule, schedule, schedules, upcoming_fires
-from jobguard.observe.health.job_health import is_slower
+from jobguard.observe.health.lesser_problems import is_slower
 from jobguard.observe.ids import run_id
 from jobguard.observe.paging import Page
 from jobguard.observe.reader import Reader, last_keys, last_written

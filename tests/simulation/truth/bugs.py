@@ -255,8 +255,8 @@ _REGRESSIONS = [
             "lets_an_empty_run_cure",
             "The next run sends nothing, and the job recovers.",
             _ACCOUNTS,
-            "jobguard.observe.health.job_health",
-            "_problem_of_ended_runs",
+            "jobguard.observe.health.ended_run_problems",
+            "problem_of_ended_runs",
             r"""
 -    if facts.failing:
 +    if facts.failing and not (last and last.nominal > facts.failing.nominal):

@@ -1,0 +1,140 @@
+"""Find the problem of a job whose last runs have ended badly, were skipped, or have left subtasks undone."""
+
+from datetime import datetime, timedelta
+
+from msgspec.structs import replace
+
+from jobguard.observe.facts.subtasks import repeat_warning
+from jobguard.observe.health.job_health import BadEnd, FindRoute, JobFacts, JobHealth
+from jobguard.observe.health.open_run_problems import BUSY_WORKERS_S, patience_s
+from jobguard.observe.problems import KINDS, Kind
+from jobguard.observe.wording import clock, why_ended
+from jobguard.runs.job_summary import Blocked
+from jobguard.runs.keys import Occurrence
+from jobguard.runs.records.run import Done, Ground, Verdict
+from jobguard.runs.records.subtasks import Failing
+from jobguard.runs.subtasks.problems import counts_of, foremost, runs_of
+
+SKIPS, SKIPS_FOR = 3, timedelta(minutes=1)
+"""A job is blocked if so many runs in a row were skipped, over at least so long a time."""
+
+_PRINTED_MAX = 300
+_BY_GROUND = {Ground.NOT_PUBLISHED: Kind.NEVER_SENT, Ground.RESTORED: Kind.RESTORED}
+
+
+def problem_of_ended_runs(
+    job: JobHealth, facts: JobFacts, find: FindRoute, now: datetime
+) -> JobHealth | None:
+    last, skips = facts.summary.last, facts.summary.blocked
+    if last and not last.is_fine:
+        found = _with_subtasks(_ended_badly(job, last, facts.summary.bad_since, find), facts.failing)
+        if _is_replaced(found, facts, now):
+            found = replace(found.having(Kind.REPLACED, found.why), state=found.state)
+        # What raises no alarm must not hide the subtasks, which may.
+        is_quiet = found.kind is Kind.REPLACED or (found.has_routine_failure and not found.subtasks)
+        return _subtasks_undone(job, facts.failing) if is_quiet and facts.failing else found
+    # That run has no verdict. Like a missed run, it is a problem until the job runs again.
+    if (due := facts.left_by_hosts) and not facts.runs and (last is None or last.trigger == "host"):
+        why = (
+            f"No host started the run due at {clock(due, job.zone)}, and a beat took the job over only later."
+        )
+        return job.having(Kind.NO_HOST, why, since=due, nominal_time=due)
+    is_busy = job.running or any(run.retrying for run in facts.runs)
+    if skips and skips.last.read_reason()[0] is Ground.LOCKED:  # a message has the lock while it is queued
+        is_busy = is_busy or any(run.nominal_time < skips.last.nominal for run in facts.runs)
+    if skips and _is_blocked(skips) and not job.paused and not is_busy:
+        why = f"The last {skips.count} runs were skipped. {why_ended(skips.last, job.zone)}"
+        return job.having(Kind.BLOCKED, why, skips.last.occurrence, since=skips.since)
+    if facts.failing:
+        return _subtasks_undone(job, facts.failing)
+    if last and last.killed and last.verdict is Verdict.RAN:
+        why = why_ended(last, job.zone)
+        return job.having(Kind.AFTER_KILL, why, last.occurrence, since=last.finished, last_succeeded=False)
+    return None
+
+
+def _is_replaced(job: JobHealth, facts: JobFacts, now: datetime) -> bool:
+    """Whether the job's last runs were only dropped, and a newer one can start before the job is overdue."""
+    if job.kind is Kind.MISSED:  # the beat that is back catches up, and reports the outage as a whole
+        return bool(facts.runs) and not job.by_hosts
+    if job.kind not in (Kind.LATE, Kind.EXPIRED) or job.since is None:
+        return False
+    if job.running:
+        return True
+    has_newer = bool(facts.runs) or job.paused
+    is_due_soon = (
+        facts.due_next is not None and (facts.due_next - job.since).total_seconds() <= BUSY_WORKERS_S
+    )
+    allowed_s = job.about.alert_if_waiting or patience_s(job.route)
+    return (has_newer or is_due_soon) and (now - job.since).total_seconds() <= allowed_s
+
+
+def _is_blocked(skips: Blocked) -> bool:
+    return skips.count >= SKIPS and skips.last.finished - skips.since >= SKIPS_FOR
+
+
+def _ended_badly(job: JobHealth, last: Done, since: datetime | None, find: FindRoute) -> JobHealth:
+    ground, detail = last.read_reason()
+    printed = last.output.strip().rpartition("\n")[2][:_PRINTED_MAX] if last.verdict is Verdict.FAILED else ""
+    if ground is Ground.EXIT_CODE:
+        # Unrelated commands end with the same exit code, so only their output can show a common cause.
+        detail = printed and f"{detail}: {printed}"
+    found = find(last.task, last.queue) if ground is Ground.NO_WORKER else None
+    why = why_ended(last, job.zone)
+    return job.having(
+        _BY_GROUND.get(ground, KINDS[last.verdict]),
+        # What the workers do now says nothing about this run, unless they still could not start it.
+        f"{why} {found.text}" if found and found.problem else why,
+        last.occurrence,
+        since=since,
+        host=last.host,
+        error=last.error or last.reason,
+        detail=last.error or last.reason if ground is Ground.SUBTASKS else detail,
+        printed=printed,
+        subtasks=detail if ground is Ground.SUBTASKS else "",
+        route=found,
+    )
+
+
+def _with_subtasks(job: JobHealth, failing: Failing | None) -> JobHealth:
+    """Add to the problem of a bad verdict what is known of that run's subtasks."""
+    own = (
+        next((each for each in runs_of(failing) if each.nominal == job.nominal_time), None)
+        if failing
+        else None
+    )
+    if not (failing and own and job.subtasks):
+        return replace(job, repeat_warning=repeat_warning(own)) if own or job.subtasks else job
+    if own.is_loss and job.kind is Kind.FAILED:  # its expired subtasks continue a loss
+        return _subtasks_undone(job, failing)
+    return replace(job, repeat_warning=repeat_warning(own), dead_queue=own.dead_queue)
+
+
+def _subtasks_undone(job: JobHealth, failing: Failing) -> JobHealth:
+    run = foremost(runs_of(failing))
+    others = " It is not the only such run." if failing.runs[1:] else ""
+    why = f"In the run due at {clock(run.nominal, job.zone)}, {counts_of(run)}: {run.error}"
+    return job.having(
+        Kind.SUBTASKS_LOST if run.is_loss else Kind.SUBTASKS_FAILED,
+        f"{why.rstrip('.')}.{others}",
+        Occurrence(job.job, run.nominal),
+        since=failing.since,
+        subtasks=counts_of(run),
+        repeat_warning=repeat_warning(run),
+        dead_queue=run.dead_queue,
+        error=run.error,
+        detail=run.error,
+        failed_in_a_row=failing.in_a_row,
+        last_succeeded=False,
+    )
+
+
+def bad_end(job: str, last: Done | None, failing: Failing | None) -> BadEnd | None:
+    """Return what went wrong last: the job's latest run, or the subtasks of a run."""
+    if last and not last.is_fine and not (failing and failing.at > last.finished):
+        return BadEnd(job, last.nominal, last.finished, why_ended(last))
+    if failing:
+        return BadEnd(
+            job, failing.nominal, failing.at, f"{counts_of(foremost(runs_of(failing)))}: {failing.error}"
+        )
+    return None

@@ -1,0 +1,120 @@
+"""Decide whether a job is healthy, from the facts that `check` has read.
+
+A job shows only the first of its problems. `judge` has their order: a run that has not ended, then how the
+last runs have ended, then advice.
+"""
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from jobguard.jobs.policy import NOTHING, About
+from jobguard.observe.health.ended_run_problems import problem_of_ended_runs
+from jobguard.observe.health.episode import Episode, episode_of
+from jobguard.observe.health.job_health import FindRoute, JobFacts, JobHealth
+from jobguard.observe.health.lateness import Late
+from jobguard.observe.health.lesser_problems import lesser_problem
+from jobguard.observe.health.open_run_problems import is_overdue, problem_of_open_runs
+from jobguard.observe.health.retrying import retrying
+from jobguard.observe.problems import CLOSABLE, Kind
+from jobguard.runs.job_summary import usual
+from jobguard.runs.records.run import Verdict
+from jobguard.runs.records.schedule import CLEAN_UP
+from jobguard.runs.setbacks import Setback
+
+
+def judge(facts: JobFacts, find: FindRoute, now: datetime) -> JobHealth:
+    """Return how a job stands, with the first of its problems. `find` says who can start a run."""
+    about = facts.definition.about if facts.definition else NOTHING
+    overdue = [each for each in facts.late if is_overdue(each, about, find, facts.due_next)]
+    job = _without_problem(facts, about, overdue, now)
+    found = problem_of_open_runs(job, facts, overdue, find, now)
+    if not job.disabled:  # otherwise no run will come that could end the problem
+        found = found or problem_of_ended_runs(job, facts, find, now) or lesser_problem(job, facts, find, now)
+    if (found := _with_retries(job, facts, found)) is None:
+        return job
+    if found.kind in CLOSABLE:
+        found = replace(found, episode=_episode_of_subtasks(facts, now))
+    return _idle_clean_up(found) if job.job == CLEAN_UP else found
+
+
+def _without_problem(facts: JobFacts, about: About, overdue: Sequence[Late], now: datetime) -> JobHealth:
+    summary, last, control, definition = facts.summary, facts.summary.last, facts.control, facts.definition
+    running = [run for run in facts.runs if run.is_at_work]
+    first = min(running, key=lambda run: run.started_at or now, default=None)
+    paused, disabled = control.pauses(now), definition is not None and definition.disabled
+    healthy = "well" if summary.succeeded_at or (last and last.is_broadcast) else "new"
+    return JobHealth(
+        job=facts.job,
+        by_hosts=facts.by_hosts,
+        started_by=facts.started_by,
+        state="disabled" if disabled else "paused" if paused else healthy,
+        disabled=disabled,
+        about=about,
+        paused=paused,
+        paused_by=control.by if paused else "",
+        paused_why=control.why if paused else "",
+        paused_until=control.until if paused else None,
+        paused_since=control.since if paused else None,
+        last_run=last.nominal if last else None,
+        last_verdict=str(last.verdict) if last else "",
+        last_succeeded=last is not None and (last.verdict is Verdict.RAN or last.is_broadcast),
+        running=len(running),
+        running_since=first.started_at if first else None,
+        behind=len(overdue),
+        late_seconds=overdue[0].seconds if overdue else 0,
+        skipped=summary.skipped,
+        failed_in_a_row=0 if last and last.is_fine else summary.bad,
+        ended=summary.ended,
+        succeeded_at=undone.succeeded_at
+        if (undone := facts.failing or facts.unreported)
+        else summary.succeeded_at,
+        closed_at=facts.closed.at if facts.closed else None,
+        usual_seconds=usual(summary.took),
+        due_next=None if paused else facts.due_next,
+        delay_seconds=definition.delay.total_seconds() if definition else 0.0,
+        zone=definition.zone if definition and definition.has_zone else facts.usual_zone,
+        episode=_episode(facts, now),
+        setbacks=[] if facts.job == CLEAN_UP else _setbacks(facts),  # see `_idle_clean_up`
+    )
+
+
+def _episode(facts: JobFacts, now: datetime) -> Episode | None:
+    """Return the episode of the job's own runs, unless they are fine and its subtasks fail more often."""
+    own, last = episode_of(facts.summary.recent, facts.due_next, now), facts.summary.last
+    if own and (own.fails_often or (last and not last.is_fine)):
+        return own
+    return _episode_of_subtasks(facts, now) or own
+
+
+def _episode_of_subtasks(facts: JobFacts, now: datetime) -> Episode | None:
+    return episode_of(facts.of_subtasks, facts.due_next, now, of_subtasks=True)
+
+
+def _setbacks(facts: JobFacts) -> list[Setback]:
+    own = facts.summary.recent.setbacks if facts.summary.recent else []
+    if facts.of_subtasks is None:
+        return own
+    unclosed = (each for each in facts.of_subtasks.setbacks if not facts.closed or each.at > facts.closed.at)
+    return sorted((*own, *unclosed), key=lambda each: each.at)
+
+
+def _with_retries(job: JobHealth, facts: JobFacts, found: JobHealth | None) -> JobHealth | None:
+    """Return the job with its retries as its problem, unless the problem that was `found` matters more."""
+    case = retrying(facts.runs, facts.summary.retried, facts.accounts)
+    if case is None or (found and not case.comes_before(found.kind, is_quiet=found.has_routine_failure)):
+        return found
+    error = case.retries.error
+    return job.having(case.kind, case.why, case.run, since=case.retries.since, error=error, detail=error)
+
+
+def _idle_clean_up(job: JobHealth) -> JobHealth:
+    """Make advice of a clean-up job that no worker starts.
+
+    Celery adds this job by itself, and often to a queue that no worker reads. Few backends need it.
+    """
+    if job.kind not in (Kind.WAITING, Kind.NOT_STARTED, Kind.LATE, Kind.EXPIRED, Kind.REPLACED):
+        return job
+    idle = job.having(Kind.CLEAN_UP_IDLE, job.why, behind=0, late_seconds=0, route=None, error="", detail="")
+    return replace(idle, kind=None, state="paused", why="") if job.paused else idle
