@@ -313,7 +313,7 @@ def test_a_journal_that_could_not_be_written_proves_nothing(
 ) -> None:
     lead(stage, 60)
     stop_replicating(admin)
-    with patch.object(Path, "write_bytes", side_effect=OSError(errno.ENOSPC, "No space left on device")):
+    with patch.object(os, "write", side_effect=OSError(errno.ENOSPC, "No space left on device")):
         entry = worker.start(1)
     worker.finish(entry)
     promote(admin)

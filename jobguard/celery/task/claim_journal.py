@@ -1,7 +1,7 @@
 """Keep a worker's latest claims in a folder, in case the database loses them: see runs/replay.py.
 
-    coverage     which claims the journal has; only the worker's main process writes it
-    <token>      a claim, and how it has ended
+    coverage           which claims the journal has; only the worker's main process writes it
+    <token>-<nonce>    a claim, and how it has ended
 
 The folder is in memory. It outlives a worker that is killed, so the next worker on that host can replay it.
 It does not outlive the host, whose disk could lack the last writes, too.
@@ -12,10 +12,11 @@ Invariant: no body starts before its claim is in the journal, or the journal is 
 import fcntl
 import hashlib
 import os
+import re
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,6 +31,7 @@ logger = get_logger(__name__)
 ROOT = Path("/dev/shm")
 _PREFIX = "jobguard-claims-"
 _KEPT_S = 3600.0  # after its worker has died
+_CLAIM = re.compile(r"(\d+)-([^.]*)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +49,7 @@ class ClaimJournal:
         return made
 
     def note(self, entry: JournalEntry) -> None:
-        self._write_or_give_up(str(entry.token), entry)
+        self._write_or_give_up(_name(entry), entry)
 
     def cover(self, coverage: Coverage) -> None:
         self._write_or_give_up("coverage", coverage)
@@ -62,9 +64,15 @@ class ClaimJournal:
             self.remove()
 
     def _write(self, name: str, record: Record) -> None:
-        draft = self.folder / f"{name}.new"
-        draft.write_bytes(encode(record))
-        draft.replace(self.folder / name)
+        # Each run writes twice. With `Path` and `open`, that took a tenth of a pool process's time.
+        path, left = f"{self.folder}/{name}", encode(record)
+        draft = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        try:
+            while left:
+                left = left[os.write(draft, left) :]
+        finally:
+            os.close(draft)
+        os.replace(f"{path}.new", path)
 
     def coverage(self) -> Coverage | None:
         """Return None if the journal is incomplete."""
@@ -76,14 +84,24 @@ class ClaimJournal:
     def entries(self) -> list[JournalEntry]:
         """Return the claims, the oldest first. Call `coverage` afterwards, to learn whether these are all."""
         try:
-            names = sorted(filter(str.isdecimal, os.listdir(self.folder)), key=int)
-            return [decode((self.folder / name).read_bytes(), JournalEntry) for name in names]
+            claims = sorted(self._claims(), key=lambda claim: int(claim[1]))
+            return [decode((self.folder / claim[0]).read_bytes(), JournalEntry) for claim in claims]
         except FileNotFoundError:
             return []
 
-    def ending(self, token: int) -> bytes:
+    def names(self) -> dict[str, str]:
+        """Return the names of the claims' files, each with the claim's nonce."""
+        return {claim[0]: claim[2] for claim in self._claims()}
+
+    def _claims(self) -> list[re.Match[str]]:
         try:
-            return decode((self.folder / str(token)).read_bytes(), JournalEntry).ending
+            return [claim for name in os.listdir(self.folder) if (claim := _CLAIM.fullmatch(name))]
+        except FileNotFoundError:
+            return []
+
+    def ending(self, entry: JournalEntry) -> bytes:
+        try:
+            return decode((self.folder / _name(entry)).read_bytes(), JournalEntry).ending
         except FileNotFoundError:
             return b""
 
@@ -95,8 +113,10 @@ class ClaimJournal:
         except FileNotFoundError:
             return 0
 
-    def forget(self, token: int) -> None:
-        (self.folder / str(token)).unlink(missing_ok=True)
+    def forget(self, names: Collection[str]) -> None:
+        for name in names:
+            with suppress(FileNotFoundError):
+                os.unlink(f"{self.folder}/{name}")
 
     def remove(self) -> None:
         # In one step, so that no process writes into a part of it.
@@ -107,6 +127,11 @@ class ClaimJournal:
         """Return the journals that dead workers of the same store and namespace have left on this host."""
         store = self.folder.name.rpartition("-")[0]
         return [each for each in _abandoned() if each.folder.name.startswith(store)]
+
+
+def _name(entry: JournalEntry) -> str:
+    """Name a claim's file. With the nonce, the main process need not read it to know whether it has ended."""
+    return f"{entry.token}-{entry.attempt.nonce}"
 
 
 def remove_old_journals() -> None:

@@ -39,7 +39,7 @@ class ClaimReplay:
     def __init__(self, shared: Shared) -> None:
         self._shared, self._coverage = shared, Coverage()
         self._failover: Failover | None = None
-        self._round: tuple[float, int, list[int]] = (time.monotonic(), 0, [])  # its start, revision, tokens
+        self._round: tuple[float, int, list[str]] = (time.monotonic(), 0, [])  # its start, revision, files
         self.journal: ClaimJournal | None = None
         try:
             remove_old_journals()
@@ -72,17 +72,16 @@ class ClaimReplay:
         if self.journal.size() > _FILES_MAX or time.monotonic() > began + _ROUND_S:
             if ended:
                 self._cover(forgotten=revision)
-            for token in ended:
-                self.journal.forget(token)
+            self.journal.forget(ended)
             ended = self._ended(self.journal)
             self._round = time.monotonic(), int(client.range(key).revision), ended
         self._replay_dead_workers()
 
-    def _ended(self, journal: ClaimJournal) -> list[int]:
-        """Return the tokens of the claims for which nothing more will be written."""
-        entries, busy = journal.entries(), {report.nonce for report in self._shared.reports()}
+    def _ended(self, journal: ClaimJournal) -> list[str]:
+        """Return the files of the claims for which nothing more will be written."""
+        nonces, busy = journal.names(), {report.nonce for report in self._shared.reports()}
         busy |= {name.partition("-")[0] for name in self._shared.directory.unsent()}
-        return [each.token for each in entries if each.attempt.nonce not in busy]
+        return [name for name, nonce in nonces.items() if nonce not in busy]
 
     def _cover(self, **changes: object) -> None:
         if (coverage := replace(self._coverage, **changes)) != self._coverage:
@@ -130,7 +129,7 @@ class ClaimReplay:
             if failover.has_lost(entry) or keys.running(entry.run.occurrence) in begun:
                 self._write_claim(failover, entry, leases.get(entry.attempt.nonce, 0))
                 # Read only now. The body may have ended meanwhile, and the store has rejected its outcome.
-                if ending := journal.ending(entry.token):
+                if ending := journal.ending(entry):
                     step = wire.decode(ending, wire.TxnRequest)
                     client.txn_until_known(step.compare, step.success, step.failure)
         if coverage := journal.coverage():
