@@ -224,7 +224,7 @@ class Redbeat(PlainCelery):
 class Jobguard(PlainCelery):
     has_standby = True
     load_s_per_job = 0.002
-    settle_s = 4.0  # a beat sums up new verdicts every three seconds
+    settle_s = 6.0  # in a burst, a beat waits five seconds before it sums up new verdicts
 
     def start_servers(self, session: Session) -> None:
         super().start_servers(session)

@@ -7,9 +7,11 @@ compared and written in the same transaction as the summaries. So counting needs
 """
 
 import logging
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
+from threading import Event
 from typing import TypeVar
 
 from jobguard.errors import ServerError
@@ -33,6 +35,9 @@ _Mark = Seen[Summarised]
 
 _PAGE = 5000
 _ROUND_S = 3.0
+_BURST = 100  # verdicts in one round
+_BURST_PAUSE_S = 5.0
+_LULL_S = 0.5
 _LONGEST_S = 10.0  # a host's command waits for this; the next call continues
 
 
@@ -44,7 +49,7 @@ class Summariser:
     """
 
     def __init__(self, client: EtcdClient) -> None:
-        self._client, self._is_open = client, True
+        self._client, self._closed = client, Event()
         self._watch: Watch | None = None
         self._thread = BackgroundWork("summaries").every(_ROUND_S, self._follow, first_s=0.0)
 
@@ -52,21 +57,32 @@ class Summariser:
         self._thread.start()
 
     def close(self) -> None:
-        self._is_open = False
+        self._closed.set()
         self._thread.close()
         if self._watch is not None:
             self._watch.close()
 
     def _follow(self) -> None:
-        counted, revision = _count_stored(self._client, lambda: self._is_open)
+        counted, revision = _count_stored(self._client, lambda: not self._closed.is_set())
         done = Keys(self._client.namespace).prefix("done")
         with Watch(self._client, done, start_revision=revision + 1) as self._watch:
-            while counted and self._is_open:
-                verdicts, until = list[KeyValue](), time.monotonic() + _ROUND_S
-                while (left_s := until - time.monotonic()) > 0 and (batch := self._watch.poll(left_s)):
-                    verdicts += (event.kv for event in batch.events if event.kv and event.kv.value)
-                if self._is_open:
+            while counted and not self._closed.is_set():
+                verdicts = _round(self._watch, enough=_BURST)
+                # Runs that wait to start need the store more. Readers add the uncounted verdicts themselves.
+                if len(verdicts) >= _BURST and not self._closed.wait(_BURST_PAUSE_S):
+                    verdicts += _round(self._watch, lull_s=_LULL_S)
+                if not self._closed.is_set():
                     counted = _count(self._client, counted, verdicts)
+
+
+def _round(watch: Watch, *, enough: float = math.inf, lull_s: float = math.inf) -> list[KeyValue]:
+    """Collect the verdicts of one round. It ends early with `enough` of them, or after a lull."""
+    verdicts, until = list[KeyValue](), time.monotonic() + _ROUND_S
+    while len(verdicts) < enough and (left_s := until - time.monotonic()) > 0:
+        if (batch := watch.poll(min(left_s, lull_s))) is None:
+            break
+        verdicts += (event.kv for event in batch.events if event.kv and event.kv.value)
+    return verdicts
 
 
 def catch_up(client: EtcdClient) -> None:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from threading import Event
 from typing import Any
 
 import pytest
@@ -50,8 +51,8 @@ def written(client: Client) -> int:
 
 
 @contextmanager
-def leading(client: Client) -> Iterator[None]:
-    summariser = Summariser(client)
+def leading(client: Client, summariser: Summariser | None = None) -> Iterator[None]:
+    summariser = summariser or Summariser(client)
     summariser.start()
     try:
         yield
@@ -68,6 +69,7 @@ def wait_for(client: Client, revision: int) -> None:
 def small_pages(monkeypatch: pytest.MonkeyPatch, client: Client) -> None:
     monkeypatch.setattr(summarise, "_PAGE", 7)
     monkeypatch.setattr(summarise, "_ROUND_S", 0.05)
+    monkeypatch.setattr(summarise, "_BURST_PAUSE_S", 0.05)
     for job in ("a", "b", "c", "digest", "other"):
         schedules.add(client, job, DAILY, actor=Actor(by="ann", via="test", reason="asked for"))
 
@@ -87,6 +89,29 @@ def test_each_verdict_is_counted_once_also_by_the_next_leader(client: Client) ->
     with leading(client):
         wait_for(client, last)
     assert counted(client) == {"a": 21, "b": 20, "c": 2}
+
+
+def test_in_a_burst_the_beat_waits_with_counting_and_readers_miss_nothing(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(summarise, "_BURST", 5)
+    summariser, is_waiting, may_continue = Summariser(client), Event(), Event()
+
+    def wait(_seconds: float) -> bool:
+        is_waiting.set()
+        return not may_continue.wait(30)
+
+    monkeypatch.setattr(summariser._closed, "wait", wait)
+    with leading(client, summariser):
+        for minute in range(2):  # the second verdict comes through the watch
+            wait_for(client, before := end(client, ("a", minute)))
+        end(client, *(("b", minute) for minute in range(5)))
+        assert is_waiting.wait(30)
+        last = end(client, ("b", 5))
+        assert (written(client), counted(client)) == (before, {"a": 2, "b": 6})
+        may_continue.set()
+        wait_for(client, last)
+    assert counted(client) == {"a": 2, "b": 6}
 
 
 def test_two_beats_and_a_host_that_count_at_once_count_each_verdict_once(client: Client) -> None:
