@@ -8,7 +8,7 @@ Invariant: a lock is freed only if it names the task id of our message. celery-s
 celery-once stores a random value that it never reads, and the beat replaces it with the id.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -20,8 +20,8 @@ from jobguard.inputs.masking import error_text
 logger = get_logger(__name__)
 
 _SINGLETON, _ONCE = "celery_singleton", "celery_once"
-_BASES = {(_SINGLETON, "Singleton"), (_ONCE, "QueueOnce")}
-_REFUSALS = {(_SINGLETON, "DuplicateTaskError"), (_ONCE, "AlreadyQueued")}
+_BASES = {"Singleton": _SINGLETON, "QueueOnce": _ONCE}
+_REFUSALS = {"DuplicateTaskError": _SINGLETON, "AlreadyQueued": _ONCE}
 _DELETE_IF_OURS = """
 local holder = redis.call('get', KEYS[1])
 for _, id in ipairs(ARGV) do
@@ -93,8 +93,11 @@ def _logging_errors(task: Any) -> Iterator[None]:
         )
 
 
-def _among(kind: type, known: Collection[tuple[str, str]]) -> type | None:
-    return next((each for each in kind.__mro__ if (_package(each), each.__name__) in known), None)
+def _among(kind: type, known: Mapping[str, str]) -> type | None:
+    for each in kind.__mro__:
+        if each.__name__ in known and known[each.__name__] == _package(each):
+            return each
+    return None
 
 
 def _package(kind: type) -> str:

@@ -107,6 +107,9 @@ class StoreClock:
         if not self.last_date[0]:
             return None
         answering, vote = Clock.of_answer(*self.last_date), self._vote
+        offset = answering.ahead_of(our_clock())
+        if vote and abs(offset) <= AGREE_S and answering.agrees_with(vote.majority):
+            return offset
         if vote is None or not _still_holds(vote, answering):
             vote = self._vote = self._new_vote(endpoints, answering)
         return (answering if answering.agrees_with(vote.majority) else vote.majority).ahead_of(our_clock())
@@ -131,10 +134,8 @@ class StoreClock:
 
 
 def _still_holds(vote: _Vote, answering: Clock) -> bool:
-    """Whether the nodes need not be asked for their clocks again, given the clock in the last answer."""
+    """Whether the nodes need not be asked for their clocks again, although some clocks disagree."""
     if answering == vote.answering:  # no node has answered since, so asking them would only block
-        return True
-    if answering.agrees_with(vote.majority) and answering.agrees_with(our_clock()):
         return True
     is_news = not answering.agrees_with(vote.majority) and not answering.agrees_with(vote.answering)
     return not is_news and boottime() - vote.at < _CLOCKS_KEPT_S

@@ -68,7 +68,7 @@ def delete_prefix_op(prefix: str | bytes) -> RequestOp:
     return delete_op(prefix, prefix_end(prefix))
 
 
-@lru_cache(maxsize=256)  # the two transactions of a task name the same few keys dozens of times
+@lru_cache(maxsize=1024)  # the transactions of a task, or of sixty planned runs, name each key several times
 def namespaced_key(namespace: str, *parts: str) -> str:
     """Make a key in a namespace. The parts are percent-encoded, so they may hold slashes."""
     return "/".join(("/jobguard", segment(namespace), *map(segment, parts)))

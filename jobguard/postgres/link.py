@@ -1,14 +1,14 @@
 """One connection to PostgreSQL, on which every step has a deadline.
 
 It uses libpq without blocking, because the drivers' own calls wait for a silent server forever. It waits with
-`selectors`, so under gevent other greenlets run meanwhile. No socket object exists, so any thread or greenlet
-may use the connection next.
+`select.poll`, so under gevent other greenlets run meanwhile. No socket object exists, so any thread or
+greenlet may use the connection next.
 
 All deadlines are on the monotonic clock.
 """
 
 import os
-import selectors
+import select
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import suppress
@@ -77,7 +77,7 @@ class Link:
         self.on_close: Callable[[], object] = lambda: None
         self.is_read_only = False  # as it was at the login
         self._driver = drivers.installed()
-        self._awaited = selectors.EVENT_WRITE
+        self._awaited = select.POLLOUT
         conninfo = " ".join(f"{name}={_quoted(value)}" for name, value in parameters.items())
         with no_fork():
             self._connection = self._driver.start(conninfo.encode(errors="surrogateescape"))
@@ -104,7 +104,7 @@ class Link:
         while status != libpq.POLLING_OK:
             if self._connection.status == libpq.CONNECTION_BAD:
                 raise NotConnected(_reason(self._connection.error_message.decode(errors="replace")))
-            yield selectors.EVENT_READ if status == libpq.POLLING_READING else selectors.EVENT_WRITE
+            yield select.POLLIN if status == libpq.POLLING_READING else select.POLLOUT
             with no_fork():
                 status = self._connection.connect_poll()
         self._connection.nonblocking = 1
@@ -114,7 +114,7 @@ class Link:
 
     def still_open(self) -> bool:
         """Whether this idle connection seems usable. A server that ends one sends an error first."""
-        self._awaited = selectors.EVENT_READ
+        self._awaited = select.POLLIN
         return not ready([self], 0.0)
 
     @property
@@ -157,7 +157,7 @@ class Link:
         """Send and receive. Whenever that would block, yield the events to wait for."""
         self._connection.send_query(statements)
         while self._connection.flush():
-            yield selectors.EVENT_READ | selectors.EVENT_WRITE
+            yield select.POLLIN | select.POLLOUT
             self._connection.consume_input()
         return (yield from self._last_value())
 
@@ -165,7 +165,7 @@ class Link:
         value = b""
         while True:
             while self._connection.is_busy():
-                yield selectors.EVENT_READ
+                yield select.POLLIN
                 self._connection.consume_input()
             if (result := self._connection.get_result()) is None:
                 return value
@@ -184,10 +184,11 @@ class Link:
 def ready(links: Iterable[Link], deadline: float) -> list[Link]:
     """Wait until some of the links can take their next step, and return those. Empty at the deadline."""
     # After the deadline it still takes what has arrived, because this process may not have run in time.
-    with selectors.PollSelector() as selector:
-        for link in links:
-            selector.register(link._connection.socket, link._awaited, link)
-        return [key.data for key, _ in selector.select(max(deadline - time.monotonic(), 0.0))]
+    poll, by_socket = select.poll(), {}
+    for link in links:
+        poll.register(socket := link._connection.socket, link._awaited)
+        by_socket[socket] = link
+    return [by_socket[socket] for socket, _ in poll.poll(1000 * max(deadline - time.monotonic(), 0.0))]
 
 
 def _error_of(result: Any, *, is_answered: bool) -> Failed | AnswerLost:

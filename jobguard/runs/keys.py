@@ -5,7 +5,6 @@ percent-encoded, so a job may have any name. Times are in UTC.
 """
 
 import hashlib
-import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
@@ -13,7 +12,7 @@ from functools import lru_cache
 from jobguard.etcd import txn
 from jobguard.etcd.wire import KeyValue
 
-_TASK_IDS = uuid.UUID("6ba6d1f5-6d9f-5b0e-9a4f-0f2b5d8f4c11")
+_TASK_IDS = bytes.fromhex("6ba6d1f56d9f5b0e9a4f0f2b5d8f4c11")  # a namespace for UUIDs
 
 REPEATS = timedelta(milliseconds=1)
 """A run that an operator starts again is planned a microsecond later. It is the same work, not later work."""
@@ -67,12 +66,20 @@ def task_id(namespace: str, occurrence: Occurrence, n: int) -> str:
     Workers remember revoked ids. If all attempts had the same id, revoking the first would drop the rerun,
     too.
     """
-    return str(uuid.uuid5(_TASK_IDS, "\n".join((namespace, occurrence.job, occurrence.stamp, str(n)))))
+    return _uuid5(namespace, occurrence.job, occurrence.stamp, str(n))
 
 
 def run_key(namespace: str, run: Occurrence) -> str:
     """Return `Run.key`. Other systems store it, so its derivation never changes."""
-    return str(uuid.uuid5(_TASK_IDS, "\n".join((namespace, run.job, run.original.stamp, "key"))))
+    return _uuid5(namespace, run.job, run.original.stamp, "key")
+
+
+@lru_cache(maxsize=16)  # a beat asks three times for each message
+def _uuid5(*lines: str) -> str:
+    """Return what `uuid.uuid5` gives for these lines, as text. That function takes four times as long."""
+    digits = hashlib.sha1(_TASK_IDS + "\n".join(lines).encode(), usedforsecurity=False).hexdigest()
+    variant = "89ab"[int(digits[16], 16) % 4]
+    return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
 
 
 def cluster_name(cluster_id: int) -> str:

@@ -22,6 +22,7 @@ import weakref
 import zlib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import lru_cache
 
 _ENTRY = 64  # bytes for a name in the index
 _SLOTS = 1 << 17
@@ -29,7 +30,7 @@ _INDEX = _SLOTS * _ENTRY
 _ROOM = 1 << 20  # for each copy
 _HEAD = struct.Struct("<II")  # the length of the content, and the checksum of name and content
 _FIRST_READ = 1024
-_READS_MAX = 1000
+_COPIES = (0, 1) * 1000  # in the order in which a reader tries them
 _PAUSE_S = 0.0005
 
 
@@ -54,7 +55,7 @@ class MemoryFiles:
     def read(self, name: str) -> bytes | None:
         """Return a file's content, or None if there is no such file."""
         entry = _entry(name)
-        for copy in (0, 1) * _READS_MAX:
+        for copy in _COPIES:
             if (slot := self._find(entry)) is None:
                 return None
             start = os.pread(self._file, _FIRST_READ, _place(slot, copy)).ljust(_HEAD.size)
@@ -132,6 +133,7 @@ class MemoryFiles:
         return True
 
 
+@lru_cache(maxsize=16)
 def _entry(name: str) -> bytes:
     entry = f"/{name} ".encode().ljust(_ENTRY)
     assert len(entry) == _ENTRY, name

@@ -1,6 +1,7 @@
 """The life of a run, on both stores: who may do what, only once, also after a lost answer."""
 
-from datetime import timedelta
+import uuid
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -10,7 +11,7 @@ from jobguard.client import Client
 from jobguard.runs import beat_transactions, claim_endings, claims, trimming
 from jobguard.runs.claim_endings import Gone
 from jobguard.runs.claims import Claimed, RejectionReason
-from jobguard.runs.keys import Keys, Occurrence, task_id
+from jobguard.runs.keys import Keys, Occurrence, run_key, task_id
 from jobguard.runs.records.encoding import decode, encode
 from jobguard.runs.records.header import header, read_header
 from jobguard.runs.records.operator import Audit
@@ -59,6 +60,15 @@ def test_a_header_is_read_back_and_a_foreign_one_is_none() -> None:
     for foreign in (None, {}, "x", {"v": 2, "job": "a", "nominal": "2026-11-24T02:00:00Z", "n": 1}):
         assert read_header(foreign) is None
     assert read_header({"v": 1, "job": "a", "nominal": "yesterday", "n": 1}) is None
+
+
+def test_task_ids_and_keys_of_runs_are_the_uuids_that_released_builds_derive() -> None:
+    released = uuid.UUID("6ba6d1f5-6d9f-5b0e-9a4f-0f2b5d8f4c11")
+    for number in range(50):
+        run = Occurrence(f"größe {number}", datetime(2025, 3, 1, 2, tzinfo=UTC))
+        name = f"shop\n{run.job}\n2025-03-01T02:00:00Z"
+        assert task_id("shop", run, 2) == str(uuid.uuid5(released, f"{name}\n2"))
+        assert run_key("shop", run) == str(uuid.uuid5(released, f"{name}\nkey"))
 
 
 def test_task_ids_differ_only_by_namespace_job_time_and_attempt() -> None:

@@ -110,13 +110,17 @@ class LeaseFile:
 
     def __init__(self, files: MemoryFiles) -> None:
         self._files = files
+        self._last: tuple[bytes | None, WorkerLease] = None, WorkerLease()  # a run reads it several times
 
     def write(self, lease: WorkerLease) -> None:
         self._files.write("lease", self._RECORD.pack(*astuple(lease)))
 
     def read(self) -> WorkerLease:
-        written = self._files.read("lease")
-        return WorkerLease(*self._RECORD.unpack(written) if written else ())
+        written, (known, lease) = self._files.read("lease"), self._last
+        if written != known:
+            lease = WorkerLease(*self._RECORD.unpack(written) if written else ())
+            self._last = written, lease
+        return lease
 
 
 class Activity(IntEnum):

@@ -41,7 +41,7 @@ from jobguard.celery.worker.reaper import Found
 from jobguard.celery.worker.shared import Shared
 from jobguard.celery.worker.subtasks import ReportsSubtask
 from jobguard.runs import claims
-from jobguard.runs.records.header import HEADER
+from jobguard.runs.records.header import HEADER, read_header
 from jobguard.runs.records.run import Done, Open, Verdict
 from jobguard.runs.records.subtasks import SUBTASK
 from jobguard.runs.state import RunState, Standing
@@ -114,17 +114,15 @@ class GuardedRequest(AsksBeforeRetry, ReportsSubtask):
         To find that out in the store may cost as much as to run the task. A worker that has fallen behind
         would then do nothing else. The leading beat gives the run its verdict, and notifies its callers.
         """
-        delivery, offset = Delivery.of(self.task, context_of(self)), self._main.shared.clock_offset
-        if delivery is None or offset is None or not delivery.header.deadline:
+        header, offset = read_header(self.request_dict[HEADER]), self._main.shared.clock_offset
+        if header is None or offset is None or not 0 < header.deadline < time.time() + offset - _LATE_S:
             return
         if send_locks.library_of(self.task):  # a pool process frees its lock, because that may block
             return
-        message, header = delivery.message, delivery.header
+        delivery = Delivery(self.task, context_of(self), header, header.occurrence)
+        message, is_ours = delivery.message, header.ns == self._main.shared.keys.namespace
         is_first = not (message.r or message.redelivered or message.is_redelivery or header.own_call)
-        is_late = (
-            header.ns == self._main.shared.keys.namespace and time.time() + offset > header.deadline + _LATE_S
-        )
-        if is_first and is_late and next(_late_messages) % _LATE_IN_A_ROW:
+        if is_first and is_ours and next(_late_messages) % _LATE_IN_A_ROW:
             logger.info("%s not run: its start_deadline has passed", delivery)
             task_ready(self)
             self._announce(Revoked())

@@ -128,8 +128,8 @@ class Dispatcher:
         return signed
 
     def _is_held_back(self, record: Open) -> bool:
-        paused_until = self._paused.get(_message_key(record), LONG_AGO)
-        return max(paused_until, self._broker_down_until) > self.store.clock()
+        until = max(self._paused.get(_message_key(record), LONG_AGO), self._broker_down_until)
+        return until > LONG_AGO and until > self.store.clock()
 
     def _try_to_publish(self, planned: Seen[Open]) -> tuple[Seen[Open], str] | None:
         """Publish a run's message. If the broker took it, return the record to note, and the queue."""
