@@ -20,8 +20,9 @@ from benchmarks.report import cell, section, table
 from benchmarks.session import Session, new_session
 from benchmarks.systems import JobguardOnPostgresql, Procrastinate, System, available
 from benchmarks.turns import take_turns
+from benchmarks.writers import crowd, writers
 
-PARTS = "race", "delay", "idle", "history", "size"
+PARTS = "race", "delay", "idle", "history", "writers", "crowd", "size"
 OURS = System(burst.ON_POSTGRESQL, JobguardOnPostgresql, nodes=1)
 THEIRS = System(burst.ONE_SERVER, Procrastinate, nodes=1)
 DELAY_S = 0.002
@@ -108,6 +109,8 @@ def main() -> None:
             "delay": lambda: race(session, options.jobs, options.rounds, DELAY_S),
             "idle": lambda: idle.measure(session, 60 * (options.minutes or 1)),
             "history": lambda: history(session, options.rounds),
+            "writers": lambda: writers(session, options.rounds),
+            "crowd": lambda: crowd(session),
             "size": lambda: size(session, options.minutes or 60),
         }
         for name in options.only or PARTS[:-1]:
