@@ -323,9 +323,10 @@ class EtcdClient:
         request = wire.TxnRequest(compare=whole.compare, success=whole.success) if likely else whole
         deadline = time.monotonic() + (self.timeout if timeout is None else timeout)
         unknown: OutcomeUnknown | None = None
+        longest_s = self.timeout / 3
         while True:
             left = deadline - time.monotonic()
-            try_s = max(min(left, self.timeout / 3), 0.001)
+            try_s = max(min(left, longest_s), 0.001)
             try:
                 response = self._call(
                     "/v3/kv/txn", request, wire.TxnResponse, repeatable=False, timeout=try_s
@@ -348,6 +349,10 @@ class EtcdClient:
                 raise OutcomeUnknown(f"{unknown}; sent again: {error}") from error
             if unknown is not None and time.monotonic() >= deadline:
                 raise unknown
+            if not self.endpoints.kind.has_nodes:
+                # That has replaced a dead connection. Otherwise the write was only waiting for its turn, and
+                # each further try would cost it its place, and the database a connection.
+                longest_s = self.timeout
             self.endpoints.wait_for_backoff(deadline)
 
     # --- leases ---

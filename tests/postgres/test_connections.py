@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -165,6 +166,21 @@ def test_a_write_that_waits_too_long_ends_on_the_server_too(client: Client, admi
     eventually(lambda: not connections(admin, WAITS), what="the server gives up")
     admin.execute("SELECT pg_advisory_unlock_all()")
     assert client.range("k").kvs[0].value == b"v"
+
+
+def test_a_write_that_has_timed_out_once_may_wait_longer_for_its_turn(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def time_out(*_: object, deadline: float, **__: object) -> None:
+        tries_s.append(deadline - time.monotonic())
+        raise OutcomeUnknown("timed out") if len(tries_s) == 1 else InterruptedError
+
+    tries_s: list[float] = []
+    with Client(url, timeout=3000) as client:
+        monkeypatch.setattr(client.endpoints, "ask", time_out)
+        with pytest.raises(InterruptedError):
+            client.txn_until_known(success=[put_op("k", "v")])
+    assert [round(each, -3) for each in tries_s] == [1000, 3000]
 
 
 def test_a_silent_server_keeps_no_caller(url: str) -> None:
