@@ -15,8 +15,16 @@ SHARE_FROM = 4
 SHARE_S = 5.0
 LINE = 8
 """PgBouncer's default pool has 20 connections."""
-PAUSE_MAX_S = 0.5
+PAUSE_MAX_S = 2.0
 _HALF_LIFE_S = 5.0
+
+_may_pause = True
+
+
+def never_pause() -> None:
+    """Let this process write without pauses, because all jobs wait for it. Few processes may do so."""
+    global _may_pause
+    _may_pause = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,13 +36,16 @@ class Pace:
     shares_until: float = 0.0
 
     def wait_s(self, now: float, deadline: float) -> float:
-        """Return how long to wait before a write. The write keeps at least half of its time."""
-        return max(min(self.answered + self.pause_s - now, (deadline - now) / 2), 0.0)
+        """Return how long to wait before a write. The write keeps most of its time."""
+        wait_s = min(self.answered + self.pause_s - now, (deadline - now) / 4)
+        return max(wait_s, 0.0) if _may_pause else 0.0
 
     def after(self, others: int, *, sent: float, now: float) -> "Pace":
         """Return the pace after a write that has met so many other writers."""
         pause_s = self.pause_s * 0.5 ** (max(now - self.answered, 0.0) / _HALF_LIFE_S)
         # Move the excess wait from the line to the pause, in small steps, because all others do so too.
         pause_s += (now - sent) * (min(others / LINE, 2.0) - 1) / 2
+        if not others:  # the crowd may have gone
+            pause_s /= 2
         shares_until = now + SHARE_S if others >= SHARE_FROM else self.shares_until
         return Pace(now, min(max(pause_s, 0.0), PAUSE_MAX_S), shares_until)

@@ -10,8 +10,10 @@ from functools import partial
 
 import psycopg
 import pytest
+from celery import Celery
 
 from jobguard import Client
+from jobguard.celery.beat import Scheduler
 from jobguard.errors import LeaseNotFound, OutcomeUnknown, Unavailable
 from jobguard.etcd.txn import put_op
 from jobguard.postgres import crowd
@@ -187,6 +189,27 @@ def test_each_writer_learns_how_many_were_ahead_of_it(url: str, client: Client, 
         assert sorted(met) == [0, 1, 2]
 
 
+@pytest.fixture(autouse=True)
+def this_process_is_no_beat(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(crowd, "_may_pause", True)
+
+
+def test_a_beat_never_pauses(url: str) -> None:
+    pace = Pace(answered=100.0, pause_s=1.0)
+    assert pace.wait_s(100.0, deadline=110.0) == 1.0
+    with Celery(set_as_current=False) as app:
+        app.conf.jobguard_endpoints = [url]
+        Scheduler(app).close()
+    assert pace.wait_s(100.0, deadline=110.0) == 0.0
+
+
+def test_a_pause_soon_ends_when_the_crowd_has_gone() -> None:
+    pace = Pace(answered=100.0, pause_s=crowd.PAUSE_MAX_S)
+    for _ in range(10):
+        pace = pace.after(0, sent=100.0, now=100.001)
+    assert pace.pause_s < 0.002
+
+
 def test_a_writer_with_few_others_neither_shares_nor_pauses() -> None:
     pace = Pace().after(crowd.SHARE_FROM - 1, sent=100.0, now=101.0)
     assert (pace.shares_until, pace.wait_s(101.0, deadline=110.0)) == (0.0, 0.0)
@@ -202,5 +225,5 @@ def test_the_pauses_of_a_crowd_shorten_the_line(processes: int) -> None:
         line = max(processes - pace.pause_s / write_s, 1)  # the others pause as long
     assert crowd.LINE / 2 < line < 1.5 * crowd.LINE
     assert pace.shares_until > now
-    assert pace.wait_s(now, deadline=now + 0.01) == pytest.approx(0.005)
+    assert pace.wait_s(now, deadline=now + 0.01) == pytest.approx(0.0025)
     assert pace.after(crowd.LINE, sent=now + 60, now=now + 60).pause_s < 0.001

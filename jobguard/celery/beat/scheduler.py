@@ -31,6 +31,7 @@ from jobguard.celery.beat.send.publisher import Publisher
 from jobguard.celery.compat import in_one_sentence
 from jobguard.errors import ConfigurationError
 from jobguard.inputs.urls import ignored_schema
+from jobguard.postgres import crowd
 from jobguard.settings import Settings
 from jobguard.system.threads import green
 
@@ -65,6 +66,7 @@ class Scheduler(compat.ConnectsOnce, celery.beat.Scheduler):  # type: ignore[mis
         """Load the jobs. Raises ConfigurationError if Celery's own beat could not read them either."""
         if text := ignored_schema(self._settings.endpoints[0], self._settings.namespace):
             logger.warning("jobguard: %s", text)
+        crowd.never_pause()
         self._loop.source.load()
 
     @property
