@@ -93,13 +93,16 @@ class Channel:
         try:
             if path.decode() == SERVER_PATH:
                 return HttpAnswer(200, b"", self._database.describe_server(self._parameters, deadline))
-            answer = self._database.ask(self._parameters, checked(path.decode(), body), deadline)
+            asked = checked(path.decode(), body)
+            answer = self._database.ask(self._parameters, asked, deadline)
         except ServerError as refusal:
             return HttpAnswer(400, b"", wire.encode(wire.ErrorBody(code=refusal.code, message=refusal.text)))
         except NotConnected as error:
             self._has_failed = True
             error.args = (f"{self._url}: {error}",)
             raise
+        if asked.txn:
+            return answer._replace(body=asked.txn.answer(answer.body))
         return answer._replace(body=wire.result_line(answer.body)) if path.endswith(b"/keepalive") else answer
 
     def open_stream(self, request: bytes, deadline: float) -> HttpAnswer | None:

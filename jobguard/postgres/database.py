@@ -34,23 +34,28 @@ from jobguard.postgres.schema import EDITION, INSTALLED_QUERY, VERSION, Installe
 
 log = logging.getLogger("jobguard.client")
 
-# Upkeep commits by itself, so that a read can have a snapshot that is taken after it. A SELECT would send its
-# row before the commit, and would wait with the lock for a client that does not read. So the answer is kept
-# in a setting until then. From that SELECT's small row on, an error may have come after the commit.
-# With SET, each timeout would get an entry of its own in pg_stat_statements.
+# A SELECT would send its row before the commit, and would wait with the lock for a client that does not read.
+# So the answer is kept in a setting until then. From that SELECT's small row on, an error may have come after
+# the commit. With SET, each timeout would get an entry of its own in pg_stat_statements.
 _REQUEST = b"""\
-BEGIN ISOLATION LEVEL READ COMMITTED;
-SELECT FROM set_config('statement_timeout', '%(timeout_ms)d', true);
-SELECT jobguard.require_version(%(version)d, %(edition)d);
-SELECT jobguard.upkeep(%(cluster)d, %(revision)d, %(witness)s, %(writes)s);
-COMMIT;
 BEGIN ISOLATION LEVEL %(isolation)s;
-SELECT FROM set_config('statement_timeout', '%(timeout_ms)d', true);
-%(share)sSELECT set_config('jobguard.answer', jobguard.answer('%(kind)s', %(body)s, %(writes)s), false)
-IS NOT NULL;
+SELECT WHERE set_config('statement_timeout', '%(timeout_ms)d', true) IS NULL;
+%(share)sSELECT set_config('jobguard.answer', jobguard.answer('%(kind)s', %(body)s, %(writes)s%(checks)s),
+false) IS NOT NULL;
 COMMIT;%(finish_sharing)s
 SHOW jobguard.answer;
 RESET jobguard.answer""".replace(b"\n", b" ")  # the server logs a refused request, and then needs one line
+
+# If the database asks for upkeep, the request is sent again, after this. Upkeep commits by itself, so that a
+# read can have a snapshot that is taken after it.
+_UPKEEP = b"""\
+BEGIN ISOLATION LEVEL READ COMMITTED;
+SELECT WHERE set_config('statement_timeout', '%(timeout_ms)d', true) IS NULL;
+SELECT jobguard.require_version(%(version)d, %(edition)d);
+SELECT jobguard.upkeep(%(cluster)d, %(revision)d, %(witness)s, %(writes)s);
+COMMIT;
+""".replace(b"\n", b" ")
+_NEEDS_UPKEEP = b"upkeep"
 
 # A write in a crowd commits without a flush, and then waits for a shared one. See sql/commits.sql.
 _SHARE = b"SET LOCAL jobguard.shares = 'on'; "
@@ -141,8 +146,6 @@ class Database:
                     7, f"{error}: this role must own the schema jobguard and its tables"
                 ) from None
             raise NotConnected(str(error)) from None
-        if not body:  # a read whose snapshot is older than the tables
-            raise NotConnected("the tables of jobguard were replaced a moment ago")
         answer = _envelopes.decode(body)
         if answer.cluster_id:
             _missed_since[self._url] = math.inf
@@ -200,14 +203,16 @@ class Database:
             case _:
                 assert_never(step)
         self._doubts_schema = False
-        try:
-            return self._send(parameters, request, deadline)
+        try:  # a later version of the schema may have kept only require_version
+            return self._send(parameters, request, deadline, is_second_try=True)
         except Failed as error:
             if error.state in _NO_SCHEMA:
                 raise Failed(error.state, f"{error}: {installing.INCOMPLETE}") from None
             raise
 
-    def _send(self, parameters: Parameters, request: Request, deadline: float) -> bytes:
+    def _send(
+        self, parameters: Parameters, request: Request, deadline: float, *, is_second_try: bool = False
+    ) -> bytes:
         with self.pool.borrowed(parameters, deadline, urgent=request.kind == "keepalive") as link:
             seen = self.seen
             shares = request.writes and time.monotonic() < self.pace.shares_until
@@ -229,7 +234,12 @@ class Database:
             arguments = known.poll_arguments(request)
             if arguments and (confirmation := link.run(POLL % (values | {b"known": arguments}), deadline)):
                 return known.after_poll(request, confirmation)
-            return link.run(_REQUEST % values, deadline)
+            if seen.cluster_id and not is_second_try:
+                checks = b", %d, %d, %d" % (VERSION, EDITION, seen.revision)
+                if (body := link.run(_REQUEST % (values | {b"checks": checks}), deadline)) != _NEEDS_UPKEEP:
+                    return body
+            values |= {b"checks": b"", b"timeout_ms": _ms_until(deadline)}
+            return link.run((_UPKEEP + _REQUEST) % values, deadline)
 
     def _gone_s(self, found: Installed) -> float | None:
         """Return for how long the schema has been gone, or None if this process has never used it."""

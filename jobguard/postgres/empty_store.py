@@ -23,8 +23,8 @@ def empty_answer(request: Request, found: Installed, neighbours: Callable[[], Ne
     match request.kind:
         case "range" | "watch" | "list":
             answer = {}
-        case "txn":
-            answer = _txn(wire.decode(request.body, wire.TxnRequest))
+        case "txn" if request.txn:
+            answer = _txn(request.txn.txn)
         case "status":
             answer = {"version": found.server_version, "leader": 1, "neighbours": neighbours()}
         case _:
@@ -35,4 +35,5 @@ def empty_answer(request: Request, found: Installed, neighbours: Callable[[], Ne
 def _txn(txn: wire.TxnRequest) -> dict[str, Any]:
     if txn.compare or any(op.request_range is None for op in txn.success):
         raise ServerError(9, _NO_SCHEMA)
-    return {"succeeded": True, "responses": [{"response_range": {"header": _HEADER}}] * len(txn.success)}
+    reads = len(txn.success)  # each is either a get or a step
+    return {"began": 1, "taken": [1], "written": [], "got": [None] * reads, "answers": [{"count": 0}] * reads}

@@ -8,15 +8,13 @@ from typing import NamedTuple
 
 from jobguard.errors import NO_NODES, ServerError
 from jobguard.etcd import wire
+from jobguard.postgres.flat_txn import KEY_BYTES_MAX, FlatTxn
 
-KEY_BYTES_MAX = 2048
-"""An entry of an index in PostgreSQL has at most 2,704 bytes."""
 _OPS_MAX = 128
 _REQUEST_BYTES_MAX = 3 * 512 * 1024
 
 _WRITES = {
     "/v3/kv/range": False,
-    "/v3/kv/put": True,
     "/v3/kv/deleterange": True,
     "/v3/kv/compaction": True,
     "/v3/lease/grant": True,
@@ -35,6 +33,7 @@ class Request(NamedTuple):
     kind: str
     body: bytes
     writes: bool
+    txn: FlatTxn | None = None  # if the body is its lists, from which it builds the answer
 
 
 def checked(path: str, body: bytes) -> Request:
@@ -44,15 +43,15 @@ def checked(path: str, body: bytes) -> Request:
         case "/v3/kv/txn":
             txn = wire.decode(body, wire.TxnRequest)
             _check_txn(txn, _OPS_MAX)
-            for branch in txn.success, txn.failure:
-                _check_overlaps(branch)
-            ops = list(_leaves((*txn.success, *txn.failure)))
-            _check_size(op.request_put for op in ops if op.request_put)
-            return Request(kind, body, any(op.request_range is None for op in ops))
-        case "/v3/kv/put":
-            put = wire.decode(body, wire.PutRequest)
-            _check_op(wire.RequestOp(request_put=put))
-            _check_size([put])
+            flat = FlatTxn(txn)
+            if flat.may_overlap:
+                _check_overlaps(txn.success)
+                _check_overlaps(txn.failure)
+            return Request(kind, _body_of(flat), flat.may_write, flat)
+        case "/v3/kv/put":  # its answer is only a header
+            put = wire.RequestOp(request_put=wire.decode(body, wire.PutRequest))
+            _check_op(put)
+            return Request(kind, _body_of(FlatTxn(wire.TxnRequest(success=(put,)))), True)
         case "/v3/kv/range":
             _check_op(wire.RequestOp(request_range=wire.decode(body, wire.RangeRequest)))
         case "/v3/kv/deleterange":
@@ -93,9 +92,9 @@ def _check_op(op: wire.RequestOp) -> None:
     )
 
 
-def _check_size(puts: Iterable[wire.PutRequest]) -> None:
-    size = sum(len(put.key) + len(put.value) for put in puts)
-    _require(size < _REQUEST_BYTES_MAX, "etcdserver: request is too large")
+def _body_of(txn: FlatTxn) -> bytes:
+    _require(txn.put_bytes < _REQUEST_BYTES_MAX, "etcdserver: request is too large")
+    return txn.request()
 
 
 def _check_overlaps(branch: Sequence[wire.RequestOp]) -> None:

@@ -26,8 +26,8 @@ WRITE_LOCK = int.from_bytes(b"jobguard")
 
 # The files in sql/ that install.sql runs, in this order, as a part of its block of PL/pgSQL.
 _PARTS = (
-    "tables", "basics", "commits", "ranges", "transactions", "leases", "changes", "restarts", "requests",
-    "polls",
+    "tables", "basics", "commits", "ranges", "transactions", "released", "leases", "changes",
+    "restarts", "requests", "polls",
 )  # fmt: skip
 
 APPLY = 'jobguard cluster sql | psql "$DATABASE_URL"'

@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from unittest import mock
 from urllib.parse import urlsplit
 
+_UPKEEP_FIRST = b"\0\0\0\6upkeep"  # PostgreSQL has done nothing, and the client sends its request again
+
 
 class Proxy:
     """Forwards one request at a time per connection, and lists their paths in `seen`."""
@@ -74,12 +76,14 @@ class Proxy:
 
     def _serve(self, client: socket.socket, server: socket.socket) -> None:
         losing = threading.Event()
-        self._start(self._answers, client, server, losing)
+        unanswered: list[str] = []
+        self._start(self._answers, client, server, losing, unanswered)
         try:
             while request := client.recv(65536):
                 self._thawed.wait()
                 if path := _path(request):
                     self.seen.append(path)
+                    unanswered.append(path)
                     with self._changing:
                         if self._lose:
                             self._lose -= 1
@@ -90,10 +94,14 @@ class Proxy:
         finally:
             _break(server)
 
-    def _answers(self, client: socket.socket, server: socket.socket, losing: threading.Event) -> None:
+    def _answers(
+        self, client: socket.socket, server: socket.socket, losing: threading.Event, unanswered: list[str]
+    ) -> None:
         try:
             while answer := server.recv(65536):
                 self._thawed.wait()
+                if unanswered and (path := unanswered.pop()) and _UPKEEP_FIRST in answer:
+                    self._take_back(path, losing)
                 if losing.is_set():
                     break
                 client.sendall(answer)
@@ -102,6 +110,14 @@ class Proxy:
         finally:
             _break(client)
             _break(server)
+
+    def _take_back(self, path: str, losing: threading.Event) -> None:
+        """Do not count a request, and lose the answer to its repetition instead."""
+        with self._changing:
+            if places := [place for place, each in enumerate(self.seen) if each == path]:
+                del self.seen[places[-1]]
+            self._lose += losing.is_set()
+            losing.clear()
 
 
 def _path(request: bytes) -> str:

@@ -194,7 +194,9 @@ def test_a_store_without_exactly_one_row_becomes_a_new_cluster(
     assert notices(url) == ["lost writes"]
 
 
-@pytest.mark.parametrize("damage", ["broke off", "DROP TABLE jobguard.pulse", "DROP FUNCTION jobguard.put"])
+@pytest.mark.parametrize(
+    "damage", ["broke off", "DROP TABLE jobguard.pulse", "DROP FUNCTION jobguard.transact"]
+)
 def test_the_printed_sql_repairs_an_incomplete_schema(
     url: str, client: Client, admin: Admin, damage: str
 ) -> None:

@@ -5,9 +5,12 @@
 CREATE OR REPLACE FUNCTION jobguard.require_version(known integer) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     edition constant text := {edition};
-    stored  integer := (SELECT max(version) FROM jobguard.store);
+    ignored text := set_config('jobguard.edition', edition, true);
+    stored  integer;
 BEGIN
-    PERFORM set_config('jobguard.edition', edition, true);
+    IF known IS NOT NULL THEN  -- otherwise the caller reads the version itself
+        stored := (SELECT max(version) FROM jobguard.store);
+    END IF;
     IF stored > known THEN
         RAISE 'the schema jobguard has version %, and this program knows only version %: upgrade it',
             stored, known USING ERRCODE = 'JG000';
@@ -16,8 +19,9 @@ END $$;
 
 CREATE OR REPLACE FUNCTION jobguard.require_version(known integer, needed_edition integer) RETURNS void
 LANGUAGE plpgsql AS $$
+DECLARE
+    ignored text := jobguard.require_version(known);
 BEGIN
-    PERFORM jobguard.require_version(known);
     IF coalesce(nullif(current_setting('jobguard.edition', true), '')::integer, 1) < needed_edition THEN
         RAISE 'the schema jobguard needs an upgrade' USING ERRCODE = 'JG002';
     END IF;

@@ -1,5 +1,5 @@
--- What clients call. For each request a client calls require_version, upkeep and answer, in one round trip.
--- Requests and answers are the JSON of etcd's v3 API.
+-- What clients call. A request is one call of `answer`, now and then after require_version and upkeep. Requests
+-- and answers are the JSON of etcd's v3 API, except for a transaction (transactions.sql).
 --
 -- Writers take turns on one transaction-level advisory lock (commits.sql), so revisions commit in order. Readers
 -- do not wait for it. Nothing runs in the background: requests expire the leases and delete old changes.
@@ -78,44 +78,29 @@ EXCEPTION WHEN insufficient_privilege THEN  -- some servers hide the list of rol
     RETURN '{}';
 END $$;
 
--- Answer one request. If it `writes`, its transaction is READ COMMITTED, and otherwise REPEATABLE READ.
--- The settings keep cached plans on the indexes, also if they were made while the tables were small.
-CREATE OR REPLACE FUNCTION jobguard.answer(kind text, request jsonb, writes boolean) RETURNS text
-LANGUAGE plpgsql SET search_path = pg_catalog SET enable_seqscan = off SET enable_bitmapscan = off
-SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+-- Carry out a request. A refusal undoes its writes, for which they need a second transaction id.
+CREATE OR REPLACE FUNCTION jobguard.carry_out(kind text, request jsonb, latest bigint) RETURNS jsonb
+LANGUAGE plpgsql AS $$
 DECLARE
     lease_id bigint := jobguard.number(request, 'ID');
-    latest   bigint;
-    reached  bigint;
-    others   bigint := 0;  -- the writers that this one has met
-    answer   jsonb;
     code     text;
 BEGIN
-    PERFORM jobguard.lock_tables();
-    IF EXISTS (SELECT FROM jobguard.doubt) THEN
-        RAISE 'after a failover or a copy, jobguard takes up to 25 seconds to learn whether writes were lost';
-    ELSIF writes THEN
-        others := jobguard.take_turn();
-        IF NOT EXISTS (SELECT FROM jobguard.pulse WHERE boot = jobguard.boot()) THEN
-            RAISE 'the tables of jobguard were replaced a moment ago';  -- since `upkeep` looked
-        END IF;
-    END IF;
-    latest := jobguard.revision();
     CASE kind
-        WHEN 'range' THEN answer := jobguard.read_range(request, latest);
-        WHEN 'put' THEN
-            PERFORM jobguard.require_lease(request);
-            answer := jobguard.put(request, latest + 1);
-        WHEN 'deleterange' THEN answer := jobguard.delete_range(request, latest + 1);
-        WHEN 'txn' THEN answer := (jobguard.apply(request, jobguard.choose(request), latest, latest)).answer;
-        WHEN 'compaction' THEN answer := jobguard.compact(jobguard.number(request, 'revision'));
-        WHEN 'watch' THEN answer := jobguard.changes_since(request);
-        WHEN 'grant' THEN answer := jobguard.grant_lease(lease_id, jobguard.number(request, 'TTL'));
-        WHEN 'keepalive' THEN answer := jobguard.renew_lease(lease_id);
-        WHEN 'revoke' THEN answer := jobguard.revoke_lease(lease_id);
-        WHEN 'timetolive' THEN answer := jobguard.describe_lease(lease_id, request ? 'keys');
-        WHEN 'list' THEN answer := '{}';  -- of members, of which a database has none
-        WHEN 'status' THEN answer := (SELECT jsonb_build_object(
+        WHEN 'range' THEN RETURN jobguard.read_range(request, latest);
+        WHEN 'put', 'txn' THEN
+            IF request ? 'parents' THEN
+                RETURN jobguard.transact(request, latest);
+            END IF;
+            RETURN jobguard.interpret(kind, request, latest);
+        WHEN 'deleterange' THEN RETURN jobguard.delete_range(request, latest + 1);
+        WHEN 'compaction' THEN RETURN jobguard.compact(jobguard.number(request, 'revision'));
+        WHEN 'watch' THEN RETURN jobguard.changes_since(request);
+        WHEN 'grant' THEN RETURN jobguard.grant_lease(lease_id, jobguard.number(request, 'TTL'));
+        WHEN 'keepalive' THEN RETURN jobguard.renew_lease(lease_id);
+        WHEN 'revoke' THEN RETURN jobguard.revoke_lease(lease_id);
+        WHEN 'timetolive' THEN RETURN jobguard.describe_lease(lease_id, request ? 'keys');
+        WHEN 'list' THEN RETURN '{}';  -- of members, of which a database has none
+        WHEN 'status' THEN RETURN (SELECT jsonb_build_object(
             'version', split_part(current_setting('server_version'), ' ', 1), 'leader', 1,
             'dbSizeInUse', pg_total_relation_size('jobguard.keys'),
             'former_id', coalesce(former_id, 0), 'began', extract(epoch FROM began),
@@ -123,17 +108,93 @@ BEGIN
             'first_revision', CASE WHEN former_id > 0 AND compacted = skipped_to THEN compacted ELSE 0 END,
             'neighbours', jobguard.neighbours()) FROM jobguard.store);
     END CASE;
-    reached := CASE WHEN writes THEN jobguard.revision() ELSE latest END;
-    others := greatest(others, jobguard.end_request(reached, reached > latest));
-    IF others > 0 THEN
-        answer := answer || jsonb_build_object('others', others);
-    END IF;
-    RETURN answer || (
-        SELECT jsonb_build_object('now', extract(epoch FROM clock_timestamp()), 'header', jsonb_build_object(
-            'cluster_id', cluster_id, 'member_id', 1, 'revision', reached, 'raft_term', term))
-        FROM jobguard.store);
 EXCEPTION WHEN SQLSTATE 'JG001' THEN
     GET STACKED DIAGNOSTICS code = PG_EXCEPTION_DETAIL;
-    PERFORM jobguard.end_request(jobguard.revision(), false);  -- a refusal can reveal a write, too
     RETURN jsonb_build_object('code', code::integer, 'message', SQLERRM);
+END $$;
+
+-- Answer one request. If it `writes`, its transaction is READ COMMITTED, and otherwise REPEATABLE READ.
+--
+-- The last arguments are those of require_version and upkeep, or null if the client has just called both. If
+-- either would do anything, the answer is "upkeep", and nothing is done. That seldom happens.
+--
+-- Each run comes through here twice, and each statement adds some percent to its cost. That includes PERFORM,
+-- but not an assignment. The settings keep cached plans on the indexes, also if the tables were small then.
+CREATE OR REPLACE FUNCTION jobguard.answer(
+    kind text, request jsonb, writes boolean,
+    known integer, needed_edition integer, seen_revision bigint
+) RETURNS text
+LANGUAGE plpgsql SET search_path = pg_catalog SET enable_seqscan = off SET enable_bitmapscan = off
+SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    ignored   text;
+    this_boot text;
+    stores    jobguard.store[];
+    state     jobguard.store;
+    pulses    timestamptz[];
+    silence_s double precision;
+    latest    bigint;
+    reached   bigint;
+    others    bigint := 0;  -- the writers that this one has met
+    answer    jsonb;
+BEGIN
+    IF current_setting('transaction_read_only') = 'on' AND known IS NOT NULL THEN
+        RETURN 'upkeep';
+    END IF;
+    ignored := jobguard.lock_tables();
+    IF known IS NOT NULL THEN
+        ignored := jobguard.require_version(NULL, needed_edition);
+    ELSIF EXISTS (SELECT FROM jobguard.doubt) THEN  -- there is no pulse meanwhile
+        RAISE 'after a failover or a copy, jobguard takes up to 25 seconds to learn whether writes were lost';
+    END IF;
+    IF writes THEN
+        others := jobguard.take_turn();
+    END IF;
+
+    this_boot := jobguard.boot();
+    SELECT ARRAY(SELECT s FROM jobguard.store s), ARRAY(SELECT at FROM jobguard.pulse WHERE boot = this_boot),
+        (SELECT revision FROM jobguard.changes ORDER BY revision DESC LIMIT 1)
+    INTO stores, pulses, latest;
+    state := stores[1];
+    latest := greatest(latest, state.skipped_to);
+    silence_s := abs(date_part('epoch', clock_timestamp() - pulses[1]));
+    IF known IS NULL THEN
+        IF state.cluster_id IS NULL OR writes AND silence_s IS NULL THEN
+            RAISE 'the tables of jobguard were replaced a moment ago';  -- since `upkeep` looked
+        END IF;
+    ELSIF silence_s IS NULL OR cardinality(stores) <> 1 OR state.version > known
+        OR seen_revision > latest OR seen_revision > state.skipped_from AND seen_revision < state.skipped_to
+    THEN
+        RETURN 'upkeep';
+    ELSIF silence_s >= 0.5 THEN
+        IF jobguard.needs_upkeep(silence_s) THEN
+            RETURN 'upkeep';
+        END IF;
+    END IF;
+
+    IF request ? 'parents' AND NOT request ? 'steps' THEN  -- no refusal can follow its writes
+        answer := jobguard.transact(request, latest);
+    ELSE
+        answer := jobguard.carry_out(kind, request, latest);
+    END IF;
+    reached := (answer -> 'reached')::bigint;
+    IF reached IS NULL THEN
+        reached := CASE WHEN writes THEN jobguard.revision() ELSE latest END;
+    END IF;
+    others := greatest(others, jobguard.end_request(reached, reached > latest));  -- a refusal reveals, too
+    IF answer ? 'code' THEN
+        RETURN answer;
+    ELSIF others > 0 THEN
+        answer := answer || jsonb_build_object('others', others);
+    END IF;
+    RETURN format('{"now":%s,"header":{"cluster_id":%s,"member_id":1,"revision":%s,"raft_term":%s}%s',
+        date_part('epoch', clock_timestamp()), state.cluster_id, reached, state.term,
+        CASE WHEN answer = '{}' THEN '}' ELSE ',' || substr(answer::text, 2) END);
+END $$;
+
+-- Answer a request after require_version and upkeep.
+CREATE OR REPLACE FUNCTION jobguard.answer(kind text, request jsonb, writes boolean) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN jobguard.answer(kind, request, writes, NULL, NULL, NULL);
 END $$;
