@@ -37,8 +37,11 @@ def measure(session: Session, seconds: float) -> str:
         deployment.start_scheduler()
         deployment.start_worker(2)
         deployment.wait(deployment.is_ready, "its processes")
+        for name in "template1", "postgres":  # or autovacuum would catch up with the new server meanwhile
+            with psycopg.connect(deployment.database.url, dbname=name, autocommit=True) as connection:
+                connection.execute("ANALYZE")
+                connection.execute("VACUUM")
         admin = stack.enter_context(psycopg.connect(deployment.database.url, autocommit=True))
-        admin.execute("VACUUM ANALYZE")  # or autovacuum would catch up with the new schema meanwhile
         time.sleep(SETTLED_S)
 
         def counters() -> list[float]:

@@ -141,10 +141,13 @@ class Trimmer:
         job = self._keys.parts(page[0].key)[1]
         prefix = self._keys.prefix("done", job)
         self._resume_at["done"] = prefix_end(prefix)
-        oldest = self.client.range(prefix, prefix_end(prefix), limit=_STEP)
-        gone, surplus = list(oldest.kvs), oldest.count - self.limits.count
+        oldest = self.client.range(prefix, prefix_end(prefix), limit=1)  # mostly there is nothing to delete
+        surplus, can_be_read = oldest.count - self.limits.count, first_readable(oldest.kvs, Done) is not None
+        if surplus < _STEP and can_be_read and not self._is_past(oldest.kvs[0]):
+            return False
+        gone = list(self.client.range(prefix, prefix_end(prefix), limit=_STEP, uncounted=True).kvs)
         if surplus < _STEP:
-            gone = [kv for kv in oldest.kvs if self._is_past(kv)]
+            gone = [kv for kv in gone if self._is_past(kv)]
             if gone and len(gone) == oldest.count and self.client.get(self._keys.schedule(job)):
                 gone.pop()
         gone = gone and _delete_unneeded(self.client, job, gone, oldest.count, fence)

@@ -3,12 +3,14 @@
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
 
 from jobguard import schedules
 from jobguard.client import Client
+from jobguard.etcd import wire
 from jobguard.etcd.txn import prefix_end
 from jobguard.history.trim import HistoryLimits, Trimmer
 from jobguard.operate.audited import Actor
@@ -72,6 +74,14 @@ def test_the_history_is_cut_to_a_bounded_length(client: Client) -> None:
     ended(client, range(75))
     trimmed(client, count=10)
     assert left(client) == list(reversed(range(25)))
+
+
+def test_a_history_within_its_limits_is_not_fetched(client: Client) -> None:
+    ended(client, range(20))
+    with mock.patch.object(client.endpoints, "ask", wraps=client.endpoints.ask) as ask:
+        rounds(client, 1)
+    asked = [wire.decode(each.args[1], wire.RangeRequest) for each in ask.call_args_list]
+    assert {each.limit for each in asked if each.key.startswith(Keys(client.namespace).prefix("done"))} == {1}
 
 
 def test_the_completed_calls_of_trimmed_runs_go_also_if_an_older_beat_has_trimmed(client: Client) -> None:
