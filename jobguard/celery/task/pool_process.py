@@ -276,7 +276,9 @@ class PoolProcess:
         left_behind, pause = False, _PAUSE_S
         while True:
             try:
-                known = self.send(step, min(time.monotonic() + 1.0, give_up_at()))
+                # Short tries would lose their place again and again in a database with a long line.
+                try_s = max(self.settings.timeout, 1.0) if left_behind else 1.0
+                known = self.send(step, min(time.monotonic() + try_s, give_up_at()))
             except LeaseNotFound:
                 raise
             except (Unavailable, OutcomeUnknown, ServerError) as error:
