@@ -154,6 +154,21 @@ def test_a_crowd_ties_up_one_connection_while_the_standby_is_absent(
         assert hosts[0].put("k", "w").revision == hosts[1].range("k").revision
 
 
+def test_no_lease_expires_while_a_flush_is_stuck(url: str, client: Client, admin: Admin) -> None:
+    """Its holder could not have renewed it, because renewals wait for the flush."""
+    client.put("k", "v", lease=client.grant(3600).id)
+    admin.execute("SELECT pg_advisory_lock(jobguard.flush_lock())")
+    admin.execute("UPDATE jobguard.leases SET expires = now() - interval '1 s'")
+    admin.execute("UPDATE jobguard.pulse SET at = now() - interval '10 s'")
+    with ThreadPoolExecutor(1) as thread, Client(url, timeout=600) as writer:
+        put = thread.submit(writer.put, "other", "v")
+        eventually(lambda: put.done() or connections(admin, "wait_event = 'advisory'"), 60, "upkeep waits")
+        assert value(admin, "SELECT array_agg(key) FROM jobguard.keys") == [b"k"]
+        admin.execute("SELECT pg_advisory_unlock_all()")
+        put.result()
+    assert client.get("k") is None
+
+
 def test_one_flush_serves_all_writers_before_it(client: Client, admin: Admin) -> None:
     client.put("k", "v")
     for _ in range(3):
