@@ -1,5 +1,6 @@
 """What a full history costs a database: the same jobs with 3,000 verdicts, and with 300,000."""
 
+import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -19,6 +20,7 @@ from jobguard import Client, observe
 from jobguard.history.budget import Budget, weighed
 from jobguard.history.trim import Trimmer
 from jobguard.observe.health.check import HealthCheck
+from jobguard.postgres import repeats
 from jobguard.runs.keys import Keys
 from jobguard.runs.records.encoding import encode
 from jobguard.runs.records.run import Verdict
@@ -126,7 +128,8 @@ def _filled(session: Session, jobs: int, each: int) -> Iterator[tuple[Client, in
 
 def _turn(work: Callable[[], object], pid: int) -> Sample:
     calls, before, until = 0, cpu_s(pid), time.monotonic() + _TURN_S
-    while time.monotonic() < until:
-        work()
-        calls += 1
+    with patch.object(repeats, "STILL_S", math.inf):  # as in a busy store, no answer comes from memory
+        while time.monotonic() < until:
+            work()
+            calls += 1
     return {"ms": 1000 * (cpu_s(pid) - before) / calls}

@@ -29,6 +29,7 @@ def rows_read(client: Client, admin: Admin, work: Callable[[], object]) -> int:
         eventually(lambda: not connections(admin), 60, "the sessions have ended")
         return int(value(admin, _ROWS))
 
+    client.put("changed", "")  # or the process could answer from memory
     before = so_far()
     work()
     return so_far() - before
@@ -40,7 +41,7 @@ def test_no_look_and_no_page_reads_the_whole_history(client: Client, admin: Admi
     again_and_again["a health look"]()
     rows = {name: rows_read(client, admin, work) for name, work in again_and_again.items()}
     assert {name: count for name, count in rows.items() if count > 10 * JOBS} == {}
-    assert rows["a page of `runs list`"] > 50
+    assert min(rows["a health look"], rows["a page of `runs list`"]) > 50
 
     verdicts = JOBS * EACH
     assert rows_read(client, admin, partial(latest_verdicts, client)) < verdicts / 2
