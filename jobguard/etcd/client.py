@@ -45,11 +45,12 @@ from jobguard.etcd.clocks import Clock, StoreClock, our_clock
 from jobguard.etcd.endpoints import Endpoints, Node, classify_error, parse_address, read_error_answer
 from jobguard.etcd.http import AnswerLost, NotConnected
 from jobguard.etcd.login import Login
+from jobguard.etcd.store_kinds import kind_of
 from jobguard.etcd.tls import Certificates, Path, UnusableCertificate
 from jobguard.etcd.txn import namespaced_key, prefix_end, to_bytes
 from jobguard.etcd.wire import Compare, KeyValue, RequestOp, int64
 from jobguard.inputs.harmful_text import escape_our_log_records
-from jobguard.inputs.urls import UrlLogin, endpoints_and_login, is_database
+from jobguard.inputs.urls import UrlLogin, endpoints_and_login
 from jobguard.system.clock import boottime
 from jobguard.system.struct_types import build_decoders
 from jobguard.system.threads import write_log
@@ -138,7 +139,7 @@ class EtcdClient:
         given = endpoints_and_login(endpoints)
         username, password = given.completing(username, password, password_file)
         parsed = tuple(parse_address(url, self._scheme) for url in given.urls)
-        if secured and is_database(given.urls[0]):
+        if secured and kind_of(given.urls[0]).has_options_in_url:
             raise ConfigurationError(
                 "cacert, cert and key are not for a database: put sslmode, sslrootcert, sslcert and sslkey "
                 "into its URL"
@@ -180,7 +181,7 @@ class EtcdClient:
         ours = self.endpoints
         login = ours.login and ours.login.with_own_lock()
         given = endpoints_and_login(urls) if urls else UrlLogin(())
-        if given.urls != self.urls and any(map(is_database, (*given.urls, *self.urls))):
+        if given.urls != self.urls and not all(kind_of(url).has_nodes for url in (*given.urls, *self.urls)):
             login = None  # a database's role is no user of another store
         if given.username and given.password is not None:
             login = Login(given.username, given.password)

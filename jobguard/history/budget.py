@@ -25,7 +25,6 @@ from jobguard.etcd.wire import KeyValue, RangeResponse
 from jobguard.history.one_offs import remove_finished
 from jobguard.history.summarise import catch_up, has_beat
 from jobguard.history.trim import delete_runs, first_keys, trim_on_host
-from jobguard.inputs.urls import is_database
 from jobguard.runs.keys import RUN_RECORDS, SUBTASKS_ONCE, Keys, Occurrence
 from jobguard.runs.records.encoding import encode, first_readable, readable
 from jobguard.runs.records.run import Done
@@ -306,9 +305,7 @@ class Budget:
     def _shrink(self, shrink: Shrink, limit: int) -> None:
         catch_up(shrink.client)
         shrink.to(SHRUNK_TO * limit)
-        fix = "raise the store's --quota-backend-bytes"
-        if is_database(shrink.client.urls[0]):
-            fix = "spread the jobs over several namespaces, because in a database each has this budget"
+        fix = shrink.client.endpoints.kind.more_room
         if shrink.deleted:
             self._warn_once(
                 "jobguard: the history has reached its budget of %.1f MiB, so old verdicts are deleted "
