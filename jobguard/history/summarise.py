@@ -41,6 +41,12 @@ _LULL_S = 0.5
 _LONGEST_S = 10.0  # a host's command waits for this; the next call continues
 
 
+class _PausingWatch(Watch):
+    def pause(self) -> None:
+        """Spare the store the sending of changes. The next `poll` continues where this one has ended."""
+        self._disconnect()
+
+
 class Summariser:
     """Counts new verdicts every few seconds, in a thread of its own, from `start` until `close`.
 
@@ -50,7 +56,7 @@ class Summariser:
 
     def __init__(self, client: EtcdClient) -> None:
         self._client, self._closed = client, Event()
-        self._watch: Watch | None = None
+        self._watch: _PausingWatch | None = None
         self._thread = BackgroundWork("summaries").every(_ROUND_S, self._follow, first_s=0.0)
 
     def start(self) -> None:
@@ -65,11 +71,13 @@ class Summariser:
     def _follow(self) -> None:
         counted, revision = _count_stored(self._client, lambda: not self._closed.is_set())
         done = Keys(self._client.namespace).prefix("done")
-        with Watch(self._client, done, start_revision=revision + 1) as self._watch:
+        with _PausingWatch(self._client, done, start_revision=revision + 1) as self._watch:
             while counted and not self._closed.is_set():
                 verdicts = _round(self._watch, enough=_BURST)
                 # Runs that wait to start need the store more. Readers add the uncounted verdicts themselves.
-                if len(verdicts) >= _BURST and not self._closed.wait(_BURST_PAUSE_S):
+                if len(verdicts) >= _BURST:
+                    self._watch.pause()
+                    self._closed.wait(_BURST_PAUSE_S)
                     verdicts += _round(self._watch, lull_s=_LULL_S)
                 if not self._closed.is_set():
                     counted = _count(self._client, counted, verdicts)
