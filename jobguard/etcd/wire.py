@@ -12,6 +12,7 @@ Invariant: fields keep the order of etcd's .proto files, because the store deriv
 """
 
 import json
+import operator
 import re
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple, TypeVar
@@ -641,30 +642,20 @@ class HealthResponse(msgspec.Struct, frozen=True, kw_only=True):
 # --- bytes --------------------------------------------------------------------------------------
 
 
-def _encode_hook(value: object) -> str:
-    if isinstance(value, Int64):
-        return str(int(value))
-    raise NotImplementedError(f"{type(value).__name__} has no JSON form")
+# msgspec calls a hook for each Int64, the only type here that it does not know. A long answer has thousands,
+# so these two are functions of C.
+_encode_hook = int.__repr__
+_decode_hook = operator.call  # as `Int64(value)`
 
 
-def _decode_hook(kind: type, value: object) -> object:
-    if kind is not Int64:
-        raise NotImplementedError(f"{kind.__name__} has no JSON form")
-    if isinstance(value, str):
-        return int64(int(value))
-    if isinstance(value, int) and not isinstance(value, bool):
-        return int64(value)
-    raise ValueError(f"expected a 64-bit integer, got {value!r}")
-
-
-def _request_hook(kind: type, value: object) -> object:
-    if isinstance(value, str) and not _DIGITS.fullmatch(value):
+def _request_hook(_kind: type, value: object) -> Int64:
+    """Read a number strictly, because it comes from a client."""
+    if not (_DIGITS.fullmatch(value) if type(value) is str else type(value) is int):
         raise ValueError(f"expected a 64-bit integer, got {value!r}")
-    number = _decode_hook(kind, value)
-    assert isinstance(number, int)
+    number = Int64(value)  # type: ignore[call-overload]
     if not -(2**63) <= number < 2**63:
         raise ValueError(f"{number} does not fit into 64 bits")
-    return number
+    return number or ZERO
 
 
 _DIGITS = re.compile(r" *-?(0|[1-9][0-9]{0,18}) *")
